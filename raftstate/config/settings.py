@@ -286,6 +286,10 @@ class NodeSettings(_Section):
     the log entries that it skipped at its start, and checks its files if another node finds its snapshot
     damaged.
     """
+    contention_pause: bool = True
+    """Whether a leader that is short of CPU pauses between large batches of writes, so that followers on the
+    same CPUs keep up. Without the pause, bulk writes may be faster, and the followers' lag may be higher.
+    """
     log_level: LogLevel = "info"
     """Lowest level that is logged: debug, info, warning or error."""
     log_format: LogFormat = "text"

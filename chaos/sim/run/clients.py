@@ -38,7 +38,7 @@ REPLY_LOST = 0.01
 """Share of answers that are lost without a fault."""
 
 
-def write_burst(sim: Simulation, node: ObservedNode, count: int, every_s: float) -> None:
+def write_burst(sim: Simulation, node: ObservedNode, count: int, every_s: float, operations: int = 0) -> None:
     """Send many writes without sessions to a node, one after the other. Each has a key of its own, so only
     whether and how often it was done is checked.
 
@@ -47,6 +47,7 @@ def write_burst(sim: Simulation, node: ObservedNode, count: int, every_s: float)
         node: the node.
         count: number of writes.
         every_s: time between two writes.
+        operations: how many more operations each write counts for, as if it were a large batch.
     """
 
     def write() -> None:
@@ -61,7 +62,9 @@ def write_burst(sim: Simulation, node: ObservedNode, count: int, every_s: float)
 
         if node.running:
             item = Batch(CommandBatch(commands=[command]).SerializeToString())
-            node.call(node.epoch, lambda: node.driver.submit(item, 1, 5_000_000_000, answer))
+            node.call(
+                node.epoch, lambda: node.driver.submit(item, 1, 5_000_000_000, answer, None, operations)
+            )
 
     for at in range(count):
         sim.later(at * every_s, write)
@@ -179,7 +182,7 @@ class Client:
 
         def arrive() -> None:
             if node.running:
-                node.call(node.epoch, lambda: node.driver.submit(item, 1, 5_000_000_000, reply))
+                node.call(node.epoch, lambda: node.driver.submit(item, 1, 5_000_000_000, reply, self.number))
 
         timer = sim.later(self.random.uniform(*(SLEEPY_ATTEMPT_S if asleep else ATTEMPT_S)), give_up)
         sim.later(sim.latency_s(), arrive)
@@ -249,7 +252,7 @@ class LeaseHolder:
         self._sim = sim
         self._client = Client(sim, 100 + number, 0)
         self._number = number
-        self._ttl_ms = LEASE_TTL_MS + 200 * number
+        self._ttl_ms = LEASE_TTL_MS + 200 * (number % 3)
         self.lease = 0
 
     def start(self) -> None:

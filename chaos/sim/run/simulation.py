@@ -36,6 +36,7 @@ from chaos.invariants.session_reads import SessionReads
 from chaos.invariants.state_machine_safety import StateMachineSafety
 from chaos.invariants.views import Views
 from chaos.invariants.watches import Change, check_watch
+from chaos.sim.run.busy import BUSY_HOLDERS, is_busy, write_bulk
 from chaos.sim.run.clients import Client, LeaseHolder
 from chaos.sim.run.distances import SIDE_BY_SIDE, Distances, draw_distances
 from chaos.sim.run.events import KEYS, Event, operations, short
@@ -184,7 +185,9 @@ class Simulation:
         ]
         self._clients.append(Client(self, CLIENTS, 1, sleepy=True))
         self.programs = LibraryClient(self, CLIENTS - 1, SLOTS)
-        self._holders = [LeaseHolder(self, number) for number in range(HOLDERS)]
+        self._holders = [
+            LeaseHolder(self, number) for number in range(BUSY_HOLDERS if is_busy(seed) else HOLDERS)
+        ]
         self.operators = Operators(self)
         self._end_s = self.now_ns / 1e9 + seconds
         self._injector = Injector(self.operators.handlers, self.tell)
@@ -439,6 +442,8 @@ class Simulation:
         for holder in self._holders:
             holder.start()
         self.programs.start()
+        if is_busy(self.seed):
+            write_bulk(self)
         self.cluster.run_for(self.run.seconds)
 
     def _lasting_phase(self) -> None:

@@ -60,7 +60,8 @@ class SimTime:
         if self._soon:
             self._soon.popleft()()
             return
-        self.now_ns, _, timer = heappop(self._heap)
+        due_ns, _, timer = heappop(self._heap)
+        self.now_ns = max(self.now_ns, due_ns)  # work that takes time makes timers late
         if timer.callback is not None:
             timer.callback()
 
@@ -71,7 +72,10 @@ class EpochClock:
     def __init__(self, node: SimNode, epoch: int) -> None:
         self._node, self._epoch = node, epoch
         self._time = node.cluster.time
-        self.monotonic_ns = self.boot_ns = self.cpu_ns = node.local_ns
+        self.monotonic_ns = self.boot_ns = node.local_ns
+
+    def cpu_ns(self) -> int:
+        return self._node.local_ns() - self._node.cpu_wait_ns
 
     def wall_ns(self) -> int:
         # Both clocks of a machine have the same rate. Only a step changes their difference.

@@ -30,7 +30,7 @@ from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import MACHINE_VERSION, Batch, Member
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.requests import PROPOSED_COMMANDS_MAX
-from raftstate.server.node.environment import Timing, World
+from raftstate.server.node.environment import ApplyTime, Timing, World
 from raftstate.server.node.files.applier import ApplierEvents, StateApplier
 from raftstate.server.node.peers.messages import Executed, Outcome, PeerBody, Rejected
 from raftstate.server.node.repair.integrity import Integrity
@@ -96,6 +96,8 @@ class SimNode:
         """Seconds of its clock per simulated second; changed by `set_clock_rate`."""
         self._rate_since_ns = self._local_then_ns = cluster.time.now_ns
         self.wall_offset_ns = 0
+        self.cpu_wait_ns = 0
+        """How long it has waited for a CPU while it applied entries."""
         self.paused = False
         self._inbox: list[tuple[int, PeerBody]] = []
         self._late: list[Callable[[], None]] = []
@@ -329,6 +331,8 @@ class SimCluster:
         """Limit for the committed entries that are given to the applier at once."""
         self.apply_delay_s = 0.0
         """How long a step of applying may wait on a node's slow disk soon after its start."""
+        self.apply_time: ApplyTime | None = None
+        """The time of each transaction on a node's loop. The whole world waits, as if it shared one CPU."""
         self.crashes_keep_writes = False
         """Whether a crash may keep the log's open transaction."""
         self.seed = seed

@@ -58,6 +58,13 @@ class SimState:
         """Whether applying takes long: it was opened recently, or its pages come from a slow disk."""
         return self._node.cluster.time.now_ns < self._cold_until_ns or bool(self._node.page_throttle.delay_s)
 
+    def spend_apply_time(self) -> None:
+        """See `SimCluster.apply_time`."""
+        cluster = self._node.cluster
+        if cluster.apply_time is not None:
+            cluster.time.now_ns += cluster.apply_time.took_ns
+            self._node.cpu_wait_ns += cluster.apply_time.waited_ns
+
     @contextmanager
     def write(self, budget: object = None) -> Iterator[BufferedTables]:
         node = self._node
@@ -126,6 +133,8 @@ class SimMachine(Machine):
     ) -> list[EntryResult]:
         if options and self._state.is_cold:
             raise LongApply
+        if options:
+            self._state.spend_apply_time()
         return super().apply(tables, entries, conf_states, **options)
 
 

@@ -130,14 +130,28 @@ def raftstate_server_proposals_forwarded_total(p: Parts) -> Found:
 
 @gauge()
 def raftstate_server_requests_held(p: Parts) -> Found:
-    """Requests at this node that wait for a leader."""
-    return len(p.driver.requests.held)
+    """Requests at this node that wait for a leader or for their turn. Gathered renewals don't count."""
+    return len(p.driver.requests.held) if p.driver.requests.needs_flush else 0
 
 
 @gauge()
 def raftstate_server_requests_held_bytes(p: Parts) -> Found:
-    """Memory used by requests that wait for a leader."""
-    return p.driver.requests.held.size_bytes
+    """Memory used by requests that wait for a leader or for their turn."""
+    return p.driver.requests.held.size_bytes if p.driver.requests.needs_flush else 0
+
+
+@histogram()
+def raftstate_server_admission_wait_duration_seconds(p: Parts) -> Found:
+    """Time from the arrival of a write, or a batch of them, until this node proposes or forwards it."""
+    return p.driver.requests.holds.wait_seconds.snapshot()
+
+
+@counter("reason")
+def raftstate_server_admission_held_seconds_total(p: Parts) -> Found:
+    """Time during which this node held writes back. The reasons are no_leader, forwarding, log_full,
+    apply_rate, contention and gathering.
+    """
+    return [((reason.value,), total_s) for reason, total_s in p.driver.requests.holds.totals_s().items()]
 
 
 @histogram()

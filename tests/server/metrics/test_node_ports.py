@@ -216,3 +216,11 @@ async def test_the_port_can_be_turned_off(tmp_path: Path) -> None:
         assert node.service.metrics_address == ""
     async with running(settings_in(tmp_path / "c", "127.0.0.1:0"), default_metrics=False) as node:
         assert node.service.metrics_address != ""
+
+
+@pytest.mark.parametrize(("given", "pauses"), [({}, True), ({"contention_pause": False}, False)])
+async def test_a_setting_switches_the_pause_for_contention_off(
+    tmp_path: Path, given: dict[str, bool], pauses: bool
+) -> None:
+    async with running(settings_in(tmp_path, "off").model_copy(update=given)) as node:
+        assert node.driver.requests.admission.pauses_for_contention is pauses

@@ -17,6 +17,7 @@ import pytest
 from chaos.invariants import Violation
 from chaos.sim.run import shrink as shrink_module
 from chaos.sim.run import simulation as simulation_module
+from chaos.sim.run.busy import BUSY_EVERY
 from chaos.sim.run.faults import KINDS, LASTING, SHAPES, Fault, cuts, plan
 from chaos.sim.run.operators import CROWD, CROWD_NS, Operators
 from chaos.sim.run.shrink import shrink
@@ -28,6 +29,7 @@ from chaos.sim.world.scrubbing import Scrubbing
 from raftstate.errors import InvariantError
 from raftstate.server.machine.sessions import Session
 from raftstate.server.machine.types import Answer
+from raftstate.server.node.consensus.holds import Hold
 from raftstate.server.node.consensus.pace import Pace
 from raftstate.server.node.consensus.requests import Requests
 
@@ -107,6 +109,17 @@ def test_without_faults_everything_is_acknowledged() -> None:
         outcomes
     )  # one answer in a hundred gets lost even without faults
     assert run.installed == {}
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("pauses", [True, False])
+def test_a_busy_run_gathers_renewals_and_pauses_for_contention(pauses: bool) -> None:
+    simulation = Simulation(BUSY_EVERY - 1, 10.0, [])
+    for node in simulation.cluster.nodes.values():
+        node.driver.requests.admission.pauses_for_contention = pauses
+    assert simulation.go().violation == ""
+    held_s = simulation.cluster.elect().driver.requests.holds.totals_s()
+    assert (held_s[Hold.GATHERING] > 0, held_s[Hold.CONTENTION] > 0) == (True, pauses)
 
 
 def test_every_kind_of_fault_has_a_handler_and_is_documented() -> None:

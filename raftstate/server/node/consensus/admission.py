@@ -28,6 +28,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Hashable
 
+from raftstate.server.node.consensus.holds import Hold
 from raftstate.server.node.environment import ApplyTime, Clock
 
 BATCH_NS = 6_000_000
@@ -89,6 +90,8 @@ class Admission:
         self._clock = clock
         self._has_followers = has_followers
         self._resume = resume
+        self.pauses_for_contention = True
+        """See `CPU_SHARE`."""
         self.has_readers = False
         """Set this whenever a node asks for a read index."""
         self._last_client: Hashable = object()
@@ -122,14 +125,14 @@ class Admission:
         shared_ns = min(max(BATCH_NS, int(self.apply_ns(OPERATIONS_WANTED))), SLOW_BATCH_NS)
         self._batch_ns = SOLE_BATCH_NS if now_ns >= self._sole_from_ns else shared_ns
 
-    def admit(self, work: int, ahead: int, now_ns: int) -> bool:
-        """Return whether a request may enter the log now, behind the work `ahead`. If so, count it."""
+    def hold(self, work: int, ahead: int, now_ns: int) -> Hold | None:
+        """Return why a request may not enter the log behind the work `ahead`. None: it may, and counts."""
         if not self._has_followers():
-            return ahead < OPERATIONS_ALONE
+            return None if ahead < OPERATIONS_ALONE else Hold.LOG_FULL
         if now_ns < self._pause_until_ns and not self._is_little(work):
             self._is_batch_waiting = True
             self._pause(self._pause_until_ns - now_ns)
-            return False
+            return Hold.CONTENTION
         ahead_ns = self.apply_ns(ahead)
         busy_ns = min(max(0, self._busy_until_ns - now_ns), ahead_ns)
         if self._is_little(ahead):
@@ -138,15 +141,15 @@ class Admission:
         elif self._is_draining or ahead_ns >= self._limit_ns(work):
             # The log is full. If a sample is overdue, it takes nothing until it is nearly empty.
             self._is_draining = self._drain_at_ns is not None and now_ns >= self._drain_at_ns
-            return False
+            return Hold.LOG_FULL
         elif busy_ns >= LOG_BATCHES * self._batch_ns:
             # The log has room, but work must not enter faster than it can be applied.
             self._pause(busy_ns - LOG_BATCHES * self._batch_ns)
-            return False
+            return Hold.APPLY_RATE
         if not self._is_little(work):
             self._is_batch_waiting = False
         self._busy_until_ns = now_ns + int(busy_ns + self.apply_ns(work))
-        return True
+        return None
 
     def apply_ns(self, work: int) -> float:
         """Return about how long it takes to apply this much work."""
@@ -194,7 +197,7 @@ class Admission:
         self._waited_ns = self._waited_ns * kept + time.waited_ns
         self._work = self._work * kept + work
         self._cost_ns = min(self._spent_ns / self._work, BATCH_NS / OPERATIONS_MIN)
-        if self._is_batch_waiting:
+        if self._is_batch_waiting or not self.pauses_for_contention:
             return
         pause_ns = min(time.took_ns - time.waited_ns, BATCH_NS) / CPU_SHARE - time.took_ns
         self._pause_until_ns = now_ns + int(pause_ns * min(1.0, self._contention() / CONTENTION_FULL))

@@ -30,6 +30,7 @@ from raftstate.server.machine.types import Code, EntryResult, Envelope, Fault, I
 from raftstate.server.node.consensus.admission import Admission
 from raftstate.server.node.consensus.backlog import Backlog
 from raftstate.server.node.consensus.entries import fill_entries, last_stamp
+from raftstate.server.node.consensus.holds import Hold, HoldMeter
 from raftstate.server.node.consensus.renewals import Gathering, renewed_leases
 from raftstate.server.node.consensus.request import RENEWALS, Request, Tally, size_of
 from raftstate.server.node.consensus.write_gate import Gate
@@ -99,6 +100,7 @@ class Requests:
         """Decides which writes are proposed here when disk space is low."""
         self.held = Backlog()
         """Requests that wait for a leader or for their turn."""
+        self.holds = HoldMeter(self._now_ns)
         self._gathering = Gathering(driver)
         self.proposed_commands_max = PROPOSED_COMMANDS_MAX
         self.admission = Admission(driver.world.clock, lambda: len(driver.applied.members) > 1, driver.turn)
@@ -185,6 +187,8 @@ class Requests:
         self.admission.note_client(queue, now_ns)
         if leases and self._may_propose():
             self._gathering.add(request, leases, is_first=not self.held)
+            if self._gathering.is_waiting:
+                self.holds.note(Hold.GATHERING)
         else:
             self._gathering.end()
         self.held.append(request)
@@ -231,10 +235,11 @@ class Requests:
     def flush(self) -> None:
         """Propose or forward the held requests, if there is a leader. Call it if `needs_flush`."""
         raft = self._raw.raft
-        if raft.state is Role.LEADER:
-            if self._may_propose():
-                self._propose(self._take_due(raft.uncommitted_bytes, self._in_log(), self.admission.admit))
-        elif raft.lead != NONE:
+        if self._may_propose():
+            self._propose(self._take_due(raft.uncommitted_bytes, self._in_log(), self.admission.hold))
+        elif raft.lead in (NONE, raft.id):
+            self.holds.note(Hold.NO_LEADER)
+        else:
             sent = [request for request in self._forwarded.values() if request.sent_to == raft.lead]
             size_bytes = sum([request.size_bytes for request in sent])
             for request in self._take_due(size_bytes, sent):
@@ -250,12 +255,12 @@ class Requests:
         Followers don't wait long for a replaced leader. So the rest is refused, rather than left unknown.
         """
 
-        def ends_in_time(work: int, ahead: int, _now_ns: int) -> bool:
-            return self.admission.apply_ns(ahead + work) <= REPLACED_NS_MAX / 3
+        def hold(work: int, ahead: int, _now_ns: int) -> Hold | None:
+            return None if self.admission.apply_ns(ahead + work) <= REPLACED_NS_MAX / 3 else Hold.LOG_FULL
 
         self._gathering.end()
         if self._may_propose() and any(request.forwarded or request.only_renews for request in self.held):
-            self._propose(self._take_due(self._raw.raft.uncommitted_bytes, self._in_log(), ends_in_time))
+            self._propose(self._take_due(self._raw.raft.uncommitted_bytes, self._in_log(), hold))
 
     def _not_leading(self) -> Rejected:
         known = self._driver.leadership.describe_leader()
@@ -278,22 +283,26 @@ class Requests:
         return [request for group in groups for request in group]
 
     def _take_due(
-        self, size_bytes: int, sent: Sequence[Request], admit: Callable[[int, int, int], bool] | None = None
+        self,
+        size_bytes: int,
+        sent: Sequence[Request],
+        hold: Callable[[int, int, int], Hold | None] | None = None,
     ) -> list[Request]:
         """Remove the held requests whose turn has come, and return them. `size_bytes` and `sent` are on
-        their way already. If nothing is, return at least one, unless all are too late. `admit`: a
-        leader's further limit, like `Admission.admit`.
+        their way already. If nothing is, return at least one, unless all are too late. `hold`: a
+        leader's further limit, like `Admission.hold`.
 
         A request is too late if it has less than twice the time left that the last one took. Those times vary
         widely, so its outcome might be unknown. It must also have waited for more than half of its time, or a
         single stall would refuse fresh writes.
         """
         bytes_max = PROPOSED_BYTES_WITH_LEASES_MAX if self._driver.applied.leases else PROPOSED_BYTES_MAX
-        commands_max = self.proposed_commands_max if admit else self.proposed_commands_max // 2
+        commands_max = self.proposed_commands_max if hold else self.proposed_commands_max // 2
         commands = sum([each.commands for each in sent])
         # Admission can't hold renewals back. If they counted, a steady flow of them would shut out the rest.
         work = sum([each.work for each in sent if not each.only_renews])
         taken: list[Request] = []
+        reason = None
         now_ns = self._now_ns()
         self.held.promote_overdue(now_ns)
         while (request := self.held.first()) is not None:
@@ -305,14 +314,17 @@ class Requests:
             # Renewals may exceed the limits, but only twofold, so that reads don't fall behind.
             may_exceed = request.only_renews and commands < 2 * self.proposed_commands_max
             if (has_many_bytes or has_many_commands) and not may_exceed:
-                break
-            if admit and not may_exceed and not admit(request.work, work, now_ns):
+                reason = Hold.LOG_FULL if hold else Hold.FORWARDING
+            elif hold and not may_exceed:
+                reason = hold(request.work, work, now_ns)
+            if reason is not None:
                 break
             taken.append(self.held.pop())
             request.work_ahead = work
             work += 0 if request.only_renews else request.work
             commands += request.commands
             size_bytes += request.size_bytes
+        self.holds.note(reason)
         return taken
 
     def _refuse_late(self, request: Request) -> None:
@@ -339,11 +351,14 @@ class Requests:
                     request.answer(refused(Code.RESOURCE_EXHAUSTED, message))
                 continue
             for request in group:
-                request.item = None
-                request.sent_to = raft.id
-                request.sent_ns = now_ns
+                self._note_sent(request, raft.id, now_ns)
             self.gate.left_bytes -= len(data)
             self._proposed[raft.raft_log.last_index()] = (raft.term, group)
+
+    def _note_sent(self, request: Request, to: int, now_ns: int) -> None:
+        request.item = None
+        request.sent_to, request.sent_ns = to, now_ns
+        self.holds.wait_seconds.observe_ns(now_ns - request.arrived_ns)
 
     def _admit(self, request: Request) -> bool:
         """Return whether the gate lets a request through. It may remove some commands of a batch."""
@@ -382,10 +397,9 @@ class Requests:
         )
         if not self._network.send(leader, forward):
             self.held.append(request)
+            self.holds.note(Hold.NO_LEADER)
             return
-        request.item = None
-        request.sent_to = leader
-        request.sent_ns = self._now_ns()
+        self._note_sent(request, leader, self._now_ns())
         self.tally.forwarded += 1
         self._forwarded[forward.id] = request
 
@@ -497,6 +511,8 @@ class Requests:
                     unknown("the leader that the write was sent to gave no answer, and was replaced")
                 )
         self.held.drop_closed()
+        if not self.held:
+            self.holds.note(None)
         self._forwarded = {
             key: request for key, request in self._forwarded.items() if request.reply is not None
         }
@@ -542,6 +558,7 @@ class Requests:
             if request.reply is not None:  # it was being proposed or forwarded when an error occurred
                 request.answer(unknown(reason))
         self.held.drop_closed()
+        self.holds.note(None)
         self._proposed.clear()
         self._forwarded.clear()
         self._deadlines.clear()

@@ -10,6 +10,7 @@ import pytest
 from chaos.sim.world.cluster import SimCluster
 from raftstate.server.machine.types import Batch, Item, LongApply
 from raftstate.server.node.consensus.admission import BATCH_NS, OPERATIONS_MIN, SLOW_BATCH_NS, Admission
+from raftstate.server.node.consensus.holds import Hold
 from raftstate.server.node.environment import ApplyTime
 from raftstate.server.node.peers.messages import Executed, Forward
 from tests.server.node.consensus.test_backlog import puts, renewal, submit
@@ -159,7 +160,7 @@ def test_neither_a_stall_nor_a_queue_opens_the_log():
     admission.note_commit(900 * MS, 0, 0)
     for _ in range(100):
         admission.note_commit(900 * MS, batch, 0)
-    assert not admission.admit(1, 3 * batch, 0)
+    assert admission.hold(1, 3 * batch, 0) is Hold.LOG_FULL
 
 
 @pytest.mark.parametrize(("waited_ms", "admits"), [(0, True), (3, False)])
@@ -168,8 +169,8 @@ def test_a_leader_that_waits_for_the_cpu_takes_one_batch_at_a_time(waited_ms, ad
     for _ in range(20):
         admission.note_commit(12 * MS, 0, 0)
         admission.note_apply(ApplyTime(6 * MS, waited_ms * MS), 200, 0)
-    assert admission.admit(200, 0, 100 * MS)
-    assert admission.admit(200, 200, 100 * MS) is admits
+    assert admission.hold(200, 0, 100 * MS) is None
+    assert admission.hold(200, 200, 100 * MS) is (None if admits else Hold.LOG_FULL)
 
 
 @pytest.mark.parametrize(
@@ -180,14 +181,14 @@ def test_a_leader_that_shares_its_cpus_leaves_time_to_the_followers(waited_ms, l
     admission = Admission(clock, lambda: True, lambda: resumed.append(True))
     for each_ms in [waited_ms] * 100 + [last_waited_ms]:
         admission.note_apply(ApplyTime(6 * MS, int(each_ms * MS)), 200, 0)
-    assert admission.admit(1, 0, 0), "a small write never waits for the pause"
+    assert admission.hold(1, 0, 0) is None, "a small write never waits for the pause"
     if pause_ms:
-        assert not admission.admit(200, 0, 0)
+        assert admission.hold(200, 0, 0) is Hold.CONTENTION
         clock.advance((pause_ms - 0.5) / 1e3)
         assert not resumed
         clock.advance(0.001)
         assert resumed
-    assert admission.admit(200, 0, pause_ms * MS)
+    assert admission.hold(200, 0, pause_ms * MS) is None
 
 
 @pytest.mark.parametrize(("waited_ms", "admits"), [(2, True), (3, False)])
@@ -196,9 +197,9 @@ def test_a_small_write_follows_a_batch_at_once_unless_cpus_are_very_short(waited
     for _ in range(100):
         admission.note_commit(4 * MS, 0, 0)
         admission.note_apply(ApplyTime(6 * MS, waited_ms * MS), 200, 0)
-    assert admission.admit(200, 0, 100 * MS)
-    assert not admission.admit(200, 200, 100 * MS)
-    assert admission.admit(1, 200, 100 * MS) is admits
+    assert admission.hold(200, 0, 100 * MS) is None
+    assert admission.hold(200, 200, 100 * MS) is Hold.LOG_FULL
+    assert admission.hold(1, 200, 100 * MS) is (None if admits else Hold.LOG_FULL)
 
 
 @pytest.mark.parametrize("work", [40, 100])
@@ -211,8 +212,8 @@ def test_small_writes_and_renewals_do_not_prolong_a_pause(work):
     for count in range(3):
         now_ns = count * 2 * applying.took_ns  # applying blocks the event loop for half of the time
         admission.note_apply(applying, work, now_ns)
-        assert admission.admit(1, 0, now_ns)
-        admitted.append(admission.admit(200, 1, now_ns))
+        assert admission.hold(1, 0, now_ns) is None
+        admitted.append(admission.hold(200, 1, now_ns) is None)
     assert admitted == [False, True, False]
 
 
@@ -221,8 +222,8 @@ def test_a_sole_client_keeps_the_disks_busy_although_cpus_are_short():
     for second in range(20):
         admission.note_client("bulk", second * 1_000 * MS)
         admission.note_apply(ApplyTime(6 * MS, 3 * MS), 200, 0)
-    assert admission.admit(512, 0, 0)
-    assert admission.admit(512, 512, 0)
+    assert admission.hold(512, 0, 0) is None
+    assert admission.hold(512, 512, 0) is None
 
 
 def test_lone_writes_leave_the_batch_as_it_is_and_a_stall_leaves_a_minimum():
