@@ -36,6 +36,10 @@ rare, and the end of the lock's lease is noticed without a watch.
 """
 WAITING_WATCHES_MAX = 100
 """How many watches a client uses to wait for locks."""
+REGISTRATIONS_WATCHED_MAX = 2
+"""How many watches a client uses for its registrations. The others poll. A node of 0.5.0 has only 10,000
+watches for 1,024 clients, and the programs' own watches need them more.
+"""
 
 EXPIRING_PUTS_MAX = 500
 """Further puts with a TTL wait without a lease. In a longer queue, leases would end before their puts."""
@@ -62,6 +66,7 @@ class Connections:
         self.expiring_puts = asyncio.Semaphore(EXPIRING_PUTS_MAX)
         self.holder_watches = asyncio.Semaphore(HOLDERS_WATCHED_MAX)
         self.waiter_watches = asyncio.Semaphore(WAITING_WATCHES_MAX)
+        self.registration_watches = asyncio.Semaphore(REGISTRATIONS_WATCHED_MAX)
         self._background: set[asyncio.Task[Any]] = set()
         self._finishing: set[asyncio.Task[Any]] = set()
         self._closing: asyncio.Task[None] | None = None

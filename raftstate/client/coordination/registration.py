@@ -1,21 +1,29 @@
-"""Registrations: a key that exists while a program runs, and that comes back after a loss."""
+"""Registrations: a key that exists while a program runs, and that comes back after a loss.
+
+A registration watches its key, and reads it only if something may have happened. Without a watch, it polls.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import math
+from contextlib import suppress
 from typing import Self
 
 import raftstate
 from raftstate._util.logs import get_logger
 from raftstate._util.sync_wrapper import AsyncClosing, UntilClosed, blocking, repr_of_async
+from raftstate.client.connection.engine import POSTGRES, SQLITE, engine_of
 from raftstate.client.coordination.lease import AsyncLease
 from raftstate.client.coordination.lock_queue import withdraw
 from raftstate.errors import (
     ClosedError,
+    DeadlineError,
     FailedPreconditionError,
     IndefiniteError,
     LeaseNotFoundError,
+    NoLeaderError,
+    OutOfRangeError,
     RaftstateError,
 )
 from raftstate.models.base.outages import OUTAGES
@@ -27,9 +35,9 @@ from raftstate.protocol.operations import Put
 from raftstate.protocol.types import Timeout
 
 POLL_S_MAX = 3.0
-"""A registration looks for its key three times in a TTL, and at least this often. It polls, because a node
-serves only 10,000 watches.
-"""
+"""Without a watch, a registration looks for its key three times in a TTL, and at least this often."""
+REFUSED_S = 60.0
+"""How long a registration polls after its watch was refused."""
 
 log = get_logger("raftstate.client")
 
@@ -61,6 +69,8 @@ class AsyncRegistration(AsyncClosing):
         """
         self._updates = 0
         """The number of running calls of `update`."""
+        # The watches of a database are polls, and more frequent ones.
+        self._polls_until_s = math.inf if engine_of(client.endpoints) in (POSTGRES, SQLITE) else 0
         self._task: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
@@ -137,22 +147,58 @@ class AsyncRegistration(AsyncClosing):
     async def _keep_registered(self) -> None:
         poll_s = min(self._ttl_ms / 1_000 / 3, POLL_S_MAX)
         logged: type[RaftstateError] | None = None
+        put_at = self._put_at
+        revision = int(put_at) if put_at < math.inf else 0
         while True:
-            await asyncio.sleep(poll_s)
+            await asyncio.sleep(poll_s)  # also before a watch, so that a program's start costs none
             try:
-                await self._restore()
+                if revision and self._is_unchanged(put_at):
+                    await self._watch_key(revision, put_at, poll_s)
+                put_at = self._put_at
+                revision = await self._restore()
                 logged = None
             except ClosedError:
                 return
             except RaftstateError as error:
+                revision = 0
                 # While the key may still be there, the lease reports an outage.
                 is_news = type(error) is not logged and not (self._has_key and isinstance(error, OUTAGES))
                 if is_news:
                     logged = type(error)
                     log.warning("a registered key can't be put back yet", key=self._key, error=error)
 
-    async def _restore(self) -> None:
-        """Put the key back if it is missing, or may lack its latest value."""
+    def _is_unchanged(self, put_at: float) -> bool:
+        """Return whether the lease is alive, and no put has followed the one at this revision."""
+        return put_at == self._put_at < math.inf and self._entered_lease()._is_alive
+
+    async def _watch_key(self, revision: int, put_at: float, poll_s: float) -> None:
+        """Wait until the key may have changed since a revision. Return at once if it can't be watched."""
+        watches = self._client._connected().registration_watches
+        if watches.locked() or boot_s() < self._polls_until_s:
+            return
+        async with watches:
+            watch = self._client.watch(self._key, start_revision=revision + 1)
+            try:
+                await watch.begin(poll_s)
+                # A watch that has lost its stream may be refused on the next, or meet a restored store.
+                creation = watch._creation
+                while watch._creation == creation and self._is_unchanged(put_at):
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(poll_s):
+                            await watch.next()
+                            return
+            except (OutOfRangeError, DeadlineError, NoLeaderError):
+                return  # the caller reads the key, and watches from there
+            except RaftstateError as error:
+                log.debug("a registered key can't be watched, so it is polled", key=self._key, error=error)
+                self._polls_until_s = boot_s() + REFUSED_S
+            finally:
+                await watch.close()
+
+    async def _restore(self) -> int:
+        """Put the key back if it is missing, or may lack its latest value. Return the revision of the check;
+        0: it must be repeated.
+        """
         put_at = self._put_at
         page = await self._client.range(self._key, self._key + b"\0", keys_only=True)
         had_key = self._has_key
@@ -166,6 +212,7 @@ class AsyncRegistration(AsyncClosing):
         elif is_settled and self._has_key and page.kvs and page.kvs[0].mod_revision < put_at:
             log.warning("a registered key may lack its latest value", key=self._key)
             await self._put_again(where(self._key).mod_revision == page.kvs[0].mod_revision)
+        return page.revision if is_settled else 0
 
     async def _put_again(self, condition: Compare) -> bool:
         """Put the latest value. Return whether the condition held."""

@@ -219,6 +219,11 @@ class AsyncWatch(HoldsClient, AsyncClosing):
         if self._watcher is not None:
             self._watcher.ask_for_progress()
 
+    @property
+    def _creation(self) -> int:
+        """A number that changes each time that the client asks a node to create this watch."""
+        return self._inbox.watch_id
+
     def _was_resumed(self) -> bool:
         """Return whether the events may have come over more than one stream."""
         return self._inbox.created > 1
