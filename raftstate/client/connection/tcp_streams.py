@@ -36,6 +36,10 @@ BUSY_OPEN_S = 2.5
 """The same once a port has worked. Then a silent one is more likely busy than behind a firewall, and gRPC
 would give the node even more work.
 """
+SLOW_STATUS_S, POSTPONE_S = 0.15, 10.0
+"""A TLS handshake costs a node as much as dozens of messages. So after a slow status, new streams use the
+gRPC connection, which is open already. They move to the port after a random time, when the rush is over.
+"""
 AVOID_S = 60.0
 """How long an unreachable port is left alone before the next attempt, at most."""
 
@@ -68,6 +72,7 @@ class TcpStreams:
         self._retrying: set[asyncio.Task[None]] = set()
         self._latency = Latency()
         self._has_opened = False
+        self._postponed_until = -POSTPONE_S
         self.is_firewalled = False
         """Whether the last attempt got no response at all. Then other ports may be behind the same
         firewall.
@@ -92,8 +97,15 @@ class TcpStreams:
         ):
             self._learn(address, response)
             if not request.wait_for_leader_ms:
-                self._latency.note(asked_at, loop.time())
+                self._note_latency(asked_at, loop.time())
         return response
+
+    def _note_latency(self, asked_at: float, now: float) -> None:
+        self._latency.note(asked_at, now)
+        # A distant node is always slow, and its streams must move some day.
+        may_postpone = self._certificates is not None and now > self._postponed_until + POSTPONE_S
+        if may_postpone and now - asked_at > SLOW_STATUS_S:
+            self._postponed_until = now + jitter(POSTPONE_S)
 
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
         """See `transport.Transport.stream`."""
@@ -103,10 +115,11 @@ class TcpStreams:
 
     def _usable_port(self, address: str, method: str) -> _StreamPort | None:
         """Return a node's port, unless it is avoided. Then test it again, if that is due."""
-        port = self._ports.get(address)
-        if port is None or (port not in self._avoided and not self.is_firewalled):
+        port, loop = self._ports.get(address), asyncio.get_running_loop()
+        if port is None or loop.time() < self._postponed_until:
+            return None
+        if port not in self._avoided and not self.is_firewalled:
             return port
-        loop = asyncio.get_running_loop()
         if self._avoided.get(port, 0.0) <= loop.time():
             self.avoid(port)
             retrying = loop.create_task(self._retry(port, address, method), name="raftstate-port-retry")
