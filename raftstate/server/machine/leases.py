@@ -33,9 +33,7 @@ from raftstate.server.machine.types import Code, Fault, exhausted, failed_precon
 from raftstate.server.machine.users import Keys, Rights
 
 DUE_AT_ONCE_MAX = 1_000
-"""The maximum number of leases that `Leases.due` returns. The leader proposes to end them before it asks
-again.
-"""
+"""The maximum number of leases that a leader proposes to end before it asks for more."""
 
 _EXAMINED_AT_ONCE_MAX = 2_000
 """The maximum number of entries that `Leases.due` examines in one call, about 3 ms. If many leases were
@@ -92,11 +90,15 @@ class Leases:
         for row_key, row in tables.scan(Table.HOT, LEASES_START, LEASES_END):
             id = read_lease_key(row_key)
             self._by_id[id] = Lease(id, *read_lease(row_key, row))
-        self._due = [(lease.due_ms, lease.id) for lease in self._by_id.values()]
+        self._due = self._new_heap()
         """A heap. No lease expires before the time in its entry, because a renewal does not update the
         entry.
         """
-        heapify(self._due)
+
+    def _new_heap(self) -> list[tuple[int, int]]:
+        heap = [(lease.due_ms, lease.id) for lease in self._by_id.values()]
+        heapify(heap)
+        return heap
 
     def __len__(self) -> int:
         return len(self._by_id)
@@ -143,8 +145,8 @@ class Leases:
             "lease",
         )
 
-    def due(self, clock_ms: int) -> list[int]:
-        """Return leases that have expired at `clock_ms`, oldest first, at most 1,000.
+    def due(self, clock_ms: int, count_max: int) -> list[int]:
+        """Return leases that have expired at `clock_ms`, oldest first, at most `count_max`.
 
         It examines at most 2,000 entries, including those of renewed leases. So there may be more expired
         leases even if it returns few; the next call continues. Another thread may apply meanwhile, but only
@@ -152,7 +154,7 @@ class Leases:
         """
         found: dict[int, int] = {}
         for _ in range(_EXAMINED_AT_ONCE_MAX):
-            if not self._due or self._due[0][0] > clock_ms or len(found) == DUE_AT_ONCE_MAX:
+            if not self._due or self._due[0][0] > clock_ms or len(found) == count_max:
                 break
             due_ms, id = heappop(self._due)
             lease = self._by_id.get(id)
@@ -200,6 +202,9 @@ class Leases:
         owner = "" if self.caller is None else self.caller.rights.user
         lease = self._by_id[id] = Lease(id, clock_ms, ttl_ms, 0, owner)
         heappush(self._due, (lease.due_ms, id))
+        if len(self._due) > 2 * len(self._by_id) + DUE_AT_ONCE_MAX:
+            # A follower never calls `due`, so it would keep an entry for each lease that has ever ended.
+            self._due = self._new_heap()
         self._note(_GRANTED, lease)
         return lease
 
@@ -244,8 +249,9 @@ class Leases:
             self._touched.add(new)
 
     def keys(self, tables: WriteTables, id: int) -> Iterator[bytes]:
-        """Yield the keys attached to a lease, in order. Gathered writes are flushed first."""
-        self.flush(tables)
+        """Yield the keys attached to a lease, in order. Its gathered writes are flushed first."""
+        if id in self._touched:
+            self.flush(tables)
         for row_key, row in tables.scan(Table.HOT, *attachments(id)):
             yield read_attachment(row_key, row)
 

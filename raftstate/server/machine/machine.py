@@ -23,7 +23,7 @@ from raftstate.server.machine.commands.items import Items
 from raftstate.server.machine.compaction import Sweeper
 from raftstate.server.machine.digest import BUCKETS, SumChanges, next_digest
 from raftstate.server.machine.keyspace import Keyspace
-from raftstate.server.machine.leases import Lease, Leases
+from raftstate.server.machine.leases import DUE_AT_ONCE_MAX, Lease, Leases
 from raftstate.server.machine.rows.hot_rows import (
     META_KEY,
     SUMS_KEY,
@@ -224,11 +224,11 @@ class Machine(Items):
         """How many leases there are."""
         return len(self._leases)
 
-    def expired_leases(self, clock_ms: int) -> list[int]:
+    def expired_leases(self, clock_ms: int, count_max: int = DUE_AT_ONCE_MAX) -> list[int]:
         """Return leases that have expired at lease clock `clock_ms`, oldest first, at most 1,000. A leader
         may propose to end them. Only one thread may call this; another may apply meanwhile.
         """
-        return self._leases.due(clock_ms)
+        return self._leases.due(clock_ms, min(count_max, DUE_AT_ONCE_MAX))
 
     def lease(self, id: int) -> Lease | None:
         """Return a lease, which the caller must not change; None: there is none. While another thread

@@ -228,7 +228,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a node forwards a write again when the connection to the leader breaks",
         Edit(
             "raftstate/server/node/consensus/requests.py",
-            "        request.item = None\n        request.sent_to = leader\n",
+            "        self._note_sent(request, leader, self._now_ns())\n",
             "        request.sent_to = leader\n",
         ),
         Edit(

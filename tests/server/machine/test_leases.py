@@ -221,20 +221,27 @@ def test_a_load_restores_the_leases() -> None:
     assert rig.write(revoke(1, 7))[1].deleted == 1
 
 
-def test_the_leases_that_are_due_longest_come_first_and_in_limited_numbers(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(leases, "DUE_AT_ONCE_MAX", 3)
+def test_the_leases_that_are_due_longest_come_first_and_in_limited_numbers() -> None:
     rig = Rig()
     rig.write(*(grant(id, id, 1_000 * id) for id in range(5, 0, -1)))
     assert rig.machine.expired_leases(2_000) == [1, 2]
-    assert rig.machine.expired_leases(9_000) == [1, 2, 3]
+    assert rig.machine.expired_leases(9_000, 3) == [1, 2, 3]
     rig.write(revoke(1, 2), renew(2, 1), lease_ms=500)
     # A lease that was revoked and granted again is listed once.
     rig.write(grant(3, 2, 4_500))
-    assert rig.machine.expired_leases(9_000) == [1, 3, 4]
+    assert rig.machine.expired_leases(9_000, 3) == [1, 3, 4]
     rig.write(*(revoke(id, id) for id in (1, 3, 4)))
     assert rig.machine.expired_leases(9_000) == rig.machine.expired_leases(9_000) == [2, 5]
+
+
+def test_a_follower_does_not_pile_up_ended_leases() -> None:
+    rig = Rig()
+    rig.write(grant(1, 1, 2_000))
+    for _ in range(10):
+        rig.write(
+            *(command for id in range(2, 250) for command in (grant(id, id, 1_000), revoke(500 + id, id)))
+        )
+    assert rig.machine.expired_leases(2_000) == [1]  # it would have to search through them first
 
 
 def test_answers_about_leases_are_repeated_from_the_session() -> None:

@@ -102,7 +102,7 @@ def run_batch(
     ):
         return _put_all(keyspace, checked, results)
 
-    for position, command in enumerate(batch.commands):
+    for position, command in enumerate(batch.commands[:]):  # a loop over the field itself is slower
         serial = command.serial
         if serial in results or serial < floor:
             pair_bytes, pair_count = _repeat(not_run, serial, results.get(serial), keyspace.revision, floor)

@@ -459,9 +459,11 @@ def _no_batch(raw: bytes) -> Fault:
 
 
 def _check_given_up(batch: CommandBatch) -> Fault | None:
+    if not batch.given_up:
+        return None
     if len(batch.given_up) > SESSION_WINDOW:
         return invalid(f"given_up may hold {SESSION_WINDOW} serials, got {len(batch.given_up)}", "given_up")
-    if batch.given_up and not batch.HasField("session"):
+    if not batch.HasField("session"):
         return invalid(
             f"given_up counts within a session, and there is none: got {len(batch.given_up)} serials",
             "given_up",

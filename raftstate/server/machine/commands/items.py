@@ -164,13 +164,16 @@ class Items:
         if isinstance(session, Fault):
             return session
         self._sessions.touch(session, self.lease_clock_ms, batch.floor)
-        fault = window_refusal(session, batch.given_up)
-        if fault is not None:
-            return fault
-        cancelled = give_up(session, batch.given_up, keyspace.revision)
-        result, ran = run_batch(keyspace, at, batch, checked, session)
+        cancelled = []
+        if batch.given_up:
+            fault = window_refusal(session, batch.given_up)
+            if fault is not None:
+                return fault
+            cancelled = give_up(session, batch.given_up, keyspace.revision)
+        result, stored = run_batch(keyspace, at, batch, checked, session)
         self._erase(keyspace, index)  # from the answers before this batch
-        stored = StoredAnswers(ran.serials, ran.revisions, cancelled + ran.answers)
+        if cancelled:
+            stored = StoredAnswers(stored.serials, stored.revisions, cancelled + stored.answers)
         if stored.serials or stored.answers:
             self._sessions.store(session, index, position, stored)
         return result

@@ -19,10 +19,10 @@ from raftstate.server.machine.types import (
     MACHINE_VERSION,
     CompactTo,
     Expire,
-    ExpireLease,
     GiveBirth,
     MoveTo,
 )
+from raftstate.server.node.consensus.expiry import Expiry
 from raftstate.server.raft.types import NONE
 
 if TYPE_CHECKING:
@@ -40,14 +40,6 @@ CHECK_NS = 250_000_000
 """The minimum time between two checks for the other proposals. Leases are checked with every heartbeat."""
 TICK_NS = 1_000_000_000
 """The interval between ticks of the lease clock, while there are leases or sessions."""
-LEASE_ENTRIES_MAX = 4
-"""The maximum number of unapplied entries that end leases. It keeps the log busy, but leaves most of it to
-clients.
-"""
-LEASE_KEYS_AT_ONCE_MAX = 2_000
-"""The maximum number of keys that one entry deletes by ending leases. A lease with more keys gets an entry of
-its own. For more keys, the applier needs a thread.
-"""
 FIRST_REVISION = 1
 """The revision of a store before its first write."""
 SAMPLES_MAX = 100
@@ -160,14 +152,15 @@ class Upkeep:
     def began_to_lead(self, now_ns: int) -> None:
         """Reset, because this node has become leader. `now_ns` is monotonic."""
         self._leads_since_ns = now_ns
+        self._expiry = Expiry(self._machine, self._propose)
         self._check_due_ns = self._tick_due_ns = 0
         # The index of the last proposal of each kind. Until it is applied, there is no other of its kind.
-        self._tick_index = self._leases_index = self._compaction_index = self._move_index = 0
+        self._tick_index = self._compaction_index = self._move_index = 0
 
     def check(self, now_ns: int, applied_index: int) -> None:
         """Propose what is due. Called with every heartbeat."""
-        if self._leases_index <= applied_index:
-            self._end_leases(now_ns)
+        if self._expiry.last_index <= applied_index:
+            self._expiry.begin_round(self._expiry_clock_ms(now_ns), now_ns)
         if now_ns < self._check_due_ns:
             return
         self._check_due_ns = now_ns + CHECK_NS
@@ -185,35 +178,14 @@ class Upkeep:
 
     def applied(self, now_ns: int, applied_index: int) -> None:
         """Make up for a missed check, or continue to end leases once the last such proposals are applied."""
+        ends_round = 0 < self._expiry.last_index <= applied_index
+        self._expiry.note_apply(self._applier.apply_time.took_ns, applied_index, now_ns)
         if self._is_check_missed:
             self._is_check_missed = False
             self.note_revision(now_ns)
             self.check(now_ns, applied_index)
-        elif 0 < self._leases_index <= applied_index:
-            self._end_leases(now_ns)
-
-    def _end_leases(self, now_ns: int) -> None:
-        self._leases_index = 0
-        clock_ms = self._expiry_clock_ms(now_ns)
-        due = deque(self._machine.expired_leases(clock_ms))
-        for _ in range(LEASE_ENTRIES_MAX):
-            if not due:
-                return
-            index = self._propose([ExpireLease(id, clock_ms) for id in self._take_leases(due)])
-            if index is None:
-                return  # the next check finds the rest again
-            self._leases_index = index
-
-    def _take_leases(self, due: deque[int]) -> list[int]:
-        """Remove from `due` the leases that one entry should end, at least one, and return them."""
-        taken = [due.popleft()]
-        keys = self._machine.lease_key_count(taken[0])
-        while due and len(taken) < BATCH_COMMANDS_MAX:
-            keys += self._machine.lease_key_count(due[0])
-            if keys > LEASE_KEYS_AT_ONCE_MAX:
-                break
-            taken.append(due.popleft())
-        return taken
+        elif ends_round:
+            self._expiry.begin_round(self._expiry_clock_ms(now_ns), now_ns)
 
     def _expiry_clock_ms(self, now_ns: int) -> int:
         """Return the time up to which leases and sessions may end now."""

@@ -24,10 +24,10 @@ from raftstate.server.machine.types import (
     MoveTo,
 )
 from raftstate.server.node.consensus import upkeep
+from raftstate.server.node.consensus.expiry import LEASE_KEYS_AT_ONCE_MAX
 from raftstate.server.node.consensus.upkeep import (
     GRACE_MS_MAX,
     GRACE_NS,
-    LEASE_KEYS_AT_ONCE_MAX,
     SAMPLES_MAX,
     RevisionAges,
 )
