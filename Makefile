@@ -242,9 +242,17 @@ site: $(VENV)/.site  ## Build the manual as a site with search, in site/.
 	@echo "to read it: $(PY) -m http.server --bind 127.0.0.1 --directory site 8000"
 
 # It takes all of the machine: what else runs there is in the figures, too.
-bench: $(VENV)/.peers  ## Measure beside etcd, Redis, SQLite, PostgreSQL and DBOS (some 40 minutes); write docs/evidence/performance.md and the README's figures.
+bench: $(VENV)/.peers  ## Measure beside etcd, Redis, SQLite, PostgreSQL and DBOS (over an hour); write docs/evidence/performance.md and the README's figures.
 	@$(PY) -m bench all --json bench/results.json
 	@$(PY) -m bench.plots
+	@$(PY) docs/generate.py
+
+# ARGS="--parts fleet,burst" measures and shows only those parts.
+.PHONY: record-fleet
+record-fleet: $(VENV)/.dev  ## Measure only a fleet beside etcd (25 minutes); write its section of docs/evidence/performance.md.
+	@mkdir -p out
+	@$(PY) -m bench fleet --parts all --runs 3 $(ARGS) --json out/fleet.json
+	@$(PY) -m bench.fleet.record out/fleet.json
 	@$(PY) docs/generate.py
 
 $(VENV)/.release: $(VENV)/.run

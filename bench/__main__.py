@@ -24,6 +24,8 @@
     python -m bench lag --rates 2000,4000,highest --cores 1 --peers etcd-batched
     python -m bench overload --runs 3
     python -m bench failover --times 25 --peers etcd
+    python -m bench fleet
+    python -m bench fleet --parts burst,expiry --runs 3 --against 23b75639
     python -m bench growth
     python -m bench recovery --megabytes 1024
     python -m bench large --keys 300000 --runs 3
@@ -47,6 +49,7 @@ from bench import (
     compare,
     durable,
     failover,
+    fleet,
     folder,
     follow,
     growth,
@@ -89,6 +92,7 @@ ALONE = {
     "lag": lag,
     "overload": overload,
     "failover": failover,
+    "fleet": fleet,
     "growth": growth,
     "recovery": recovery,
     "large": large,

@@ -1,8 +1,9 @@
-"""Measures everything that docs/evidence/performance.md shows, in one run of some 40 minutes.
+r"""Measures everything that docs/evidence/performance.md shows, in one run of over an hour.
 
 Run nothing else on the machine during that time. This only checks that all parts work:
 
-    python -m bench all --seconds 0.2 --runs 1 --times 1 --jobs 100 --memories 200 --large-keys 2000
+    python -m bench all --seconds 0.2 --runs 1 --times 1 --jobs 100 --memories 200 --large-keys 2000 \
+        --programs 20
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from bench import (
     compare,
     durable,
     failover,
+    fleet,
     idle,
     jobs,
     keys,
@@ -65,6 +67,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--jobs", type=positive_int, default=jobs.SIZES["jobs"], help="in each run of `jobs`")
     parser.add_argument("--memories", type=positive_int, default=10_000, help="how many `memory` searches")
     parser.add_argument("--large-keys", type=positive_int, default=KEYS_DEFAULT, help="the keys of `large`")
+    parser.add_argument("--programs", type=positive_int, default=fleet.PROGRAMS_DEFAULT, help="of `fleet`")
 
 
 def _parts(args: argparse.Namespace) -> Parts:
@@ -86,6 +89,7 @@ def _parts(args: argparse.Namespace) -> Parts:
         "large": _part(
             large, keys=args.large_keys, runs=runs, samples=math.ceil(large.SAMPLES_DEFAULT * seconds / 1.5)
         ),
+        "fleet": _part(fleet, programs=args.programs, runs=runs, parts="all"),
         # Last, because LangGraph, Django and the sync client stay in this process, and would slow the rest.
         "agents": _part(agents, seconds=seconds / 2, runs=runs),
         "sessions": _part(sessions, seconds=3 * seconds),
@@ -106,6 +110,7 @@ def _require_peers(parts: Parts) -> None:
         module, options = parts[name]
         module.systems(options.peers)
     durable.available_peers(parts["durable"][1])
+    fleet.available_peers(parts["fleet"][1])
     sessions.require_peers()
     memory.require_peers(parts["memory"][1])
     large.systems(parts["large"][1].systems)

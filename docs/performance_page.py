@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from figures import failover_ms, lag_ms, lag_rate, of_runs
+from fleet_section import fleet
 from large_sections import describe_runs, further_trials, large_store
 from text_blocks import prose, table
 
@@ -194,6 +195,8 @@ def measurements(results: dict[str, Any]) -> str:
     blocks += ["## How far followers are behind", *_lag(results["lag"], results["lag_one_core"])]
     for heading, part, blocks_of in sections:
         blocks += [f"## {heading}", *blocks_of(results[part])]
+    if "fleet" in results:
+        blocks += ["## A fleet of programs", *_own_run(results["fleet"]), *fleet(results["fleet"])]
     if "large" in results:
         blocks += ["## A large store", *_own_run(results["large"]), *large_store(results["large"])]
     if "large_trials" in results:

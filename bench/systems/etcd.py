@@ -234,13 +234,15 @@ def identity(name: str, folder: Path, peers: Mapping[str, str]) -> list[str]:
     ]
 
 
-def member_command(name: str, folder: Path, address: str, peers: Mapping[str, str]) -> list[str]:
+def member_command(
+    name: str, folder: Path, address: str, peers: Mapping[str, str], scheme: str = "http"
+) -> list[str]:
     """Return the command that runs a member, which serves clients at `address`."""
     return [
         "etcd",
         *identity(name, folder, peers),
-        f"--listen-client-urls=http://{address}",
-        f"--advertise-client-urls=http://{address}",
+        f"--listen-client-urls={scheme}://{address}",
+        f"--advertise-client-urls={scheme}://{address}",
         f"--listen-peer-urls=http://{peers[name]}",
         "--logger=zap",
     ]
