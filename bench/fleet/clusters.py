@@ -157,7 +157,8 @@ class _Etcd:
                 answer = await member.call("Maintenance/Status", rpc_pb2.StatusRequest(), 1)
                 status = rpc_pb2.StatusResponse.FromString(answer)
                 if status.leader == status.header.member_id:
-                    fields = {field.field_number: field.data for field in UnknownFieldSet(status)}
+                    unknown = UnknownFieldSet(status)
+                    fields = {unknown[at].field_number: unknown[at].data for at in range(len(unknown))}
                     found.append(Leader(status.header.raft_term, node, fields[_RAFT_INDEX]))
             await member.close()
         return found
