@@ -116,7 +116,7 @@ coverage: $(VENV)/.dev  ## Show that the tests of the core reach every branch of
 	@$(BIN)/coverage run -m pytest -q -m core tests/server/raft tests/proofs/transcripts $(ARGS)
 	@$(BIN)/coverage report
 
-chaos: $(VENV)/.dev  ## Cut off, kill and pause real nodes under load, and slow their disks, for some ten minutes; the reports are in out/.
+chaos: $(VENV)/.dev  ## Cut off, kill and pause real nodes under load, and slow their disks, for 10 to 15 minutes; the reports are in out/.
 	@$(PY) -m chaos run split-brain --seconds 60 --out out/split-brain
 	@$(PY) -m chaos run everything --seconds 60 --out out/everything
 	@$(PY) -m chaos run distance --seconds 15 --out out/distance
@@ -125,6 +125,7 @@ chaos: $(VENV)/.dev  ## Cut off, kill and pause real nodes under load, and slow 
 	@$(PY) -m chaos run folder --seconds 30 --out out/folder
 	@$(PY) -m chaos run models --seconds 30 --out out/models
 	@$(PY) -m chaos run discovery --seconds 135 --out out/discovery
+	@$(PY) -m chaos run fleet --seconds 135 --out out/fleet
 
 .PHONY: replays
 replays: $(VENV)/.all  ## Judge the ledgers of jobs under each edit and fault. Replay 3,000 random concurrent jobs on SQLite, and 200 each on three nodes and PostgreSQL (20 minutes).

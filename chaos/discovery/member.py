@@ -74,7 +74,8 @@ def _changes(token: int) -> Iterator[list[Put | Delete]]:
 
 
 @contextmanager
-def _tolerating_outages() -> Iterator[None]:
+def tolerating_outages() -> Iterator[None]:
+    """Log an error that an outage explains, and go on after the block."""
     try:
         yield
     except _PASSING_ERRORS as error:
@@ -123,13 +124,13 @@ class Member:
 
         def serve(name: bytes, stop: threading.Event) -> None:
             while not stop.is_set():  # entering can fail in an outage
-                with _tolerating_outages(), store.register(SERVICES + name, name, ttl=TTL_S):
+                with tolerating_outages(), store.register(SERVICES + name, name, ttl=TTL_S):
                     stop.wait()
 
         def lead() -> None:
             election = store.election(ELECTION, ttl=TTL_S)
             while True:
-                with _tolerating_outages(), election.campaign(b"%d" % self._number) as leadership:
+                with tolerating_outages(), election.campaign(b"%d" % self._number) as leadership:
                     token, fence = leadership.token, leadership.held()
                     for changes in _changes(token):
                         if not store.txn().when(fence).then(*changes).commit().succeeded:
@@ -153,14 +154,14 @@ class Member:
 
         async def serve(name: bytes) -> None:
             while True:
-                with _tolerating_outages():
+                with tolerating_outages():
                     async with store.register(SERVICES + name, name, ttl=TTL_S):
                         await asyncio.Future()
 
         async def lead() -> None:
             election = store.election(ELECTION, ttl=TTL_S)
             while True:
-                with _tolerating_outages():
+                with tolerating_outages():
                     # `async with` would cancel a former leader before its late write.
                     leadership = await election.campaign(b"%d" % self._number)
                     token, fence = leadership.token, leadership.held()

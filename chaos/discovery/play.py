@@ -9,13 +9,13 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
 
 import msgspec
 
 import raftstate
+from chaos.discovery.faults import node_fault
 from chaos.discovery.member import (
     ELECTION,
     MIRRORED,
@@ -29,7 +29,6 @@ from chaos.discovery.member import (
 )
 from chaos.discovery.verdict import RECOVERY_S_MAX, Look, Outage, Run, Write
 from chaos.live.released import ROOT
-from cluster.interface import around, between
 from cluster.local import LocalServices
 
 MEMBERS, SERVICES_EACH = 5, 10
@@ -152,34 +151,14 @@ class _Stage:
 
     @contextmanager
     def _fault(self, fault: str) -> Iterator[None]:
-        cluster, names = self._cluster, list(self._cluster.names)
-        nodes = self._draw.sample(names, 2) if fault.endswith("a majority") else names
-        match fault:
-            case "pause the elected member":
-                process = self._members.processes[self._elected()]
-                process.send_signal(signal.SIGSTOP)
+        if fault == "pause the elected member":
+            process = self._members.processes[self._elected()]
+            process.send_signal(signal.SIGSTOP)
+            yield
+            process.send_signal(signal.SIGCONT)
+        else:
+            with node_fault(self._cluster, fault, self._draw):
                 yield
-                process.send_signal(signal.SIGCONT)
-            case "kill a majority" | "kill all nodes":
-                for name in nodes:
-                    cluster.kill(name)
-                yield
-                with ThreadPoolExecutor() as pool:  # together, so that the heal is one moment
-                    list(pool.map(cluster.restart, nodes))
-            case "pause a majority":
-                for name in nodes:
-                    cluster.pause(name)
-                yield
-                for name in nodes:
-                    cluster.resume(name)
-            case "cut all links":
-                cluster.cut(between(names, names))
-                yield
-                cluster.heal()
-            case "cut off the leader":
-                cluster.cut(around(cluster.wait_for_leader(), names))
-                yield
-                cluster.heal()
 
     def _elected(self) -> int:
         """Wait until the elected member has written, and return its number."""

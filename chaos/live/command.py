@@ -17,6 +17,7 @@ import msgspec
 from chaos import recorded
 from chaos.arguments import positive_float, why_not_written
 from chaos.discovery import command as discovery
+from chaos.fleet import command as fleet
 from chaos.folder import command as shared_folder
 from chaos.history import write_history
 from chaos.live.freshness import NodeReads
@@ -44,7 +45,7 @@ hour.
 """
 HELP = "run real nodes under faults, and judge what their clients saw; exit 0: valid, 1: not, 2: unknown"
 LIST_HELP = "list the scenarios"
-_WITH_NOTES = {"folder": shared_folder, "models": models, "discovery": discovery}
+_WITH_NOTES = {"folder": shared_folder, "models": models, "discovery": discovery, "fleet": fleet}
 """These scenarios have a store, a load and a verdict of their own."""
 ABOUT: dict[str, str] = {name: each.help for name, each in SCENARIOS.items()} | {
     name: each.HELP for name, each in _WITH_NOTES.items()

@@ -1,0 +1,205 @@
+"""Runs the services on three nodes, changes their settings, and calls the roll after each fault."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import re
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from urllib.request import ProxyHandler, build_opener
+
+import msgspec
+
+import raftstate
+from chaos.discovery.faults import node_fault
+from chaos.discovery.member import TIMEOUT_S, tolerating_outages
+from chaos.fleet.member import ANSWERS, ROLL_CALL, SERVICES, SETTINGS, TTL_S, WRITTEN, Note, Written, lock_of
+from chaos.fleet.verdict import RECOVERY_S_MAX, Outage, Run, Stored
+from chaos.live.released import ROOT
+from cluster.local import LocalServices
+
+PROCESSES = 3
+_LONG_S = TTL_S + 2
+"""A lease that is not renewed ends within this time."""
+FAULTS = (
+    ("kill the leader", 2.0),
+    ("cut off the leader", _LONG_S),
+    ("kill all nodes", _LONG_S),
+    ("stop the leader", 0.0),
+    ("cut all links", 1.5),
+    ("pause the leader", _LONG_S),
+    ("stop all nodes", 0.0),
+)
+_REQUIRED_FAULTS = 3
+_CHANGE_PAUSE_S, _POLL_S = 1.0, 0.25
+_STATUS_CALLS = re.compile(r'(?m)^grpc_server_started_total\{.*grpc_method="Status".*\} (\S+)$')
+
+
+def play(folder: Path, *, seed: int, seconds: float, services: int, tell: Callable[[str], None]) -> Run:
+    """Play the faults in turns until time is up, and the first three in any case."""
+    run = Run(seed, services)
+    with closing(LocalServices(folder / "nodes")) as cluster:
+        cluster.start()
+        url = "raftstate://" + ",".join(cluster.endpoints.values())
+        with raftstate.connect(url, timeout=TIMEOUT_S) as store:
+            try:
+                stage = _Stage(cluster, store, run)
+                with ExitStack() as members:
+                    for number in range(PROCESSES):
+                        members.enter_context(_member(url, folder, number, run))
+                    stage.play(seconds, tell)
+                pairs = store.scan(prefix=WRITTEN)
+                run.stored = {pair.key.decode(): Stored(pair.mod_revision, pair.version) for pair in pairs}
+            except (raftstate.RaftstateError, OSError) as error:
+                run.errors.append(f"the run broke off: {error!r}")
+    # The part after the last newline is empty, or was being written at the kill.
+    lines = (line for file in folder.glob("*.jsonl") for line in file.read_bytes().split(b"\n")[:-1])
+    run.notes += map(msgspec.json.Decoder(Note).decode, lines)
+    return run
+
+
+@contextmanager
+def _member(url: str, folder: Path, number: int, run: Run) -> Iterator[None]:
+    services = map(str, range(number, run.services, PROCESSES))
+    command = [sys.executable, "-m", "chaos.fleet.member", url, str(folder / f"{number}.jsonl"), *services]
+    with (
+        (folder / "members.log").open("ab") as log,
+        subprocess.Popen(command, stdin=subprocess.PIPE, stderr=log, cwd=ROOT) as process,
+    ):
+        try:
+            yield
+        finally:
+            process.kill()
+            if process.wait() != -signal.SIGKILL:
+                run.errors.append(f"member {number} ended with exit code {process.returncode}")
+
+
+class _Stage:
+    """Makes the outages, and adds them to a run."""
+
+    def __init__(self, cluster: LocalServices, store: raftstate.Client, run: Run) -> None:
+        self._cluster = cluster
+        self._store = store
+        self._run = run
+        self._draw = random.Random(run.seed)
+        self._changes = itertools.count()
+        self._metrics = {node.name: node.metrics_address for node in store.status() if not node.error}
+        self._registry: set[tuple[str, int]] = set()
+        numbers = range(run.services)
+        self._roll = {f"service {number}" for number in numbers}
+        self._roll |= {f"lock {lock}" for lock in map(lock_of, numbers) if lock}
+
+    def play(self, seconds: float, tell: Callable[[str], None]) -> None:
+        self._wait_for_start()
+        tell(f"{self._run.services} services run")
+        end_s = time.monotonic() + seconds
+        with self._changing_settings():
+            for count, (fault, length_s) in enumerate(itertools.cycle(FAULTS)):
+                if count >= _REQUIRED_FAULTS and time.monotonic() > end_s:
+                    break
+                tell(f"{fault}, for {length_s:g} s")
+                self._run.outages.append(self._outage(fault, length_s))
+                if self._run.outages[-1].absent:
+                    break
+        # A service that answers has had every change delivered.
+        self._require_all("at the end")
+
+    def _wait_for_start(self) -> None:
+        end_s = time.monotonic() + 2 * TIMEOUT_S
+        while len(self._registry) < self._run.services:
+            if time.monotonic() > end_s:
+                raise TimeoutError(f"only {len(self._registry)} services registered at the start")
+            time.sleep(_POLL_S)
+            self._registry = self._read_registry()
+        self._require_all("at the start")
+
+    def _require_all(self, when: str) -> None:
+        absent = self._call_roll()
+        if absent:
+            self._run.errors.append(f"{when}, {len(absent)} did not answer, such as {absent[0]}")
+
+    def _outage(self, fault: str, length_s: float) -> Outage:
+        time.sleep(self._draw.uniform(0, _CHANGE_PAUSE_S))
+        term, calls, began_s = self._term(), self._status_calls(), time.monotonic()
+        with node_fault(self._cluster, fault, self._draw) as ended:
+            time.sleep(length_s)
+        healed_s = time.monotonic()
+        absent = self._call_roll()
+        back_s = time.monotonic() - healed_s
+        time.sleep(max(0, _LONG_S - back_s))
+        before, self._registry = self._registry, self._read_registry()
+        # A restarted node counts from 0.
+        earlier_calls = sum(count for node, count in calls.items() if node not in ended)
+        return Outage(
+            fault=fault,
+            began_s=began_s,
+            ended_s=time.monotonic(),
+            no_majority_s=0 if fault.endswith("the leader") else round(healed_s - began_s, 2),
+            back_s=round(back_s, 2),
+            absent=absent,
+            unregistered=sorted(key for key, _ in before - self._registry),
+            elections=self._term() - term,
+            status_calls=sum(self._status_calls().values()) - earlier_calls,
+        )
+
+    def _call_roll(self) -> list[str]:
+        """Wait until each service, and a holder of each lock, has written. Return those that have not."""
+        end_s, revision = time.monotonic() + RECOVERY_S_MAX, self._change(ROLL_CALL)
+        while True:
+            # A service names the call that it answers. A holder's write is empty.
+            answers = (
+                pair
+                for pair in self._store.scan(prefix=ANSWERS)
+                if int(pair.value or pair.mod_revision) >= revision
+            )
+            absent = self._roll - {pair.key.decode().removeprefix(ANSWERS) for pair in answers}
+            if not absent or time.monotonic() > end_s:
+                return sorted(absent)
+            time.sleep(_POLL_S)
+
+    def _change(self, value: bytes) -> int:
+        key = f"{SETTINGS}{next(self._changes)}"
+        revision = self._store.put(key, value).revision
+        self._run.notes.append(Written(key, revision))
+        return revision
+
+    @contextmanager
+    def _changing_settings(self) -> Iterator[None]:
+        stop = threading.Event()
+
+        def keep_changing() -> None:
+            while not stop.wait(_CHANGE_PAUSE_S):
+                with tolerating_outages():
+                    self._change(b"")
+
+        with ThreadPoolExecutor() as pool:
+            changing = pool.submit(keep_changing)
+            try:
+                yield
+            finally:
+                stop.set()
+            changing.result()
+
+    def _read_registry(self) -> set[tuple[str, int]]:
+        """A key that was lost and put back has another create revision."""
+        return {(pair.key.decode(), pair.create_revision) for pair in self._store.scan(prefix=SERVICES)}
+
+    def _term(self) -> int:
+        return max(node.term for node in self._store.status())
+
+    def _status_calls(self) -> dict[str, int]:
+        calls = {}
+        for node, address in self._metrics.items():
+            with build_opener(ProxyHandler({})).open(
+                f"http://{address}/metrics", timeout=TIMEOUT_S
+            ) as answer:
+                calls[node] = round(sum(map(float, _STATUS_CALLS.findall(answer.read().decode()))))
+        return calls
