@@ -20,6 +20,7 @@ from pydantic_core import PydanticCustomError
 
 from raftstate._util.address import ADDRESS_FORM, NAME_FORM, NAME_PATTERN, is_loopback, split_address
 from raftstate.errors import ConfigError
+from raftstate.protocol.limits import CLIENT_MEMORY_BYTES_DEFAULT
 
 ENV_PREFIX = "RAFTSTATE_"
 METRICS_PORT_OFFSET = 200
@@ -267,6 +268,11 @@ class NodeSettings(_Section):
     refuses puts, transactions with puts, and new leases. None: state_map_bytes less a reserve of an eighth
     (at most 1 GiB). Replacing rows needs that reserve temporarily.
     """
+    client_memory_bytes: int = Field(default=CLIENT_MEMORY_BYTES_DEFAULT, ge=128 << 20)
+    """The most memory that the streams of all clients may hold together, in bytes. It allows one stream for
+    each 32 KiB, and a client has up to three. If requests and unread answers exceed it, the node closes the
+    streams that hold most, and their clients try again.
+    """
     log_margin_entries: int = Field(default=50_000, ge=1)
     """How many log entries before the last checkpoint are kept for followers that were away. A follower that
     is further behind gets a snapshot. Starting does not wait for these entries: the node verifies them while
@@ -285,6 +291,10 @@ class NodeSettings(_Section):
     plus 1 KiB. This takes a few percent of a processor. 0: no regular checks. The node then still verifies
     the log entries that it skipped at its start, and checks its files if another node finds its snapshot
     damaged.
+    """
+    contention_pause: bool = True
+    """Whether a leader that is short of CPU pauses between large batches of writes, so that followers on the
+    same CPUs keep up. Without the pause, bulk writes may be faster, and the followers' lag may be higher.
     """
     log_level: LogLevel = "info"
     """Lowest level that is logged: debug, info, warning or error."""
