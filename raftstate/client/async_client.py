@@ -221,7 +221,9 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         )
         return (await self._read(RANGE, request, None)).header.revision
 
-    def mirror(self, prefix: Key, *, max_lag_ms: int | None = None) -> AsyncMirror:
+    def mirror(
+        self, prefix: Key, *, max_lag_ms: int | None = None, check_ms: int | None = None
+    ) -> AsyncMirror:
         """Return an in-memory copy of all pairs under a prefix, which follows the store.
 
             async with store.mirror(prefix="config/") as config:
@@ -230,6 +232,9 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         Args:
             prefix: the keys' prefix ("": every key). The copy's keys don't include it.
             max_lag_ms: the maximum age at which the copy may still be read; None: any age.
+            check_ms: the time between two checks of the copy's age; None: 100. Each check is a linearizable
+                read. With a longer time, changes arrive just as soon, but `staleness_ms` is higher. A fourth
+                of `max_lag_ms` takes its place if that is shorter.
 
         Returns:
             See `raftstate.AsyncMirror`.
@@ -239,7 +244,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             UnimplementedError: the store is an etcd.
         """
         require_history(self.endpoints, "tell a mirror how old it is; watch it")
-        return AsyncMirror(self, prefix, max_lag_ms)
+        return AsyncMirror(self, prefix, max_lag_ms, check_ms)
 
     def lock(
         self, name: Key, *, ttl: float | timedelta = TTL_S_DEFAULT, timeout: float | timedelta | None = None

@@ -23,7 +23,8 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from raftstate.client.api.kv import KvCalls
-from raftstate.client.watch.mirror import DRIFT, now_ns
+from raftstate.client.watch.checks import now_ns
+from raftstate.client.watch.mirror import DRIFT
 from raftstate.encryption import key_rows
 from raftstate.encryption.key_rows import END, FORGOTTEN, KEYS, ROOT, START, SWEPT, Phase, Root, StoredKey
 from raftstate.encryption.keyring import KEY_BYTES, Keyring

@@ -3,7 +3,7 @@
 A mirror scans the prefix at one revision and watches it from there. To measure its age, it regularly asks for
 the store's latest revision with a linearizable read. Once the copy has reached that revision, it includes
 every write acknowledged before the question. So its age is at most the time since the question, measured by
-this machine's clock alone, whichever nodes answered.
+this machine's clock alone, whichever nodes answered. One client's mirrors share these questions (`checks`).
 
 The events of one revision may come in several messages. So the mirror holds them back until the watch has
 passed their revision, and asks the node for its progress if that has not come with them.
@@ -13,11 +13,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import sys
-import time
 from collections import deque
 from collections.abc import ItemsView, Iterator, Mapping, ValuesView
 from datetime import timedelta
+from functools import partial
 from typing import Self
 
 import raftstate
@@ -25,6 +24,7 @@ from raftstate._util.logs import get_logger
 from raftstate._util.sync_wrapper import AsyncClosing, UntilClosed, blocking, direct, repr_of_async
 from raftstate.client.connection.leader import backoff_s
 from raftstate.client.scan import Pages
+from raftstate.client.watch.checks import now_ns as now_ns
 from raftstate.client.watch.inbox import WatchEvent
 from raftstate.client.watch.pairs import MirrorSnapshot, Pairs, Values
 from raftstate.client.watch.watch import BEHIND_S, AsyncWatch
@@ -43,22 +43,13 @@ from raftstate.protocol.types import Timeout
 from raftstate.protocol.waiting import confirming, wait_for_event
 
 PERIOD_S = 0.1
-"""The longest time between two questions for the latest revision."""
+"""The default time between two questions for the latest revision."""
 PERIODS = 4
 """At least this many questions fit into `max_lag_ms`, so that one slow answer does not make reads fail."""
 DRIFT = 1.12
 """Safety factor for the local clock: while it is being adjusted, it may run up to 8 % slow."""
 
 log = get_logger("raftstate.client")
-
-_CLOCK = getattr(time, "CLOCK_BOOTTIME", None)
-
-
-def now_ns() -> int:
-    """Return the time of a clock that keeps running while the machine sleeps, if there is one."""
-    if sys.platform == "win32" or _CLOCK is None:
-        return time.monotonic_ns()
-    return time.clock_gettime_ns(_CLOCK)
 
 
 class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
@@ -75,14 +66,20 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
     With `max_lag_ms`, reads raise `DeadlineError` when the copy may be older than that.
     """
 
-    def __init__(self, client: raftstate.AsyncClient, prefix: Key, max_lag_ms: int | None) -> None:
+    def __init__(
+        self, client: raftstate.AsyncClient, prefix: Key, max_lag_ms: int | None, check_ms: int | None = None
+    ) -> None:
         self._client = client
         limits.prefix_interval(prefix)  # raises if it is not a valid prefix
         self._prefix = limits.encode_text(prefix, "prefix")
         if max_lag_ms is not None:
             limits.check_count(max_lag_ms, "max_lag_ms", 1, limits.LAG_MS_MAX)
         self._max_lag_ms = max_lag_ms
-        self._period_s = PERIOD_S if max_lag_ms is None else min(PERIOD_S, max_lag_ms / 1_000 / PERIODS)
+        self._period_s = PERIOD_S
+        if check_ms is not None:
+            self._period_s = limits.check_count(check_ms, "check_ms", 1, limits.LAG_MS_MAX) / 1_000
+        if max_lag_ms is not None:
+            self._period_s = min(self._period_s, max_lag_ms / 1_000 / PERIODS)
         self._pairs = Pairs({}, 0)
         self._changed_at = 0
         """The pairs have not changed since this revision."""
@@ -99,6 +96,8 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
         """Set when the revision or the age has changed, or the mirror stops following."""
         self._sync_requested = asyncio.Event()
         """Set when somebody waits for the next question."""
+        self._check_after_ns = 0
+        """Only a question that is asked after this time is of use."""
 
     def __repr__(self) -> str:
         latest = self._pairs.latest
@@ -211,7 +210,7 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
         try:
             async with asyncio.timeout(timeout_s):
                 while self._current_as_of_ns is None or self._current_as_of_ns < called_ns:
-                    self._sync_requested.set()
+                    self._request_check(called_ns)
                     self._changed.clear()
                     await self._changed.wait()
         except TimeoutError:
@@ -265,6 +264,10 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
                 " has entered it"
             )
 
+    def _request_check(self, after_ns: int) -> None:
+        self._check_after_ns = max(self._check_after_ns, after_ns)
+        self._sync_requested.set()
+
     def _problem_text(self) -> str:
         return "" if self._problem is None else f": {self._problem.message}"
 
@@ -278,6 +281,7 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
         self._replaced_at, self._needs_load = self.revision, False
         self._pairs, self._changed_at = Pairs(pairs, scan.revision), scan.revision
         self._current_as_of_ns = asked_ns
+        self._check_after_ns = now_ns()  # an earlier answer may name a revision that a database has lost
         self._changed.set()
 
     async def _follow(self) -> None:
@@ -292,10 +296,8 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
                 self._watch = self._client.watch(prefix=self._prefix, start_revision=self.revision + 1)
                 events: deque[WatchEvent] = deque()
                 while True:
-                    events += await self._watch.news(self.revision)
+                    events += await self._news(self._watch, holds_events=bool(events))
                     self._apply_events(events, self._watch.revision)
-                    if events:
-                        self._watch.ask_for_progress()
                     attempt = 0
             except ClosedError:
                 return
@@ -306,6 +308,17 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
                     log.warning("a mirror can't follow the store; retrying", prefix=self._prefix, error=error)
                 await asyncio.sleep(backoff_s(attempt))
                 attempt += 1
+
+    async def _news(self, watch: AsyncWatch, *, holds_events: bool) -> list[WatchEvent]:
+        if not holds_events:
+            return await watch.news(self.revision)
+        watch.ask_for_progress()
+        # A busy stream drops that request. A check repeats it, but the next one may be far off.
+        timer = asyncio.get_running_loop().call_later(PERIOD_S, self._request_check, now_ns())
+        try:
+            return await watch.news(self.revision)
+        finally:
+            timer.cancel()
 
     def _apply_events(self, events: deque[WatchEvent], revision: int) -> None:
         """Take out and apply the events up to a revision that has arrived whole."""
@@ -322,27 +335,29 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
 
     async def _measure(self) -> None:
         """Ask for the latest revision again and again, and note when the copy has reached it."""
+        ask = partial(self._client._latest_revision, self._prefix)
         while True:
             self._sync_requested.clear()
-            asked_ns, pairs = now_ns(), self._pairs
+            pairs = self._pairs
             try:
-                latest = await self._client._latest_revision(self._prefix)
+                check = await self._client._connected().mirror_checks.after(self._check_after_ns, ask)
             except ClosedError:
                 return
             except RaftstateError as error:  # the copy's age grows, so readers notice
                 self._problem = error
-                await asyncio.sleep(self._period_s)
+                await asyncio.sleep(min(self._period_s, PERIOD_S))
                 continue
-            while self._pairs is pairs and (self._needs_load or self.revision < latest):
+            while self._pairs is pairs and (self._needs_load or self.revision < check.revision):
                 if self._watch is not None:
                     self._watch.ask_for_progress()
                 self._changed.clear()
                 await wait_for_event(self._changed, BEHIND_S)
             if self._pairs is not pairs:  # the new copy has its own age
                 continue
-            self._current_as_of_ns, self._problem = asked_ns, None
+            self._current_as_of_ns, self._problem = check.asked_ns, None
+            self._check_after_ns = max(self._check_after_ns, check.asked_ns)
             self._changed.set()
-            await wait_for_event(self._sync_requested, self._period_s)
+            await wait_for_event(self._sync_requested, check.pause_s(self._period_s))
 
 
 class Mirror(UntilClosed[AsyncMirror], Mapping[Key, bytes]):
