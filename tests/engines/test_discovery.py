@@ -10,7 +10,7 @@ import pytest
 
 import raftstate
 from raftstate._util.loop_calls import Call
-from raftstate.client.coordination import registration
+from raftstate.client.coordination import lock_queue, registration
 from raftstate.client.txn import AsyncTxn
 from raftstate.client.watch import stream
 from raftstate.protocol import waiting
@@ -18,7 +18,7 @@ from tests.models.test_engines import engines  # noqa: F401 - a fixture
 from tests.support.etcd_server import needs_etcd
 from tests.support.postgres_server import ON_POSTGRES
 from tests.support.stores import emptied
-from tests.support.waiting import until
+from tests.support.waiting import until, until_async
 
 WITH_MIRRORS = [
     pytest.param("sqlite", marks=pytest.mark.sqlite),
@@ -299,3 +299,29 @@ async def test_a_registration_repeats_an_update_whose_outcome_is_unknown(
         repaired = await store.get("s")
         await registered._restore()
         assert (repaired.value, await store.get("s")) == (b"last", repaired)
+
+
+async def test_a_handover_in_a_long_queue_reads_only_its_head(url, connect_options, monkeypatch):
+    monkeypatch.setattr(lock_queue, "LONG_QUEUE", 1)
+    monkeypatch.setattr(lock_queue, "HEAD_KEYS", 3)
+    read, sizes = lock_queue.LockQueue.read, []
+
+    async def counted(*arguments, **options):
+        pairs, revision = await read(*arguments, **options)
+        sizes.append(len(pairs))
+        return pairs, revision
+
+    async with raftstate.connect_async(url, **connect_options) as store:
+        await store.lock("a/b", ttl=600).acquire()  # its key lies among the others, and is older
+        monkeypatch.setattr(lock_queue.LockQueue, "read", counted)
+        waiters = []
+        for _ in range(7):
+            waiters.append(asyncio.create_task(store.lock("a", ttl=600).acquire()))
+            await until_async(lambda: len(sizes) == len(waiters))
+        waiters.pop(4).cancel()  # the next one is far from the head
+        await until_async(lambda: len(sizes) == 8)
+        while waiters:
+            lock = await waiters.pop(0)
+            assert not any(each.done() for each in waiters)
+            await lock.release()
+        assert sizes == [1, 2, 3, 4, 5, 6, 7, 6]

@@ -4,6 +4,9 @@ Each contender puts a key `name/<lease id>` under a lease of its own. The key wi
 has the turn. Every other contender watches only the key just before its own, so the end of a turn wakes just
 one of them. The create revision is the fencing token, which grows from turn to turn.
 
+Lease ids are random, so a contender reads the queue's keys once to find the one before it. When that one has
+gone from a long queue, the contender reads only the oldest keys.
+
 A turn is lost when somebody deletes the key or when its lease ends. A client also treats it as lost when it
 can't be sure any more: when the time to live has passed since it sent the last renewal.
 
@@ -58,6 +61,10 @@ POLL_S = 1.0
 _RETRYABLE = (NoLeaderError, DeadlineError)
 """Errors after which a read is repeated as long as the lease lives."""
 
+LONG_QUEUE = 100
+"""With more contenders than this, it costs less to let the store sort them."""
+HEAD_KEYS = 8
+
 _ID_DIGITS = 16
 _NAME_BYTES_MAX = limits.KEY_BYTES_MAX - 1 - _ID_DIGITS
 
@@ -95,6 +102,17 @@ class LockQueue:
         scan = client.scan(self.first, self.end, keys_only=keys_only)
         pairs = [pair async for pair in scan if pair.key in self]
         return sorted(pairs, key=position), scan.revision or 0
+
+    async def read_up_to(self, client: AsyncClient, key: bytes) -> tuple[list[KeyValue], int]:
+        """Like `read` without values, but it may leave out the pairs behind a key that is near the head."""
+        with contextlib.suppress(ResourceExhaustedError):  # too many keys to sort
+            page = await client.range(
+                self.first, self.end, sort="create", limit=HEAD_KEYS, keys_only=True, skip_count=True
+            )
+            pairs = sorted((pair for pair in page if pair.key in self), key=position)
+            if any(pair.key == key for pair in pairs):
+                return pairs, page.revision
+        return await self.read(client, keys_only=True)
 
 
 def position(pair: KeyValue) -> tuple[int, bytes]:
@@ -219,9 +237,14 @@ class Turn:
             await _cancel_all(turn, ended)
 
     async def _until_first(self, deadline: Deadline, at_once: bool) -> None:
+        is_long = False
         while True:
             try:
-                pairs, revision = await self._queue.read(self._client, keys_only=True)
+                if is_long:
+                    pairs, revision = await self._queue.read_up_to(self._client, self.key)
+                else:
+                    pairs, revision = await self._queue.read(self._client, keys_only=True)
+                    is_long = len(pairs) > LONG_QUEUE
             except (*_RETRYABLE, OutOfRangeError):
                 continue  # retry as long as the lease lives
             places = [pair.key for pair in pairs if pair.create_revision <= self.token]
