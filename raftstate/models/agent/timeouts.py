@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+import math
+import random
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from typing import cast
 
@@ -23,16 +25,18 @@ from raftstate.models.base import records
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.middleware import send
 from raftstate.models.base.names import map_in_batches
-from raftstate.models.base.scan import scan
+from raftstate.models.base.scan import read_keys, scan
 from raftstate.models.base.store import Row, Store, Timeout
 from raftstate.protocol.operations import Delete
 
 log = hiding_logger("raftstate.models.agents")
 
 LOOK_S = 10.0
-"""How often a worker looks for new timeouts. It fires those that it has seen on time, unless another one
-is refused.
+"""How late a worker may learn of a new timeout. A worker on duty fires those that it has seen on time, unless
+another one is refused.
 """
+_POLLS = 6
+"""How often a worker polls after its watch has ended. While agents are busy, polls cost less than events."""
 _PAUSE_S_MIN = 0.05
 
 
@@ -77,34 +81,73 @@ async def after_timeouts(
         yield agent
 
 
-async def keep_firing(store: Store) -> None:
-    """Fire timeouts as they become due. This ends if the client may not read agents."""
+async def keep_firing(store: Store, is_on_duty: Callable[[], bool]) -> None:
+    """Fire timeouts as they become due. This ends if the client may not read agents.
+
+    The few workers on duty poll. The others are needed only if those lack a right or a key. So they fire
+    late, and use a watch while no timeout is near.
+    """
+    polls_left = 0
     while True:
+        polls_left -= 1
         try:
-            left_s = await _fire_until_next(store)
+            next_ms, revision = await _fire_until_next(store)
         except PermissionDeniedError:  # a worker's role often has only its queue
             return
         except RaftstateError as error:  # no agent may end a worker
             log.debug("timeouts are not fired now: %s", error)
-            left_s = LOOK_S
-        await asyncio.sleep(min(LOOK_S, max(_PAUSE_S_MIN, left_s)))
+            next_ms, revision = math.inf, 0
+        if is_on_duty():
+            await asyncio.sleep(min(LOOK_S, max(_PAUSE_S_MIN, _left_s(next_ms))))
+        elif polls_left > 0 or not revision or _left_s(next_ms) < LOOK_S:
+            await asyncio.sleep(LOOK_S)
+        elif await _watch_timeouts(store, revision, next_ms, is_on_duty):
+            polls_left = _POLLS
+            await asyncio.sleep(random.random() * LOOK_S / 2)  # all workers have got the same event
 
 
-async def _fire_until_next(store: Store) -> float:
-    """Fire the timeouts that are due, and return the seconds until the next one."""
-    rows, now_ms = AgentRows(store), records.now_ms()
-    first = await _first_ms(store, rows, 0)
-    if first is not None and first <= now_ms:
-        try:
-            await fire_timeouts(store, None)
-        except (PermissionDeniedError, ConfigError) as error:
-            log.warning("this worker can't fire the timeout of an agent: %s", error)
-            return LOOK_S  # each pass retries the refused timeout, so keep the passes apart
-        first = await _first_ms(store, rows, now_ms + 1)
-    return LOOK_S if first is None else (first - records.now_ms()) / 1_000
+async def _watch_timeouts(
+    store: Store, revision: int, next_ms: float, is_on_duty: Callable[[], bool]
+) -> bool:
+    """Wait until the next timeout is due, or the worker is on duty. Return True as soon as a timeout may have
+    been set since the revision.
+    """
+    watch = store.watch(prefix=AgentRows(store).key(TIMEOUT), start_revision=revision + 1, kinds="put")
+    try:
+        async with watch:
+            while _left_s(next_ms) > 0 and not is_on_duty():
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(LOOK_S):
+                        await anext(watch)
+                        return True
+    except RaftstateError as error:
+        log.debug("timeouts are not watched now: %s", error)
+        return True
+    return False
 
 
-async def _first_ms(store: Store, rows: AgentRows, from_ms: int) -> int | None:
-    start, end = rows.key(TIMEOUT, from_ms), rows.span(TIMEOUT)[1]
-    page = await store.range(start, end, limit=1, keys_only=True, skip_count=True)
-    return cast(int, rows.elements(page.kvs[0].key)[1]) if page.kvs else None
+def _left_s(due_ms: float) -> float:
+    return (due_ms - records.now_ms()) / 1_000
+
+
+async def _fire_until_next(store: Store) -> tuple[float, int]:
+    """Fire the timeouts that are due. Return the time of the next one, and a revision at which none was due;
+    0: some were, and may be left.
+    """
+    now_ms = records.now_ms()
+    first_ms, revision = await _first_ms(store, 0)
+    if first_ms > now_ms:
+        return first_ms, revision
+    try:
+        await fire_timeouts(store, None)
+    except (PermissionDeniedError, ConfigError) as error:
+        log.warning("this worker can't fire the timeout of an agent: %s", error)
+        return math.inf, 0  # each pass retries the refused timeout, so keep the passes apart
+    first_ms, _ = await _first_ms(store, now_ms + 1)
+    return first_ms, 0
+
+
+async def _first_ms(store: Store, from_ms: int) -> tuple[float, int]:
+    rows = AgentRows(store)
+    page = await read_keys(store, rows.key(TIMEOUT, from_ms), rows.span(TIMEOUT)[1], 1)
+    return cast(int, rows.elements(page.kvs[0].key)[1]) if page.kvs else math.inf, page.revision

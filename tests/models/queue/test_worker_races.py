@@ -52,7 +52,7 @@ async def test_a_job_is_stopped_if_it_was_cancelled_before_the_answer_to_its_cla
     async def cancel_meanwhile(send: Send) -> object:
         answer = await send()
         await job.cancel()
-        await worker._runners.each[0]._check_workers()  # as its watch makes it do
+        await worker._runners.each[0]._peers.check()  # as its watch makes it do
         return answer
 
     job, worker = await queue.add(id="a"), queue.worker(held, grace=0)

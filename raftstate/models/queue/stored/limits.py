@@ -22,7 +22,7 @@ from raftstate.errors import DataLossError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import scan
-from raftstate.models.base.store import Row
+from raftstate.models.base.store import Event, Row
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.stored.record import WHOLE_QUEUE, JobRecord
 from raftstate.models.queue.stored.wait_record import NEVER_MS
@@ -67,7 +67,7 @@ def takes_turns(limits: QueueLimits) -> bool:
     return bool(limits.fair or limits.limit_per_key or limits.rate_per_key)
 
 
-def starts_in(row: Row | None) -> Starts:
+def starts_in(row: Row | Event | None) -> Starts:
     """Return the starts in a rate's row that still count."""
     try:
         stored: Starts = [] if row is None else decode_row(row.value, Starts, "the starts of a queue")
@@ -100,6 +100,10 @@ class Usage:
             self._rate_row = await rows.store.get(rows.key("starts", self._key_hash))
             self._starts = starts_in(self._rate_row)
         return self
+
+    def note_start(self, event: Event) -> None:
+        """Take the starts from a put of the rate's row. That is enough for `wait_s`, but not for `take`."""
+        self._starts = starts_in(event)
 
     @property
     def room(self) -> float:

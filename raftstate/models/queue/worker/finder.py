@@ -2,7 +2,8 @@
 
 The waiting jobs are divided among the workers by a hash of their keys. A worker takes a job of another's
 share only after a short delay. Otherwise ten idle workers would race for each job. Only a worker without
-anything to claim watches the queue.
+anything to claim watches the queue. It polls only if the watch doesn't show that another worker has taken the
+job (`agenda`). In a crowd, the delay grows with a worker's *rank* for the job, so that few poll at once.
 
 To find its share, a worker has to read the other shares, too. So in a long queue it keeps the rest of its
 share for the next polls. The claim of such a prefetched job succeeds only if no job with a higher priority is
@@ -22,30 +23,40 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+from bisect import bisect_left
 from collections.abc import Collection
 from contextlib import suppress
-from itertools import groupby, takewhile, zip_longest
+from itertools import groupby, islice, takewhile, zip_longest
 from typing import NamedTuple
 from zlib import crc32
 
 from raftstate.errors import DataLossError, OutOfRangeError
 from raftstate.models.base.change import Change
 from raftstate.models.base.records import id_component, now_ms
+from raftstate.models.base.scan import has_keys, read_keys
 from raftstate.models.base.store import Event, Row
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.queue.stored.limits import NO_LIMITS, QueueLimits, Usage, takes_turns
 from raftstate.models.queue.stored.record import WHOLE_QUEUE, JobRecord
 from raftstate.models.queue.stored.rows import BY_KEY, JOBS_AT_ONCE, WAITING, JobRows, in_batches
+from raftstate.models.queue.stored.wait_record import HELD
+from raftstate.models.queue.worker.agenda import Agenda
 from raftstate.protocol.compare import where
 from raftstate.protocol.types import RangeResult
 
 OTHERS_S = 0.05
 """How long a worker leaves a job in another worker's share alone, counted from when it first sees it."""
+CROWD = 16
+"""So many workers look for a job after `OTHERS_S`. Their number doubles with each further `OTHERS_S`."""
+ON_DUTY = 4
+"""So many workers of a queue do its periodic work; see `peers`."""
 OWN_FIRST_S = 1.0
 """How long a worker prefers its own share to an earlier job in another worker's share."""
 TIMED_S = 0.25
 """How often a busy worker looks for new delayed jobs and schedules."""
 _ROWS_MAX = 1_000
+_TIMED_AHEAD = 100
+"""How many rows of a timed list an idle worker in a crowd reads, so that it seldom has to read again."""
 _POLLS_AHEAD = 4
 """A busy worker reads the jobs for about this many polls at once. It reads again after `TIMED_S`."""
 _NO_COMPARES = Change()
@@ -72,7 +83,7 @@ class JobFinder:
 
     def __init__(self, rows: JobRows, worker: int) -> None:
         self._rows = rows
-        self._worker = worker
+        self.worker = worker
         self._now_s = asyncio.get_running_loop().time
         self.workers = [worker]
         """The ids of all live workers, in order."""
@@ -100,12 +111,51 @@ class JobFinder:
         """The ids of the jobs that the last poll had to skip, as they appear in keys."""
         self._next_key = _FIRST_KEY
         """In a fair queue, the position at which the round robin over the jobs' keys goes on."""
+        self._upcoming: list[tuple[list[bytes], bool]] | None = None
+        """For each timed list, the keys that were not due at the last poll, and whether more follow. None:
+        that poll has not read these lists.
+        """
+        self._is_blocked = False
+        """Whether the last poll has found ready jobs under limits."""
+        self._blocked: dict[bytes, None] = {}
+        """The keys of those that still wait, in order."""
+        self._is_full = False
+        """Whether a limit of the whole queue has let none of them start."""
+        self._used_rates: dict[bytes, Usage] = {}
+        """The rates that were used up at the last poll, by the keys of their rows."""
+        self._has_no_holds = False
+        """Whether the present wait knows that no job is on hold."""
+        self._left_at = 0
+        """The revision at which a worker has last left."""
+        self._polled_offset_s = self._clock_offset_s()
         self._is_woken = False
         self._wait_timeout: asyncio.Timeout | None = None
 
     @property
     def _families(self) -> tuple[str, ...]:
         return WAITING if self._rows.limits_revision else WAITING[:1]
+
+    @property
+    def is_on_duty(self) -> bool:
+        """Whether this worker does the queue's periodic work."""
+        return self.worker in self.workers[:ON_DUTY]
+
+    @property
+    def must_poll(self) -> bool:
+        """Whether this worker should poll now and then, although it watches. No event tells it that the clock
+        was set, or that a `forget` has freed a slot.
+        """
+        has_jumped = abs(self._clock_offset_s() - self._polled_offset_s) > TIMED_S
+        may_get_slot = self._is_blocked and self._rows.store.encryption is not None
+        return self.is_on_duty or has_jumped or may_get_slot
+
+    def _clock_offset_s(self) -> float:
+        return now_ms() / 1_000 - self._now_s()
+
+    async def read_limits(self) -> None:
+        """Read the queue's limits, and look for jobs again."""
+        await self._rows.read_limits()
+        self.wake()
 
     async def poll(self, count: int, left_out: Collection[str] = ()) -> list[JobRecord]:
         """Return up to `count` jobs and schedules that are due, the most urgent first.
@@ -132,6 +182,7 @@ class JobFinder:
         if reads_timed:
             self._read_timed_at_s, self._next_due_s = now_s + TIMED_S, math.inf
             self.schedules_s = now_s + 2 * TIMED_S
+            self._polled_offset_s = self._clock_offset_s()
         ready_spans = [rows.span(family, "now") for family in families]
         pages = await asyncio.gather(
             *(rows.page(*span, page_size) for span in ready_spans),
@@ -142,9 +193,10 @@ class JobFinder:
 
         # Collect the timed rows that are due. Move delayed jobs to the ready lists instead if the page may
         # not hold all that are due, or if the queue has limits.
-        due, has_moved = [], False
+        due, upcoming, has_moved = [], [], False
         for (family, section), page in zip(timed, pages[len(families) :], strict=True):
-            found = [row for row in page.kvs if self._check_due(row.key)]
+            found = list(takewhile(lambda row: self._check_due(row.key), page.kvs))
+            upcoming.append(([row.key for row in page.kvs[len(found) :]], page.more))
             is_partial = page.more and len(found) == len(page.kvs)
             if found and section == "later" and (is_partial or limits != NO_LIMITS):
                 await self._move_due(family)
@@ -156,6 +208,9 @@ class JobFinder:
         ready = [row for page in pages[: len(families)] for row in page.kvs]
         if self._without_left_out(due):
             self._read_timed_at_s = now_s  # there may be more behind them
+        self._upcoming = upcoming if reads_timed else None
+        self._blocked = {} if limits == NO_LIMITS else dict.fromkeys(row.key for row in ready)
+        self._is_blocked, self._is_full, self._used_rates = bool(self._blocked), False, {}
 
         # Choose among them.
         self.has_more = False
@@ -175,7 +230,7 @@ class JobFinder:
 
     async def due_schedules(self, left_out: Collection[str]) -> list[JobRecord]:
         """Return the schedules that are due. A worker without room can add their jobs, too."""
-        self.schedules_s = self._now_s() + TIMED_S
+        self.schedules_s = self._now_s() + TIMED_S * (1 if self.is_on_duty else len(self.workers) / ON_DUTY)
         pages = [await self._read_timed(family, "cron", _ROWS_MAX) for family in self._families]
         due = await self._decode_jobs([row for page in pages for row in page.kvs if self._check_due(row.key)])
         return [each for each in due if each.id not in left_out]
@@ -235,6 +290,7 @@ class JobFinder:
     ) -> list[JobRecord]:
         """Return the due schedules, then up to `count` jobs that the queue's limits allow to start."""
         room = 0 if limits.paused or not ready else await self._room(limits, WHOLE_QUEUE, count)
+        self._is_full = limits.paused or (bool(ready) and not room)
         if room and takes_turns(limits):
             plain = [row for row in ready if row.key.startswith(self._rows.key("waiting"))]
             jobs = await self._take_in_turns(limits, room, page_size, plain)
@@ -249,7 +305,8 @@ class JobFinder:
         If a rate limit is used up, this also schedules a poll for when it may allow the next start.
         """
         usage = await Usage(self._rows, limits, key_hash).read()
-        self._poll_at_s = min(self._poll_at_s, self._now_s() + usage.wait_s)
+        if usage.wait_s < math.inf:
+            self._used_rates[self._rows.key("starts", key_hash)] = usage
         return int(max(0, min(count, usage.room)))
 
     async def _take_in_turns(
@@ -300,12 +357,15 @@ class JobFinder:
 
     def _check_due(self, key: bytes) -> bool:
         """Return whether a row with a time is due. If not, remember when it will be."""
-        due_ms = self._rows.elements(key)[2]
-        assert isinstance(due_ms, int)
-        left_s = (due_ms - now_ms()) / 1_000
+        left_s = self._left_s(key)
         if left_s > 0:
             self._next_due_s = min(self._next_due_s, self._now_s() + left_s)
         return left_s <= 0
+
+    def _left_s(self, key: bytes) -> float:
+        due_ms = self._rows.elements(key)[2]
+        assert isinstance(due_ms, int)
+        return (due_ms - now_ms()) / 1_000
 
     def _claimable_rows(self, rows: list[Row]) -> list[Row]:
         """Return the rows that this worker may claim, in the order in which to claim them.
@@ -325,7 +385,22 @@ class JobFinder:
         return [row for row, age_s in ages_s if age_s >= OWN_FIRST_S] + others
 
     def _is_own(self, key: bytes) -> bool:
-        return self.workers[crc32(key) % len(self.workers)] == self._worker
+        return self.workers[crc32(key) % len(self.workers)] == self.worker
+
+    def rank(self, key: bytes) -> int:
+        """Return how many workers come before this one in dealing with a row."""
+        return (bisect_left(self.workers, self.worker) - crc32(key)) % len(self.workers)
+
+    def _delay_s(self, key: bytes, at_once: int) -> float:
+        """Return how long to leave a row to others. `at_once`: how many workers don't wait."""
+        rank = self.rank(key)
+        return 0 if rank < at_once else OTHERS_S * (1 + math.log2(max(1, rank / CROWD)))
+
+    def note_worker_left(self, revision: int) -> None:
+        """End the wait if a job may be on hold, because it then gets another replay."""
+        self._left_at = revision
+        if self._rows.limits_revision and not self._has_no_holds:
+            self.wake()
 
     def wake(self) -> None:
         """End the present `wait`, or the next one, because something other than the lists has changed."""
@@ -340,44 +415,100 @@ class JobFinder:
         self.has_more = False
         if self._is_woken:
             return []
-        rows, after = self._rows, self._revision + 1
-        deadline = asyncio.timeout_at(min(until_s, self._poll_at_s, self._next_due_s))
-        if rows.limits_revision:
-            watch = rows.store.watch(prefix=rows.key(), start_revision=after)
-        else:
-            watch = rows.store.watch(prefix=rows.key("waiting"), start_revision=after, kinds="put")
+        rows, agenda = self._rows, Agenda()
+        agenda.look_by(min(until_s, self._poll_at_s))
+        prefix = rows.key() if rows.limits_revision else rows.key("waiting")
         # After a time-out, a compaction or a row that can't be read, the next poll finds whatever there is.
         with suppress(TimeoutError, OutOfRangeError, DataLossError):
-            async with deadline:
+            async with asyncio.timeout(None) as deadline:
                 self._wait_timeout = deadline
                 try:
-                    async with watch:
+                    await self._plan_wait(agenda)
+                    self._reschedule(deadline, agenda)
+                    async with rows.store.watch(prefix=prefix, start_revision=self._revision + 1) as watch:
                         async for event in watch:
-                            if (jobs := self._on_event(event)) is not None:
+                            if (jobs := self._on_event(event, agenda)) is not None:
                                 return jobs
-                            if not deadline.expired() and not self._is_woken:
-                                deadline.reschedule(min(until_s, self._poll_at_s, self._next_due_s))
+                            self._reschedule(deadline, agenda)
                 finally:
-                    self._wait_timeout = None
+                    self._wait_timeout, self._has_no_holds = None, False
+        for key in agenda:  # these have been left to others since they were due
+            if rows.elements(key)[1] in ("later", "cron") and self._left_s(key) < 0:
+                self._seen_at_s.setdefault(key, self._now_s() + max(self._left_s(key), -OTHERS_S))
         return []
 
-    def _on_event(self, event: Event) -> list[JobRecord] | None:
-        """Handle an event of the watch. Return the result for `wait`; None: keep waiting."""
+    def _reschedule(self, deadline: asyncio.Timeout, agenda: Agenda) -> None:
+        at_s = None if agenda.next_s == math.inf else agenda.next_s
+        if not deadline.expired() and not self._is_woken and at_s != deadline.when():
+            deadline.reschedule(at_s)
+
+    async def _plan_wait(self, agenda: Agenda) -> None:
+        """Put the timed rows on the agenda. Before a long wait in a crowd, read what spares later polls."""
         rows = self._rows
-        path = rows.elements(event.key)
-        if event.kind == "delete":
-            return [] if path[0] == "slot" else None  # a slot under a limit has become free
-        if path[0] not in WAITING:
+        for key, usage in self._used_rates.items():
+            self._plan_for_room(agenda, key, usage.wait_s)
+        if self._upcoming is None:
+            agenda.look_by(self._next_due_s)
+            return
+        reads_ahead = len(self.workers) > CROWD and agenda.next_s > self._now_s() + TIMED_S
+        for keys, more in self._upcoming:
+            is_partial = more and bool(keys)
+            if is_partial and reads_ahead:
+                end = rows.span(*rows.elements(keys[-1])[:2])[1]
+                page = await read_keys(rows.store, keys[-1] + b"\x00", end, _TIMED_AHEAD)
+                keys.extend(row.key for row in page.kvs)
+                is_partial = page.more
+            for key in keys:
+                agenda.add(key, self._look_at_s(key))
+            if is_partial:
+                agenda.look_by(self._now_s() + self._left_s(keys[-1]))
+        if reads_ahead and rows.limits_revision:
+            self._has_no_holds = not await has_keys(rows.store, *rows.held)
+
+    def _look_at_s(self, key: bytes) -> float:
+        """Return when to look for a timed row."""
+        due_s = self._now_s() + max(0, self._left_s(key))
+        self._next_due_s = min(self._next_due_s, due_s)
+        # Under limits, timed rows have no shares.
+        return due_s + self._delay_s(key, 1 if self._rows.limits == NO_LIMITS else CROWD)
+
+    def _on_event(self, event: Event, agenda: Agenda) -> list[JobRecord] | None:
+        """Handle an event of the watch. Return the result for `wait`; None: keep waiting."""
+        rows, key = self._rows, event.key
+        path = rows.elements(key)
+        if path[0] in ("slot", "starts"):
+            self._on_usage(event, rows.key(*path[:3]), agenda)
+        elif event.kind == "delete":
+            agenda.remove(key)
+            self._seen_at_s.pop(key, None)
+            self._blocked.pop(key, None)
+        elif path[:2] == ("parked on", HELD):
+            self._has_no_holds = False
+            return [] if event.revision < self._left_at else None  # the other watch was faster
+        elif path[0] not in WAITING:
             return None
-        if path[1] != "now":
-            if self._check_due(event.key):
-                self._next_due_s = self._now_s()
-        elif rows.limits != NO_LIMITS:
-            delay_s = 0 if self._is_own(event.key) else OTHERS_S
-            self._poll_at_s = min(self._poll_at_s, self._now_s() + delay_s)
-        elif self._is_own(event.key):
+        elif path[1] != "now":
+            agenda.add(key, self._look_at_s(key))
+        elif rows.limits == NO_LIMITS and self._is_own(key):
             return [rows.decode(event.value, event.revision)]
-        else:
-            seen_s = self._seen_at_s.setdefault(event.key, self._now_s())
-            self._poll_at_s = min(self._poll_at_s, seen_s + OTHERS_S)
+        elif not self._is_full or self._is_own(key):
+            agenda.add(key, self._seen_at_s.setdefault(key, self._now_s()) + self._delay_s(key, 1))
         return None
+
+    def _on_usage(self, event: Event, key: bytes, agenda: Agenda) -> None:
+        """Handle a change of a slot or of a rate. `key`: that of its row, without a job's id."""
+        usage = self._used_rates.get(key)
+        if event.kind == "delete":
+            if self._is_blocked:  # jobs that were added since the poll have looks of their own
+                self._plan_for_room(agenda, key, 0)
+        elif usage is None:
+            agenda.remove(key)  # the slot is taken again
+        else:
+            usage.note_start(event)
+            if usage.wait_s < math.inf:  # the rate is used up again
+                agenda.remove(key)
+                self._plan_for_room(agenda, key, usage.wait_s)
+
+    def _plan_for_room(self, agenda: Agenda, key: bytes, wait_s: float) -> None:
+        is_next = any(map(self._is_own, islice(self._blocked, CROWD)))
+        agenda.add(key, self._now_s() + wait_s + (0 if is_next else self._delay_s(key, CROWD)))

@@ -6,6 +6,7 @@ earlier release would take it, and go on without the check.
 
 from __future__ import annotations
 
+from raftstate.errors import RaftstateError
 from raftstate.models.base.records import id_component
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
@@ -20,6 +21,8 @@ class HeldJobs:
 
     is_busy = False
     """Whether held jobs are listed, or are being claimed. The queue then only seems to be empty."""
+    is_outdated = False
+    """Whether a worker has left since the last listing."""
 
     def __init__(self, rows: JobRows) -> None:
         self._rows = rows
@@ -32,17 +35,29 @@ class HeldJobs:
         """The holds that `take` has returned, but that the worker has not claimed, as when a rate forbids it.
         """
 
+    @property
+    def has_leftovers(self) -> bool:
+        """Whether the worker has not claimed a job that `take` has returned."""
+        return bool(self._offered)
+
     async def look(self, have_workers_changed: bool) -> None:
         """List the held jobs if a worker has joined or left, as in a rollback, or if one is left over."""
-        if (have_workers_changed or self._offered) and self._rows.limits_revision:  # else no job has waited
+        is_due, self.is_outdated = have_workers_changed or self.is_outdated or self.has_leftovers, False
+        if is_due and self._rows.limits_revision:  # else no job has waited
             span = self._rows.span("parked on", id_component(HELD, "message", "topic"))
-            self._listed = [row async for row in scan(self._rows.store, *span, keys_only=True)]
+            try:
+                self._listed = [row async for row in scan(self._rows.store, *span, keys_only=True)]
+            except RaftstateError:
+                self.is_outdated = True
+                raise
             self._behind, self._offered = {}, set()
             self.is_busy = self.is_busy or bool(self._listed)
 
     async def take(self, count: int) -> list[JobRecord]:
         """Return up to `count` jobs to claim. The claims of the previous ones must have ended."""
         found: list[JobRecord] = []
+        if self.is_outdated:
+            await self.look(have_workers_changed=True)
         if self._listed or self._behind:
             if self._rows.limits.limit_per_key:
                 count = 1  # so that only one key's slots need a check

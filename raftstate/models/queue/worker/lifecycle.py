@@ -22,7 +22,7 @@ from raftstate.models.queue.stored.record import Rules
 from raftstate.models.queue.stored.rows import JobRows, are_empty, log
 from raftstate.models.queue.worker.places import Places
 from raftstate.models.queue.worker.pools.pool import Pool
-from raftstate.models.queue.worker.queue_loop import JobRunner
+from raftstate.models.queue.worker.queue_loop import Chore, JobRunner
 
 _WRONG_CLOCK_S = 1.0
 """How often a worker whose clock is over the limit tries to join again."""
@@ -43,7 +43,7 @@ class Runners:
         queues: Sequence[tuple[JobRows, Rules]],
         pool: Pool,
         ttl_s: float,
-        chore: Callable[[], Awaitable[None]],
+        chore: Chore,
     ) -> None:
         self._queues = [rows for rows, _ in queues]
         self._chore = chore
