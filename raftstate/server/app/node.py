@@ -200,6 +200,7 @@ class Node(DriverPart):
         raw = RawNode(core_config(settings.node_id, storage, timing, machine.applied_index, rng))
         retention_ns = settings.cluster.history_retention_s * 1_000_000_000
         self.driver = Driver(raw, machine, world, timing, history_retention_ns=retention_ns)
+        self.driver.requests.admission.pauses_for_contention = settings.contention_pause
         self._directory_watch = DirectoryWatch(self.driver, self._stores.directory)
         LeaderLogging(self.driver)
         self.driver.lag.on_peak = self._pacer.note_lag
@@ -365,6 +366,7 @@ class Node(DriverPart):
         if self._rpc is not None:
             self.service.stream_port = await open_streams(self._rpc.streams, self._settings)
             self.service.stream_token = self._rpc.streams.token
+            self.service.client_figures = self._rpc.figures
             await self._rpc.start()
         if self._stores.directory.listener is not None:
             await self._folder_server.start(self._stores.directory.listener)
@@ -398,6 +400,7 @@ class Node(DriverPart):
             log_writer=self._log_writer,
             state=self._stores.state,
             meter=self._rpc.meter if self._rpc is not None else None,
+            gate=self._rpc.gate if self._rpc is not None else None,
             certificates=self._security.certificates,
         )
         try:
