@@ -56,6 +56,8 @@ FIRST_S = 1.0
 """If a node is silent on a new stream for this long, it is asked whether it is alive."""
 QUIET_S = 3.0
 """The same after this long without an event or a heartbeat."""
+LATE_HEARTBEAT_S = 0.5
+"""A heartbeat is due after 2.5 s. It gets this much more than `QUIET_S`, because a late node is busy."""
 ASK_S = 2.0
 """A live node answers within this time."""
 LEADERLESS_CHECKS_MAX = 2
@@ -317,6 +319,7 @@ class Watcher:
                 self._enqueue(watch_pb2.WatchRequest(progress=watch_pb2.WatchProgress(repeat=True)))
             if self._healthy_at > checked_at:
                 checked_at, leaderless_checks = self._healthy_at, 0
+                wait_s += self._tracker.latency.extend(LATE_HEARTBEAT_S) if has_heartbeats else 0
                 continue
             is_leaderless = await self._is_leaderless(address, checked_at)
             checked_at = loop.time()
@@ -392,31 +395,32 @@ class Watcher:
                 self._hears_leader = False
             if should_reopen(stream):
                 self._work.set()
-            for created in response.created:
+            # These are slices, because iterating over a field of protobuf ends with a costly exception.
+            for created in response.created[:]:
                 inbox = self._live.get(created.watch_id)
                 if inbox is not None:
                     inbox.confirm(created.start_revision)
-            for group in response.events:
+            for group in response.events[:]:
                 await self._deliver(group)
-            for watch_id in response.progress:
+            for watch_id in response.progress[:]:
                 inbox = self._live.get(watch_id)
                 if inbox is not None:
                     inbox.advance(response.header.revision)
-            for canceled in response.canceled:
+            for canceled in response.canceled[:]:
                 self._on_canceled(canceled, address)
         self._note_failure(address, "ended the stream of watches")
 
     async def _deliver(self, group: watch_pb2.WatchEvents) -> None:
         """Deliver events to their watches. Each event is decoded only once."""
-        live = self._live
-        if live.keys().isdisjoint(group.watch_ids):
+        live, watch_ids, events = self._live, group.watch_ids[:], group.events
+        if live.keys().isdisjoint(watch_ids):
             return
-        for start in range(0, len(group.events), DECODE_EVENTS):
+        for start in range(0, len(events), DECODE_EVENTS):
             if start:
                 await asyncio.sleep(0)
-            batch = decode(group.events[start : start + DECODE_EVENTS])
+            batch = decode(events[start : start + DECODE_EVENTS])
             self._healthy_at = self._loop.time()
-            for watch_id in group.watch_ids:
+            for watch_id in watch_ids:
                 inbox = live.get(watch_id)
                 if inbox is None:
                     continue

@@ -75,8 +75,7 @@ class WatchEnd:
     compacted_revision: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class WatchNews:
+class WatchNews(msgspec.Struct, frozen=True):
     """The news of a stream's watches at one moment, in this order."""
 
     revision: int

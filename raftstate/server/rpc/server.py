@@ -35,8 +35,10 @@ from raftstate.server.rpc.tcp_streams import StreamServer, listen
 
 RECEIVE_BYTES_MAX = 20 << 20
 """Room for a single command with the longest key and value. A batch of several commands has at most 1 MiB."""
-KEEPALIVE_INTERVAL_MS = 10_000
-"""If a client vanishes without closing its connection, its streams end after this and one more interval."""
+KEEPALIVE_INTERVAL_MS = 30_000
+"""If a client vanishes without closing its connection, its streams end after this and one more interval.
+Every client has an idle connection to every node, so more pings would be a large part of a fleet's cost.
+"""
 KEEPALIVE_TIMEOUT_MS = 5_000
 CLIENT_PING_INTERVAL_MS_MIN = 5_000
 """By default, gRPC ends the connection of a client that pings more often than every 5 minutes. This server

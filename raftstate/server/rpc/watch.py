@@ -21,7 +21,7 @@ from raftstate.pb.v1 import watch_pb2
 from raftstate.server.machine.types import covers
 from raftstate.server.machine.users import Need, Rights
 from raftstate.server.node.local_service import LocalService
-from raftstate.server.node.service import TIMEOUT_S_DEFAULT, WatchSpec
+from raftstate.server.node.service import TIMEOUT_S_DEFAULT, WatchNews, WatchSpec
 from raftstate.server.node.watch.stream import Watches
 from raftstate.server.rpc.access import current_caller, missing_right
 from raftstate.server.rpc.conversion import canceled_message, watch_message
@@ -33,7 +33,7 @@ LEADER_SILENT_MS_MAX = 2_000
 """A node that has heard no leader for this long is cut off, as the Python client also decides from the node's
 status. These are five default election timeouts, so an ordinary election ends no watch.
 """
-HEARTBEAT_S = 2.0
+HEARTBEAT_S = 2.5
 """If a client has asked for heartbeats, its stream is silent for at most this long, and one `_SWEEP_S`."""
 _SWEEP_S = 0.125
 """One timer sends the heartbeats of all streams, because waking the process for each would cost more."""
@@ -45,6 +45,7 @@ class WatchHandlers:
     def __init__(self, service: LocalService) -> None:
         self._service = service
         self._heartbeats = _Heartbeats()
+        self._messages = _Messages(service)
 
     async def watch(self, stream: Stream) -> None:
         """Serve a stream until the client has finished and no watch is left.
@@ -53,9 +54,32 @@ class WatchHandlers:
         """
         with closing(self._service.watches()) as watches:
             try:
-                await _WatchStream(self._service, watches, stream, self._heartbeats).serve()
+                await _WatchStream(self._service, watches, stream, self._heartbeats, self._messages).serve()
             finally:
                 self._heartbeats.remove(watches)
+
+
+class _Messages:
+    """Converts news. In a fleet, many streams get the same news at once, and share a message."""
+
+    def __init__(self, service: LocalService) -> None:
+        self._service = service
+        self._last: tuple[WatchNews, watch_pb2.WatchResponse] | None = None
+
+    def of(self, news: WatchNews) -> watch_pb2.WatchResponse:
+        if self._last is None:
+            asyncio.get_running_loop().call_soon(self._forget)
+        elif self._last[0] == news:
+            return self._last[1]
+        service = self._service
+        message = watch_message(service, news)
+        silent_ms_max = LEADER_SILENT_MS_MAX * service.timing.stretch
+        message.hears_leader = service.leader_id != 0 and service.leader_silent_ms <= silent_ms_max
+        self._last = news, message
+        return message
+
+    def _forget(self) -> None:
+        self._last = None
 
 
 class _Heartbeats:
@@ -66,9 +90,8 @@ class _Heartbeats:
         """The earliest comes first."""
         self._timer: asyncio.TimerHandle | None = None
 
-    def postpone(self, watches: Watches) -> None:
+    def postpone(self, watches: Watches, loop: asyncio.AbstractEventLoop) -> None:
         """Let a stream's next heartbeat be due in `HEARTBEAT_S`."""
-        loop = asyncio.get_running_loop()
         self.remove(watches)
         self._due_at[watches] = loop.time() + HEARTBEAT_S
         if self._timer is None:
@@ -82,7 +105,7 @@ class _Heartbeats:
         now, self._timer = loop.time(), None
         for watches in list(takewhile(lambda each: self._due_at[each] <= now, self._due_at)):
             self.remove(watches)
-            watches.request_progress()
+            watches.heartbeat()
         if self._due_at:
             wait_s = next(iter(self._due_at.values())) - now
             self._timer = loop.call_later(max(wait_s, _SWEEP_S), self._send_due)
@@ -92,9 +115,16 @@ class _WatchStream:
     """One stream: a reader and a writer."""
 
     def __init__(
-        self, service: LocalService, watches: Watches, stream: Stream, heartbeats: _Heartbeats
+        self,
+        service: LocalService,
+        watches: Watches,
+        stream: Stream,
+        heartbeats: _Heartbeats,
+        messages: _Messages,
     ) -> None:
         self._heartbeats = heartbeats
+        self._messages = messages
+        self._loop = asyncio.get_running_loop()
         self._wants_heartbeats = False
         self._service = service
         self._watches = watches
@@ -138,8 +168,10 @@ class _WatchStream:
             check_known(request)
             if kind == "cancel":
                 self._watches.cancel(request.cancel.watch_id)
+            elif kind == "progress" and request.progress.repeat:
+                self._wants_heartbeats = True
+                self._watches.heartbeat()
             elif kind == "progress":
-                self._wants_heartbeats |= request.progress.repeat
                 self._watches.request_progress()
             else:
                 raise InvalidArgumentError(
@@ -205,9 +237,10 @@ class _WatchStream:
         for end in news.ended:  # before any wait, after which another watch may have the id
             self._needs.pop(end.watch_id, None)
             self._require_leader.discard(end.watch_id)
-        await self._check_rights()
+        if not self._service.users.is_open:
+            await self._check_rights()
         self._open -= len(news.ended)
-        return watch_message(self._service, news)
+        return self._messages.of(news)
 
     async def _check_rights(self) -> None:
         """Check that the caller may still watch these keys.
@@ -226,10 +259,7 @@ class _WatchStream:
             raise NoLeaderError(f"rights have changed: {fault.message}")
 
     async def _write(self, message: watch_pb2.WatchResponse) -> None:
-        service = self._service
-        silent_ms_max = LEADER_SILENT_MS_MAX * service.timing.stretch
-        message.hears_leader = service.leader_id != 0 and service.leader_silent_ms <= silent_ms_max
         if self._wants_heartbeats:
-            self._heartbeats.postpone(self._watches)
+            self._heartbeats.postpone(self._watches, self._loop)
         async with self._writing:
             await self._stream.write(message)

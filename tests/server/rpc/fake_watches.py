@@ -72,6 +72,9 @@ class FakeWatches:
 
     def request_progress(self) -> None:
         self.progress_requests += 1
+        self.heartbeat()
+
+    def heartbeat(self) -> None:
         self._wants_progress = True
         self.wake()
 

@@ -42,6 +42,8 @@ class WatchLimits:
     """Larger news, of all streams together, that are handed out and not written yet."""
     turn_bytes: int = 1 << 20
     """News handed out in one turn of the event loop. Converting them takes some milliseconds."""
+    turn_streams: int = 512
+    """Streams that get news in one turn of the event loop. Writing to them takes some tens of ms."""
     groups: int = 1_024
     """Groups that one slice of old changes serves."""
     on_loop: SliceLimits = _ON_LOOP
@@ -217,12 +219,12 @@ class Stream:
         """Return a copy of all events, and drop them. The previous copy must have been `written`."""
         events = []
         self.handed_bytes = self.pending_bytes
-        self.pending_bytes *= 2
         self._memory.copied(self.handed_bytes)
         for group in list(self.pending):
-            events.append((tuple(group.ids), [held.event for held in group.events]))
-            group.notified_ns = now_ns
-            self.release(group)
+            held_events, group.events, group.notified_ns = group.events, [], now_ns
+            events.append((tuple(group.ids), [held.event for held in held_events]))
+            del self.pending[group]
+            self._memory.release(self, held_events)
         return events
 
     def written(self) -> None:
@@ -283,7 +285,8 @@ class PendingMemory:
                 self.pending_bytes -= held.size_bytes
         if not stream.pending:
             del self._holding[stream]
-        self._resume_starved()
+        if self._starved:
+            self._resume_starved()
 
     def copied(self, size: int) -> None:
         """Count the copy that a stream hands out, if it is large, until it is `written`."""

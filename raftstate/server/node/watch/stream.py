@@ -80,6 +80,11 @@ class Watches(Stream):
         self._progress_requested = self._notes_with_events = True
         self._wake.set()
 
+    def heartbeat(self) -> None:
+        """Make the next news list every watch that is up to date, without changing later news."""
+        self._progress_requested = True
+        self._wake.set()
+
     async def next(self) -> WatchNews:
         """Wait for news and return it. It has at most a few MiB of events, or a single larger one.
 
@@ -90,7 +95,8 @@ class Watches(Stream):
         hub = self._hub
         try:
             self.written()
-            hub.give_room(self)
+            if self.is_full:
+                hub.give_room(self)
             while True:
                 self._require_open()
                 self._wake.clear()
@@ -128,9 +134,9 @@ class Watches(Stream):
             raise ClosedError("the stream of watches is closed, or this node is stopping")
 
     def _has_news(self) -> bool:
-        return bool(
-            self._created or self.pending or self._ended or self._progress_requested or any(self._notes())
-        )
+        if self.pending or self._progress_requested or self._created or self._ended:
+            return True
+        return bool(self._due_notes) and any(self._notes())
 
     def _notes(self) -> Iterator[Group]:
         """Yield the groups that get a progress note now."""
@@ -146,7 +152,7 @@ class Watches(Stream):
             self._due_notes.update((group, None) for group in self.pending if group.kind.progress_notify)
         events = self._hand_out(now_ns)
         progress: list[int] = []
-        for group in self._notes():
+        for group in self._notes() if self._progress_requested or self._due_notes else ():
             progress += group.ids
             group.notified_ns = now_ns
         created, ended = self._created, self._ended

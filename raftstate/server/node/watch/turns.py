@@ -42,6 +42,7 @@ class Turns:
         self._give_up = give_up
         self._turn_bytes = 0
         """Size of the news handed out in this turn of the event loop."""
+        self._turn_streams = 0
         self._is_turn_scheduled = False
         self._large: dict[Stream, tuple[int, int]] = {}
         """(size in bytes, time of handing out) for each stream with large news that is not written yet. The
@@ -71,6 +72,8 @@ class Turns:
     def leave(self, stream: Stream) -> None:
         """Take note that a stream's news is written, or that the stream is closed. A call that waits for its
         turn returns."""
+        if not (self._small_waiting or self._large_waiting or self._large):
+            return
         for queue in (self._small_waiting, self._large_waiting):
             waiting = queue.pop(stream, None)
             if waiting is not None and not waiting.done():
@@ -89,6 +92,8 @@ class Turns:
         return self._large_waiting if size > self._limits.small_bytes else self._small_waiting
 
     def _has_room(self, size: int) -> bool:
+        if self._turn_streams >= self._limits.turn_streams:
+            return False
         if self._turn_bytes and self._turn_bytes + size > self._limits.turn_bytes:
             return False
         return size <= self._limits.small_bytes or self._has_memory(size)
@@ -102,9 +107,9 @@ class Turns:
         return first is not None and not self._has_memory(first.waiting_bytes)
 
     def _enter(self, stream: Stream, size: int) -> None:
-        if size:
-            self._turn_bytes += size
-            self._turn_soon()
+        self._turn_bytes += size
+        self._turn_streams += 1
+        self._turn_soon()
         if size > self._limits.small_bytes:
             self._large[stream] = (size, self._clock.monotonic_ns())
             self._large_bytes += size
@@ -117,7 +122,7 @@ class Turns:
     def _turn(self) -> None:
         """Let waiting streams take their news, as far as there is room in this turn of the event loop."""
         self._is_turn_scheduled = False
-        self._turn_bytes = 0
+        self._turn_bytes = self._turn_streams = 0
         self._large_first = not self._large_first
         queues = (self._small_waiting, self._large_waiting)
         for queue in reversed(queues) if self._large_first else queues:
