@@ -204,7 +204,7 @@ class FakeNode:
         self.number = number
         self.address = ""
         self.streams = 0
-        self.erased_index = 0
+        self.erased_index = self.members_checksum = 0
         self.defragmented = 0
         self.staleness_bound_us: int | None = None
         self.frozen: MemoryTables | None = None

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftstate._connect import connect
-from raftstate.admin.doctor import access, clocks, jobs, postgres, progress, sqlite
+from raftstate.admin.doctor import access, clients, clocks, jobs, postgres, progress, sqlite
 from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed, note, ok, warning
 from raftstate.admin.looking import allow_making, missing_store
 from raftstate.client import AsyncClient, Client, KeyValue, NodeStatus
@@ -203,6 +203,9 @@ def judge(answers: Look) -> Iterator[Finding]:
     yield _judge_alarms(nodes_up)
     yield _judge_digests(nodes_up)
     yield from _judge_disks(nodes_up)
+    with_limits = [node for node in nodes_up if node.clients_max]
+    if with_limits:
+        yield clients.judge_clients(with_limits)
 
 
 def _names(nodes: Sequence[NodeStatus]) -> str:

@@ -36,7 +36,7 @@ PACKAGES = ("grpcio", "lmdb", "msgspec", "protobuf", "uvloop")
 def diagnose(settings: NodeSettings | None) -> Iterator[Finding]:
     """Yield findings about this machine, and with `settings` also about the node's ports."""
     yield versions()
-    yield judge_files(*resource.getrlimit(resource.RLIMIT_NOFILE))
+    yield judge_files(resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     maps = settings.log_map_bytes + settings.state_map_bytes if settings is not None else 0
     yield judge_address_space(resource.getrlimit(resource.RLIMIT_AS)[0], maps, sys.maxsize > 1 << 32)
     yield judge_memory(memory_bytes())
@@ -70,13 +70,12 @@ def versions() -> Finding:
     return ok("versions", ", ".join(found))
 
 
-def judge_files(soft: int, hard: int) -> Finding:
-    """Evaluate the limit of open files."""
-    if soft == resource.RLIM_INFINITY or soft >= FILES_GOOD:
-        return ok("open files", "any number" if soft == resource.RLIM_INFINITY else f"{soft}")
-    shown = "any" if hard == resource.RLIM_INFINITY else str(hard)
-    advice = f"raise it (ulimit -n, LimitNOFILE=) to {FILES_GOOD}; the hard limit here is {shown}"
-    return (failed if soft < FILES_MIN else warning)("open files", f"{soft}", advice)
+def judge_files(hard: int) -> Finding:
+    """Evaluate the hard limit of open files. A node raises its soft limit to that."""
+    if hard == resource.RLIM_INFINITY or hard >= FILES_GOOD:
+        return ok("open files", "any number" if hard == resource.RLIM_INFINITY else f"{hard}")
+    advice = f"raise the hard limit (ulimit -Hn, LimitNOFILE=) to {FILES_GOOD} or more"
+    return (failed if hard < FILES_MIN else warning)("open files", f"{hard}", advice)
 
 
 def judge_address_space(limit: int, maps_bytes: int, is_64_bit: bool) -> Finding:

@@ -137,7 +137,7 @@ def test_for_an_absent_directory_the_nearest_existing_parent_is_judged(tmp_path:
 
 def test_limits() -> None:
     infinite = resource.RLIM_INFINITY
-    assert [host.judge_files(soft, 9_999).verdict for soft in (256, 1_024, 8_192, infinite)] == [
+    assert [host.judge_files(hard).verdict for hard in (256, 1_024, 8_192, infinite)] == [
         FAILED,
         WARNING,
         OK,

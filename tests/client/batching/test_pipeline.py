@@ -11,6 +11,7 @@ import pytest
 
 import raftstate
 from raftstate.client.batching import pipeline
+from raftstate.client.connection import silence
 from raftstate.client.connection.channels import Channels
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.leader import LeaderTracker
@@ -19,6 +20,11 @@ from raftstate.pb.v1 import cluster_pb2, common_pb2
 from tests.client.fake_cluster import FakeCluster, hold, never_answer, refuse
 
 NO_LEADER = common_pb2.ERROR_CODE_NO_LEADER
+
+
+@pytest.fixture
+def quick_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(silence, "PAUSE_S", 0.02)
 
 
 @pytest.mark.gate
@@ -132,6 +138,7 @@ async def test_if_the_leader_can_t_be_reached_another_node_forwards_the_writes(
     assert cluster.batch_nodes in ([0], [1])
 
 
+@pytest.mark.usefixtures("quick_checks")
 async def test_a_slow_node_that_forwards_is_kept_if_the_other_would_only_forward_too(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -150,7 +157,7 @@ async def test_a_slow_node_that_forwards_is_kept_if_the_other_would_only_forward
         )
         release = asyncio.Event()
 
-        async def delay_one_node(address: str, timeout_s: float) -> cluster_pb2.StatusResponse:
+        async def delay_one_node(address: str, timeout_s: float, *_: int) -> cluster_pb2.StatusResponse:
             if address == cluster.nodes[number].address:
                 await asyncio.sleep(0.01)
             return await ask(address, timeout_s)
@@ -220,7 +227,7 @@ async def test_a_silent_leader_is_not_asked_after_a_read_has_shown_a_later_term(
     tracker = store._connected().tracker
     ask, extension_s = tracker.ask, []
 
-    async def noted(address: str, timeout_s: float) -> cluster_pb2.StatusResponse:
+    async def noted(address: str, timeout_s: float, *_: int) -> cluster_pb2.StatusResponse:
         extension_s.append(timeout_s)
         return await ask(address, timeout_s)
 
@@ -233,7 +240,7 @@ async def test_a_silent_leader_is_not_asked_after_a_read_has_shown_a_later_term(
     cluster.faults.append(fall_silent)
     await store.put("k", b"2")
     assert cluster.batch_nodes == [0, 0, 1]
-    assert pipeline.BUSY_S not in extension_s
+    assert silence.BUSY_S not in extension_s
 
 
 async def test_an_idle_stream_is_ended_and_the_next_write_opens_another_to_the_same_leader(
@@ -262,19 +269,20 @@ async def test_an_idle_stream_is_ended_and_the_next_write_opens_another_to_the_s
     assert (set(cluster.batch_nodes), forgotten) == ({0}, [])
 
 
+@pytest.mark.usefixtures("quick_checks")
 async def test_a_slow_leader_is_kept(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await store.put("k", b"1")
     connections = store._connected()
     assert connections is not None
-    locate, looked = connections.tracker.locate, asyncio.Semaphore(0)
+    check, looked = connections.tracker.is_heard_by_another, asyncio.Semaphore(0)
 
-    async def counted() -> str | None:
+    async def counted(*arguments: Any) -> bool:
         looked.release()
-        return await locate()
+        return await check(*arguments)
 
-    monkeypatch.setattr(connections.tracker, "locate", counted)
+    monkeypatch.setattr(connections.tracker, "is_heard_by_another", counted)
     monkeypatch.setattr(pipeline, "STALL_S", 0.01)
     arrived, release = asyncio.Event(), asyncio.Event()
     cluster.faults.append(hold(arrived, release))
@@ -292,6 +300,7 @@ async def test_a_slow_leader_is_kept(
     assert cluster.batch_nodes == [0, 0]
 
 
+@pytest.mark.usefixtures("quick_checks")
 async def test_a_leader_that_is_too_busy_to_answer_in_time_is_kept(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -300,9 +309,9 @@ async def test_a_leader_that_is_too_busy_to_answer_in_time_is_kept(
     assert connections is not None
     tracker, ask, looked = connections.tracker, connections.tracker.ask, asyncio.Event()
 
-    async def slowly(address: str, timeout_s: float) -> cluster_pb2.StatusResponse:
+    async def slowly(address: str, timeout_s: float, *_: int) -> cluster_pb2.StatusResponse:
         if address == cluster.nodes[0].address:
-            if timeout_s < pipeline.BUSY_S:
+            if timeout_s != silence.BUSY_S:
                 raise RpcFailure(address, grpc.StatusCode.DEADLINE_EXCEEDED, "busy", None)
             looked.set()
         return await ask(address, timeout_s)
@@ -319,30 +328,32 @@ async def test_a_leader_that_is_too_busy_to_answer_in_time_is_kept(
     assert cluster.batch_nodes == [0, 0]
 
 
+@pytest.mark.usefixtures("quick_checks")
 async def test_a_busy_leader_is_checked_less_and_less_often(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await store.put("k", b"1")
     connections = store._connected()
     assert connections is not None
-    loop, locate, looked_at = asyncio.get_running_loop(), connections.tracker.locate, []
+    loop, check, looked_at = asyncio.get_running_loop(), connections.tracker.is_heard_by_another, []
     arrived, release = asyncio.Event(), asyncio.Event()
 
-    async def noted() -> str | None:
+    async def noted(*arguments: Any) -> bool:
         looked_at.append(loop.time())
         if len(looked_at) == 5:
             release.set()
-        return await locate()
+        return await check(*arguments)
 
-    monkeypatch.setattr(connections.tracker, "locate", noted)
+    monkeypatch.setattr(connections.tracker, "is_heard_by_another", noted)
     monkeypatch.setattr(pipeline, "STALL_S", 0.01)
     cluster.faults.append(hold(arrived, release))
     await store.put("k", b"2")
     pauses = [after - before for before, after in pairwise(looked_at)]
-    for pause_s, least_s in zip(pauses, (0.02, 0.04, 0.04, 0.04), strict=False):
+    for pause_s, least_s in zip(pauses, (0.01, 0.02, 0.04, 0.08), strict=False):
         assert pause_s >= least_s
 
 
+@pytest.mark.usefixtures("quick_checks")
 async def test_missed_answers_of_a_leader_no_longer_count_once_it_has_continued(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -353,10 +364,10 @@ async def test_missed_answers_of_a_leader_no_longer_count_once_it_has_continued(
     writes: list[asyncio.Task[raftstate.PutResult]] = []
     held = [asyncio.Event(), asyncio.Event()]
 
-    async def slowly(address: str, timeout_s: float) -> cluster_pb2.StatusResponse:
+    async def slowly(address: str, timeout_s: float, *_: int) -> cluster_pb2.StatusResponse:
         if address != cluster.nodes[0].address:
             return await ask(address, timeout_s)
-        if timeout_s >= pipeline.BUSY_S:
+        if timeout_s == silence.BUSY_S:
             held[len(writes) - 1].set()
             if len(writes) == 2:
                 return await ask(address, timeout_s)
@@ -372,6 +383,7 @@ async def test_missed_answers_of_a_leader_no_longer_count_once_it_has_continued(
     assert cluster.batch_nodes == [0, 0, 0]
 
 
+@pytest.mark.usefixtures("quick_checks")
 async def test_a_leader_that_answers_while_the_other_nodes_are_asked_is_kept(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -383,35 +395,30 @@ async def test_a_leader_that_answers_while_the_other_nodes_are_asked_is_kept(
     releases = [asyncio.Event(), asyncio.Event()]
     writes: list[asyncio.Task[raftstate.PutResult]] = []
 
-    async def busy(address: str, timeout_s: float) -> cluster_pb2.StatusResponse:
+    async def busy(address: str, timeout_s: float, *_: int) -> cluster_pb2.StatusResponse:
         if address != cluster.nodes[0].address:
             return await ask(address, timeout_s)
-        if timeout_s >= pipeline.BUSY_S:
+        if timeout_s == silence.BUSY_S:
             refused.set()
         raise RpcFailure(address, grpc.StatusCode.DEADLINE_EXCEEDED, "busy", None)
 
     async def continue_writes() -> str | None:
-        if refused.is_set() and not releases[0].is_set():
-            releases[0].set()
-            await writes[0]
-            writes.append(asyncio.create_task(store.put("k", b"3")))
-            await arrived.wait()
-        elif refused.is_set():
-            releases[1].set()
-            await writes[1]
+        releases[len(writes) - 1].set()
+        await asyncio.wait(writes)
         return await locate()
 
     monkeypatch.setattr(tracker, "ask", busy)
     monkeypatch.setattr(tracker, "locate", continue_writes)
     monkeypatch.setattr(pipeline, "STALL_S", 0.01)
     cluster.faults += [hold(asyncio.Event(), releases[0]), hold(arrived, releases[1])]
-    writes.append(asyncio.create_task(store.put("k", b"2")))
-    async with asyncio.timeout(10):
-        await arrived.wait()
-        await writes[1]
+    for _ in releases:
+        writes.append(asyncio.create_task(store.put("k", b"2")))
+        await writes[-1]
+    assert refused.is_set()
     assert cluster.batch_nodes == [0, 0, 0]
 
 
+@pytest.mark.usefixtures("quick_checks")
 async def test_a_silent_leader_is_left_as_soon_as_another_one_is_elected(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -420,10 +427,10 @@ async def test_a_silent_leader_is_left_as_soon_as_another_one_is_elected(
     assert connections is not None
     tracker, ask = connections.tracker, connections.tracker.ask
 
-    async def stay_silent(address: str, timeout_s: float) -> cluster_pb2.StatusResponse:
+    async def stay_silent(address: str, timeout_s: float, *_: int) -> cluster_pb2.StatusResponse:
         if address != cluster.nodes[0].address:
             return await ask(address, timeout_s)
-        if timeout_s >= pipeline.BUSY_S:  # the other nodes still heard the leader a moment ago
+        if timeout_s == silence.BUSY_S:  # the other nodes still heard the leader a moment ago
             cluster.move_leader(1)
             await asyncio.Event().wait()
         raise RpcFailure(address, grpc.StatusCode.DEADLINE_EXCEEDED, "silent", None)

@@ -79,7 +79,7 @@ async def test_nodes_are_asked_in_an_order_that_does_not_depend_on_hashes() -> N
     transport = RecordingTransport()
     tracker = LeaderTracker(("h3:7001",), transport, cluster_id=1)
     assert await tracker.locate() is None
-    assert transport.asked == ["h3:7001", *(f"h{n}:7001" for n in range(1, 10))]
+    assert transport.asked == ["h3:7001", *(f"h{n}:7001" for n in range(1, 10) if n != 3)]
 
 
 async def test_reads_and_watches_begin_at_a_node_that_has_answered(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,7 @@ from raftstate._util import inherited
 from raftstate.client.connection import tcp_streams
 from raftstate.client.connection.errors import RpcFailure, StatusCode
 from raftstate.client.connection.methods import STATUS
-from raftstate.client.connection.tcp_streams import TcpStreams
+from raftstate.client.connection.tcp_streams import TcpStreams, should_reopen
 from raftstate.client.connection.transport import Method
 from raftstate.errors import ResourceExhaustedError
 from raftstate.pb.v1 import cluster_pb2, common_pb2, kv_pb2
@@ -252,11 +252,56 @@ async def test_a_node_waits_for_a_client_that_does_not_read() -> None:
 # ---- when the port can't be used
 
 
-async def assert_uses_grpc(node: Node, transport: TcpStreams, address: str = ADDRESS) -> None:
+async def assert_uses_grpc(node: Node, transport: TcpStreams, address: str = ADDRESS) -> Any:
     node.by_grpc.clear()
     message = kv_pb2.GetRequest(key=b"a")
-    await transport.stream(address, ECHO).write(message)
+    stream = transport.stream(address, ECHO)
+    await stream.write(message)
     assert (node.by_grpc, node.written) == ([address], message)
+    return stream
+
+
+def assert_does_not_wait(node: Node, transport: TcpStreams) -> Any:
+    with pytest.raises(StopIteration) as returned:
+        assert_uses_grpc(node, transport).send(None)
+    return returned.value.value
+
+
+async def assert_uses_the_port(transport: TcpStreams) -> None:
+    stream = transport.stream(ADDRESS, ECHO)
+    await stream.write(kv_pb2.GetRequest(key=b"a"))
+    assert await stream.read() == kv_pb2.GetRequest(key=b"a")
+    assert not should_reopen(stream)
+    stream.cancel()
+
+
+async def test_the_port_is_used_after_a_restart_and_at_a_node_that_was_never_asked(node: Node) -> None:
+    transport = TcpStreams(cast(Any, node))
+    await assert_uses_the_port(transport)
+    node.status.stream_token = node.server.token = node.server.token ^ 1
+    await assert_uses_the_port(transport)
+
+
+async def test_a_port_that_has_worked_gets_more_time(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    transport = await node.client()
+    await assert_uses_the_port(transport)
+    monkeypatch.setattr(tcp_streams, "OPEN_S", 0)
+    await assert_uses_the_port(transport)
+
+
+async def test_a_slow_node_gets_no_further_tls_handshake_for_a_while(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tcp_streams, "SLOW_STATUS_S", -1)
+    transport = TcpStreams(cast(Any, node), certificates=cast(Any, "unused"))
+    stream = assert_does_not_wait(node, transport)
+    assert not should_reopen(stream)
+    loop = asyncio.get_running_loop()
+    then = loop.time() + tcp_streams.POSTPONE_S
+    with monkeypatch.context() as later:
+        later.setattr(loop, "time", lambda: then)
+        await transport.unary(ADDRESS, STATUS, cluster_pb2.StatusRequest(), 1)
+        assert should_reopen(stream)
 
 
 async def test_a_node_without_the_port_is_reached_over_grpc(node: Node) -> None:
@@ -284,7 +329,7 @@ async def test_a_port_that_does_not_answer_is_not_tried_again_for_a_while(
         await assert_uses_grpc(node, transport)
         silent.settimeout(10)
         silent.accept()[0].close()
-        await assert_uses_grpc(node, transport)  # at once, without dialling the silent port
+        stream = assert_does_not_wait(node, transport)
         silent.settimeout(0)
         with pytest.raises(BlockingIOError):
             silent.accept()
@@ -292,7 +337,7 @@ async def test_a_port_that_does_not_answer_is_not_tried_again_for_a_while(
     monkeypatch.setattr(tcp_streams, "OPEN_S", 10)
     node.status.stream_port = node.server._servers[0].sockets[0].getsockname()[1]
     await transport.unary(ADDRESS, STATUS, cluster_pb2.StatusRequest(), 1)
-    await until_async(lambda: transport.stream(ADDRESS, ECHO) is not node)
+    await until_async(lambda: should_reopen(stream))
     stream = transport.stream(ADDRESS, ECHO)
     await stream.write(kv_pb2.GetRequest(key=b"a"))
     assert await stream.read() == kv_pb2.GetRequest(key=b"a")
@@ -310,11 +355,11 @@ async def test_behind_a_firewall_a_stream_waits_only_at_the_first_node(
         await assert_uses_grpc(node, transport)
         node.status.stream_token ^= 1  # as if this were another node
         await transport.unary(ADDRESS, STATUS, cluster_pb2.StatusRequest(), 1)
-        assert transport.stream(ADDRESS, ECHO) is node
+        stream = assert_does_not_wait(node, transport)
     monkeypatch.setattr(tcp_streams, "OPEN_S", 10)
     node.status.stream_port, node.status.stream_token = port, node.server.token
     await transport.unary(ADDRESS, STATUS, cluster_pb2.StatusRequest(), 1)
-    await until_async(lambda: transport.stream(ADDRESS, ECHO) is not node)
+    await until_async(lambda: should_reopen(stream))
     await transport.close()
 
 
@@ -337,9 +382,9 @@ async def test_no_stream_waits_while_a_port_is_tried_again(
         node.status.stream_port = port = silent.getsockname()[1]
         transport = await node.client()
         await assert_uses_grpc(node, transport)
-        assert transport.stream(ADDRESS, ECHO) is node
+        stream = assert_does_not_wait(node, transport)
     await node.server.start(["127.0.0.1"], port)
-    await until_async(lambda: transport.stream(ADDRESS, ECHO) is not node)
+    await until_async(lambda: should_reopen(stream))
     await transport.close()
 
 

@@ -308,6 +308,7 @@ async def test_an_unknown_method_is_unimplemented(served: Served) -> None:
 
 async def test_the_status_has_all_fields(served: Served) -> None:
     expected = served.node.status()
+    expected.can_wait_for_leader = True
     expected.header.CopyFrom(
         common_pb2.ResponseHeader(
             cluster_id=CLUSTER_ID,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from raftstate.pb.v1 import cluster_pb2, common_pb2
 from raftstate.protocol import types
 from raftstate.protocol.results import node_status
@@ -12,7 +14,7 @@ OF_THE_HEADER = common_pb2.ResponseHeader.DESCRIPTOR.fields_by_name
 
 
 def test_the_client_shows_each_field_of_a_status() -> None:
-    not_shown = {"header", "stream_token", "heartbeat_ms"}  # these are only for the client library
+    not_shown = {"header", "stream_token", "heartbeat_ms", "can_wait_for_leader"}  # only for the library
     shown = {*types.NodeStatus.__struct_fields__} - {"endpoint", "error"} - {*OF_THE_HEADER}
     assert shown == {*FIELDS} - not_shown
 
@@ -37,3 +39,13 @@ def test_a_status_arrives_as_it_was_sent() -> None:
         2, "n2", "127.0.0.1:8002", "127.0.0.1:7002", 12, learner=False
     )
     assert got.progress == (types.PeerProgress(1, 20, 22, "replicate", True, 1, 9),)
+
+
+async def test_a_status_can_wait_for_a_leader(served) -> None:
+    served.node.leader_id = 0
+    held = served.cluster.Status(cluster_pb2.StatusRequest(wait_for_leader_ms=600_000), timeout=600)
+    for wait_ms in (0, 20):
+        await served.cluster.Status(cluster_pb2.StatusRequest(wait_for_leader_ms=wait_ms))
+    assert not held.done()
+    served.node.leader_id = 1
+    assert (await asyncio.wait_for(held, 30)).can_wait_for_leader

@@ -14,6 +14,7 @@ from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2, session_pb2, txn_p
 from raftstate.server.machine.commands import items
 from raftstate.server.machine.types import Batch, Item
 from raftstate.server.rpc import pipeline
+from raftstate.server.rpc.client_memory import STREAM_BYTES
 from tests.server.machine.rig import op_delete, op_put, op_range, txn
 from tests.server.rpc.answers import header
 from tests.server.rpc.conftest import Served
@@ -455,8 +456,8 @@ async def test_a_cancelled_stream_ends_only_its_own_waiting(served: Served) -> N
     assert await read_answers(other, 1) == {3: 2}
 
 
-async def test_streams_beyond_the_limit_are_refused(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pipeline, "STREAMS_MAX", 1)
+async def test_streams_beyond_the_limit_are_refused(served: Served) -> None:
+    served.server.gate.memory.limit_bytes = 2 * STREAM_BYTES
     first = served.pipeline.Write()
     await assert_still_works(first)
     second = served.pipeline.Write()

@@ -144,7 +144,7 @@ async def test_a_cancelled_wait_is_not_taken_for_a_timeout(is_late):
 
 
 async def test_a_full_port_refuses_definitely_and_still_answers_health_checks(served, monkeypatch):
-    monkeypatch.setattr(turns, "CALLS_MAX", 10)
+    monkeypatch.setattr(turns, "CALLS_MAX", 10 - turns.FEW_CALLS_MAX)
     gate = served.node.on_write = Gate()
     request = kv_pb2.PutRequest(key=b"k", prev_kv=True)
     held = [served.kv.Put(request) for _ in range(10)]

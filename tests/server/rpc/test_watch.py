@@ -83,12 +83,14 @@ async def test_a_new_watch_gets_puts_and_deletes(served: Served) -> None:
     await put(served, b"a", b"0")
     await stream.write(create(7, prev_kv=True))
     assert await read(stream) == watch_pb2.WatchResponse(
+        hears_leader=True,
         header=header(revision=2, applied_index=1),
         created=[watch_pb2.WatchCreated(watch_id=7, start_revision=3)],
     )
     await put(served, b"a", b"1")
     event = watch_pb2.Event(kind=PUT, kv=pair(b"a", b"1", 2, 3, 2), prev_kv=pair(b"a", b"0", 2, 2, 1))
     assert await read(stream) == watch_pb2.WatchResponse(
+        hears_leader=True,
         header=header(revision=3, applied_index=2),
         events=[watch_pb2.WatchEvents(watch_ids=[7], events=[event])],
     )
@@ -193,6 +195,7 @@ async def test_all_fields_of_news_are_sent(served: Served) -> None:
     second = watch_pb2.Event(kind=DELETE, kv=common_pb2.KeyValue(key=b"b", mod_revision=5))
     not_applied = common_pb2.OUTCOME_NOT_APPLIED
     assert await read(stream) == watch_pb2.WatchResponse(
+        hears_leader=True,
         header=header(revision=9, applied_index=12),
         created=[watch_pb2.WatchCreated(watch_id=4, start_revision=6)],
         events=[
@@ -529,3 +532,23 @@ async def test_a_watch_that_requires_a_leader_ends_at_once_at_a_node_that_is_alr
     served.node.leader_silent_ms = silent_ms
     _, watches = await open_watch(served, create(1, start_revision=1, require_leader=True))
     assert list(watches.specs) == ([] if ends else [1])
+
+
+async def test_heartbeats_come_on_request_and_say_whether_the_node_hears_a_leader(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftstate.server.rpc.watch.HEARTBEAT_S", 0.001)
+    monkeypatch.setattr("raftstate.server.rpc.watch._SWEEP_S", 0.001)
+    plain, stream = served.watch.Watch(), served.watch.Watch()
+    for each in (plain, stream):
+        await each.write(create(1))
+        await read(each)
+    await stream.write(watch_pb2.WatchRequest(progress={"repeat": True}))
+    for _ in range(3):
+        heartbeat = await read(stream)
+        assert (heartbeat.progress, heartbeat.hears_leader) == ([1], True)
+    served.node.leader_id = 0
+    while heartbeat.hears_leader:
+        heartbeat = await read(stream)
+    assert heartbeat.HasField("hears_leader")
+    assert min(each.told for each in served.node.streams) == 1

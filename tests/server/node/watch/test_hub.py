@@ -321,11 +321,9 @@ async def test_the_id_of_a_cancelled_watch_is_free_again_once_its_end_was_read()
     assert events_of(poll(stream)) == {1: [(2, b"other", b"v")]}
 
 
-async def test_the_limits_of_watches_and_streams_are_enforced() -> None:
-    rig = WatchRig(WatchLimits(watches=2, streams=1))
+async def test_the_limit_of_watches_is_enforced() -> None:
+    rig = WatchRig(WatchLimits(watches=2))
     stream = rig.open()
-    with pytest.raises(ResourceExhaustedError, match="1 streams"):
-        rig.open()
     await created(stream, spec(1, b"k"), spec(2, b"k"))
     with pytest.raises(ResourceExhaustedError, match="2 watches"):
         await create(stream, spec(3, b"k"))

@@ -1,0 +1,114 @@
+"""All streams share one budget of memory, over gRPC and over plain TCP."""
+
+import asyncio
+
+import pytest
+
+import raftstate
+from raftstate.client.connection.channels import Channels
+from raftstate.client.connection.methods import READ, WATCH, WRITE
+from raftstate.client.connection.tcp_streams import FramedStream, open_stream
+from raftstate.pb.v1 import cluster_pb2, kv_pb2, pipeline_pb2, watch_pb2
+from raftstate.protocol.framing import Kind, opening
+from raftstate.server.rpc.client_memory import STREAM_BYTES
+from tests.support.waiting import until_async
+
+LARGE = bytes(2 << 20)
+REQUESTS = {
+    READ: kv_pb2.ReadBatch(
+        reads=[{"serial": 1, "range": {"key": b"large", "range_end": b"m"}}], timeout_ms=60_000
+    ),
+    WRITE: pipeline_pb2.CommandBatch(
+        commands=[{"serial": 1, "txn": {"success": [{"range": {"key": b"large", "range_end": b"m"}}]}}]
+    ),
+    WATCH: watch_pb2.WatchRequest(create={"watch_id": 1, "key": b"large"}),
+}
+
+
+@pytest.fixture(params=["grpc", "tcp"])
+async def open_to(request, served):
+    await served.kv.Put(kv_pb2.PutRequest(key=b"large", value=LARGE))
+    port, channels, opened = await served.server.streams.start(["127.0.0.1"], 0), Channels(), []
+
+    async def open_to(method):
+        if request.param == "grpc":
+            return channels.stream(f"127.0.0.1:{served.server.port}", method)
+        frames = await open_stream(
+            opening(served.server.streams.token, method.name), host="127.0.0.1", port=port
+        )
+        opened.append(frames)
+        return FramedStream(frames, "", method)
+
+    yield open_to
+    for frames in opened:
+        frames.abort()
+    await channels.close()
+
+
+@pytest.mark.parametrize("method", REQUESTS, ids=lambda method: method.name)
+async def test_a_stream_gives_back_all_that_it_has_held(served, open_to, method):
+    memory, stream = served.server.gate.memory, await open_to(method)
+    await stream.write(REQUESTS[method])
+    await stream.read()
+    await until_async(lambda: memory.used_bytes == STREAM_BYTES)
+    stream.cancel()
+    await until_async(lambda: memory.used_bytes == 0)
+
+
+@pytest.mark.parametrize("method", [READ, WRITE], ids=lambda method: method.name)
+async def test_a_client_that_reads_nothing_loses_its_stream_and_others_keep_theirs(served, open_to, method):
+    memory = served.server.gate.memory
+    memory.limit_bytes = 4 * len(LARGE)
+    good, stalled = await open_to(method), await open_to(method)
+    await until_async(lambda: memory.used_bytes == 2 * STREAM_BYTES)
+
+    async def ask_for_ever():
+        while True:
+            await stalled.write(REQUESTS[method])
+            await asyncio.sleep(0.001)
+
+    asking = asyncio.create_task(ask_for_ever())
+    await until_async(lambda: memory.refused)
+    asking.cancel()
+    await asyncio.gather(asking, return_exceptions=True)
+    assert (memory.refused, memory.used_bytes) == (1, STREAM_BYTES)
+    await good.write(REQUESTS[method])
+    assert (await good.read()).ByteSize() > len(LARGE)
+
+
+async def test_half_of_a_request_counts(served):
+    memory, port = served.server.gate.memory, await served.server.streams.start(["127.0.0.1"], 0)
+    frames = await open_stream(opening(served.server.streams.token, WRITE.name), host="127.0.0.1", port=port)
+    part = bytes((Kind.MESSAGE, 0, 255, 0, 0)) + LARGE
+    frames._transport.write(part)
+    await until_async(lambda: memory.used_bytes == STREAM_BYTES + len(part))
+    frames.abort()
+
+
+@pytest.mark.parametrize("has_port", [False, True])
+async def test_a_client_beyond_the_budget_gets_a_definite_error_that_names_it(served, has_port):
+    address, streams = f"127.0.0.1:{served.server.port}", served.server.streams
+    port = await streams.start(["127.0.0.1"], 0)
+    served.node.status = lambda: cluster_pb2.StatusResponse(
+        role=cluster_pb2.ROLE_LEADER,
+        members=[{"id": served.node.node_id, "client_address": address}],
+        stream_port=port if has_port else 0,
+        stream_token=streams.token,
+    )
+    served.server.gate.memory.limit_bytes = 2 * STREAM_BYTES
+    async with raftstate.connect_async(address, timeout=30) as late:
+        async with raftstate.connect_async(address) as first, first.watch("k"):
+            for call in (late.put("k", b"refused"), late.get("k"), late.watch("k").begin(30)):
+                with pytest.raises(raftstate.ResourceExhaustedError, match="client_memory_bytes") as caught:
+                    await call
+                assert caught.value.definite
+        await until_async(lambda: not served.server.gate.memory.used_bytes)
+        assert (await late.put("k", b"")).revision == 2
+
+
+@pytest.mark.gate
+async def test_the_default_budget_has_room_for_the_streams_of_10_000_programs(served):
+    assert served.server.gate.memory.limit_bytes >= 2 * 30_000 * STREAM_BYTES
+    kinds = served.pipeline.Write, served.kv.Read, served.watch.Watch
+    streams = [kind() for kind in kinds for _ in range(1_100)]
+    await until_async(lambda: served.server.gate.memory.used_bytes == len(streams) * STREAM_BYTES)

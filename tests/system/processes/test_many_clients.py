@@ -1,0 +1,103 @@
+"""A real node with many clients: its limit of open files, and reads that arrive together."""
+
+import asyncio
+import resource
+import socket
+import sys
+import urllib.request
+from contextlib import AsyncExitStack, ExitStack
+from pathlib import Path
+
+import pytest
+
+import raftstate
+from raftstate._util.address import split_address
+from raftstate._util.open_files import as_count
+from raftstate.admin.doctor.clients import judge_clients
+from raftstate.admin.doctor.finding import Verdict
+from raftstate.supervisor import SERVE_COMMAND, LocalCluster
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.processes, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")]
+
+
+def node_with(folder, ulimit):
+    shell = "sh", "-c", f'ulimit {ulimit}; exec "$@"', "sh"
+    return LocalCluster(folder, nodes=1, port=0, command=(*shell, *SERVE_COMMAND))
+
+
+def open_files(cluster):
+    return len(list(Path(f"/proc/{cluster.nodes[0].pid}/fd").iterdir()))
+
+
+@pytest.mark.gate
+def test_a_node_raises_its_soft_limit(tmp_path):
+    with node_with(tmp_path, "-Sn 200") as cluster:
+        soft, hard = resource.prlimit(cluster.nodes[0].pid, resource.RLIMIT_NOFILE)
+    assert soft == as_count(hard)
+
+
+@pytest.mark.gate
+def test_clients_beyond_the_limit_are_told_so_and_the_others_go_on(tmp_path):
+    async def main(url):
+        served, errors = [], []
+        async with AsyncExitStack() as stack:
+            for number in range(120):
+                store = await stack.enter_async_context(raftstate.connect_async(url, timeout=30))
+                try:
+                    await store.put(f"k/{number}", b"")
+                    served.append(store)
+                except raftstate.ResourceExhaustedError as error:
+                    errors.append(error)
+            [status] = await store.status()
+            assert status.clients_max - 10 <= len(served) <= status.clients_max + 5
+            assert {(each.definite, "limit of 200 open files" in each.message) for each in errors} == {
+                (True, True)
+            }
+            assert judge_clients([status]).verdict is Verdict.WARNING
+            for each in served:
+                assert len(await each.range(prefix="k/")) == len(served)
+            for each in served[:20]:
+                await each.close()
+            while (await store.status())[0].clients > status.clients_max - 5:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+            await store.put("late", b"")
+        return status, len(errors)
+
+    with node_with(tmp_path, "-n 200") as cluster:
+        cluster.wait_for_leader()
+        status, refused = asyncio.run(main(cluster.url))
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with direct.open(f"http://{status.metrics_address}/metrics") as answer:
+            assert (
+                f'raftstate_server_clients_refused_total{{limit="open_files"}} {refused}.0'
+                in answer.read().decode()
+            )
+
+
+@pytest.mark.gate
+def test_silent_connections_leave_the_node_its_own_files_and_give_their_share_back(tmp_path):
+    with node_with(tmp_path, "-n 200") as cluster, raftstate.connect(cluster.url, timeout=30) as store:
+        store.put("k", b"")
+        host, port = split_address(cluster.endpoints[0])
+        before = open_files(cluster)
+        with ExitStack() as stack:
+            for each in (port, store.status()[0].stream_port):
+                for _ in range(200):
+                    stack.enter_context(socket.create_connection((host, each)))
+            until(lambda: open_files(cluster) > before + 70)
+            store.defragment("n1")
+            store.put("k", b"2")
+            assert open_files(cluster) < 170
+        until(lambda: open_files(cluster) < before + 10)
+        with raftstate.connect(cluster.url, timeout=30) as other:
+            assert other.get("k").value == b"2"
+        assert "Too many open files" not in cluster.nodes[0].log.read_text()
+
+
+async def test_reads_wait_for_a_reader_slot(tmp_path, monkeypatch):
+    monkeypatch.setattr("raftstate.server.node.local_service.OPEN_READS_MAX", 1)
+    async with raftstate.connect_async(f"embedded:{tmp_path}", timeout=30) as store:
+        await store.put_many((f"k{number}", b"") for number in range(600))
+        pages = await asyncio.gather(*(store.range(prefix="k") for _ in range(8)))
+    assert [len(page) for page in pages] == [600] * 8
