@@ -1,8 +1,7 @@
 """Ends expired leases in short rounds, because a client's write waits for all that is before it in the log.
 
-A round begins when the last one is applied. It takes as long to apply as a client's batch. If disks or
-network are slow, a write waits for them anyway. So rounds then grow, and the leader still spends most of its
-time on applying them. *Work* is counted in leases and their keys.
+A round begins when the last one is applied. If disks or network are slow, a write waits for them anyway. So
+rounds then grow, and leases still end soon. *Work* is counted in leases and their keys.
 """
 
 from __future__ import annotations
@@ -13,8 +12,13 @@ from collections.abc import Callable, Sequence
 from raftstate.server.machine.limits import BATCH_COMMANDS_MAX
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.types import ExpireLease, Item
-from raftstate.server.node.consensus.admission import BATCH_NS, COST_NS_FIRST, COST_NS_MIN, TRANSIT_FACTOR
+from raftstate.server.node.consensus.admission import COST_NS_FIRST, COST_NS_MIN, TRANSIT_FACTOR
 
+ROUND_NS = 2_000_000
+"""How long a round should take to apply. A write may wait for two rounds, on the leader and on a follower."""
+NEAR_NS = 5_000_000
+"""Only the transit time beyond this makes rounds longer. On busy CPUs, the rounds themselves cause that much.
+"""
 WORK_MIN = 128
 """The least that a round may take. Below it, the fixed cost of an entry is much of its time."""
 LEASE_KEYS_AT_ONCE_MAX = 2_000
@@ -51,7 +55,7 @@ class Expiry:
         """Propose to end some of the leases that have expired at this lease clock."""
         self.last_index = self._work = self._apply_ns = 0
         self._began_ns = now_ns
-        round_ns = max(BATCH_NS, TRANSIT_FACTOR * min(self._transits_ns, default=0))
+        round_ns = max(ROUND_NS, TRANSIT_FACTOR * (min(self._transits_ns, default=0) - NEAR_NS))
         work_max = max(WORK_MIN, round_ns // min(self._costs_ns, default=COST_NS_FIRST))
         due = deque(self._machine.expired_leases(clock_ms, work_max))
         while due and self._work < work_max:
