@@ -121,8 +121,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "given-up serials are cancelled only in memory, so a restart forgets it",
         Edit(
             "raftstate/server/machine/commands/items.py",
-            "StoredAnswers(ran.serials, ran.revisions, cancelled + ran.answers)",
-            "StoredAnswers(ran.serials, ran.revisions, ran.answers)",
+            "StoredAnswers(stored.serials, stored.revisions, cancelled + stored.answers)",
+            "StoredAnswers(stored.serials, stored.revisions, stored.answers)",
         ),
         Edit(
             "raftstate/server/machine/commands/items.py",
