@@ -116,7 +116,7 @@ coverage: $(VENV)/.dev  ## Show that the tests of the core reach every branch of
 	@$(BIN)/coverage run -m pytest -q -m core tests/server/raft tests/proofs/transcripts $(ARGS)
 	@$(BIN)/coverage report
 
-chaos: $(VENV)/.dev  ## Cut off, kill and pause real nodes under load, and slow their disks, for some ten minutes; the reports are in out/.
+chaos: $(VENV)/.dev  ## Cut off, kill and pause real nodes under load, and slow their disks, for 10 to 15 minutes; the reports are in out/.
 	@$(PY) -m chaos run split-brain --seconds 60 --out out/split-brain
 	@$(PY) -m chaos run everything --seconds 60 --out out/everything
 	@$(PY) -m chaos run distance --seconds 15 --out out/distance
@@ -125,6 +125,7 @@ chaos: $(VENV)/.dev  ## Cut off, kill and pause real nodes under load, and slow 
 	@$(PY) -m chaos run folder --seconds 30 --out out/folder
 	@$(PY) -m chaos run models --seconds 30 --out out/models
 	@$(PY) -m chaos run discovery --seconds 135 --out out/discovery
+	@$(PY) -m chaos run fleet --seconds 135 --out out/fleet
 
 .PHONY: replays
 replays: $(VENV)/.all  ## Judge the ledgers of jobs under each edit and fault. Replay 3,000 random concurrent jobs on SQLite, and 200 each on three nodes and PostgreSQL (20 minutes).
@@ -242,9 +243,17 @@ site: $(VENV)/.site  ## Build the manual as a site with search, in site/.
 	@echo "to read it: $(PY) -m http.server --bind 127.0.0.1 --directory site 8000"
 
 # It takes all of the machine: what else runs there is in the figures, too.
-bench: $(VENV)/.peers  ## Measure beside etcd, Redis, SQLite, PostgreSQL and DBOS (some 40 minutes); write docs/evidence/performance.md and the README's figures.
+bench: $(VENV)/.peers  ## Measure beside etcd, Redis, SQLite, PostgreSQL and DBOS (over an hour); write docs/evidence/performance.md and the README's figures.
 	@$(PY) -m bench all --json bench/results.json
 	@$(PY) -m bench.plots
+	@$(PY) docs/generate.py
+
+# ARGS="--parts fleet,burst" measures and shows only those parts.
+.PHONY: record-fleet
+record-fleet: $(VENV)/.dev  ## Measure only a fleet beside etcd (25 minutes); write its section of docs/evidence/performance.md.
+	@mkdir -p out
+	@$(PY) -m bench fleet --parts all --runs 3 $(ARGS) --json out/fleet.json
+	@$(PY) -m bench.fleet.record out/fleet.json
 	@$(PY) docs/generate.py
 
 $(VENV)/.release: $(VENV)/.run
