@@ -34,7 +34,8 @@ class AsyncScan:
         timeout: Timeout = None,
     ) -> None:
         if not isinstance(consistency, str):  # up to 0.4.0, the timeout came third
-            consistency, timeout = "linearizable", consistency
+            timeout = consistency
+            consistency = "linearizable"
         self._client = client
         self._request = request
         self._consistency: Consistency | None = consistency

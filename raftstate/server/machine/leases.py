@@ -145,7 +145,7 @@ class Leases:
             "lease",
         )
 
-    def due(self, clock_ms: int, count_max: int) -> list[int]:
+    def due(self, clock_ms: int, count_max: int = DUE_AT_ONCE_MAX) -> list[int]:
         """Return leases that have expired at `clock_ms`, oldest first, at most `count_max`.
 
         It examines at most 2,000 entries, including those of renewed leases. So there may be more expired

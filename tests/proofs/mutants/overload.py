@@ -35,7 +35,7 @@ MUTANTS = (
         126,
         "writes wait in the order of their arrival",
         Edit(
-            "raftstate/server/node/consensus/backlog.py",
+            "raftstate/server/node/consensus/flow/backlog.py",
             "(queue.last_tag, next(self._sequence), request)",
             "(0, next(self._sequence), request)",
         ),

@@ -29,7 +29,7 @@ from chaos.sim.world.scrubbing import Scrubbing
 from raftstate.errors import InvariantError
 from raftstate.server.machine.sessions import Session
 from raftstate.server.machine.types import Answer
-from raftstate.server.node.consensus.holds import Hold
+from raftstate.server.node.consensus.flow.holds import Hold
 from raftstate.server.node.consensus.pace import Pace
 from raftstate.server.node.consensus.requests import Requests
 

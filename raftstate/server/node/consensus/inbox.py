@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from raftstate._util.logs import get_logger
-from raftstate.server.node.consensus.replication import Appends
 from raftstate.server.node.consensus.entries import last_stamp
+from raftstate.server.node.consensus.replication import Appends
 from raftstate.server.node.peers.messages import (
     LeaseStamp,
     TransferLeader,

@@ -27,11 +27,11 @@ import msgspec
 from raftstate._util.logs import get_logger
 from raftstate.errors import InvariantError
 from raftstate.server.machine.types import Code, EntryResult, Envelope, Fault, Item
-from raftstate.server.node.consensus.admission import Admission
-from raftstate.server.node.consensus.backlog import Backlog
 from raftstate.server.node.consensus.entries import fill_entries, last_stamp
-from raftstate.server.node.consensus.holds import Hold, HoldMeter
-from raftstate.server.node.consensus.renewals import Gathering, renewed_leases
+from raftstate.server.node.consensus.flow.admission import Admission
+from raftstate.server.node.consensus.flow.backlog import Backlog
+from raftstate.server.node.consensus.flow.holds import Hold, HoldMeter
+from raftstate.server.node.consensus.flow.renewals import Gathering, renewed_leases
 from raftstate.server.node.consensus.request import RENEWALS, Request, Tally, size_of
 from raftstate.server.node.consensus.write_gate import Gate
 from raftstate.server.node.peers.frames import FrameError

@@ -22,7 +22,7 @@ from raftstate.server.machine.types import (
     GiveBirth,
     MoveTo,
 )
-from raftstate.server.node.consensus.expiry import Expiry
+from raftstate.server.node.consensus.flow.expiry import Expiry
 from raftstate.server.raft.types import NONE
 
 if TYPE_CHECKING:

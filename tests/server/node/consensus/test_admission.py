@@ -9,8 +9,8 @@ import pytest
 
 from chaos.sim.world.cluster import SimCluster
 from raftstate.server.machine.types import Batch, Item, LongApply
-from raftstate.server.node.consensus.admission import BATCH_NS, OPERATIONS_MIN, SLOW_BATCH_NS, Admission
-from raftstate.server.node.consensus.holds import Hold
+from raftstate.server.node.consensus.flow.admission import BATCH_NS, OPERATIONS_MIN, SLOW_BATCH_NS, Admission
+from raftstate.server.node.consensus.flow.holds import Hold
 from raftstate.server.node.environment import ApplyTime
 from raftstate.server.node.peers.messages import Executed, Forward
 from tests.server.node.consensus.test_backlog import puts, renewal, submit

@@ -7,7 +7,8 @@ import pytest
 from chaos.sim.world.cluster import SimCluster
 from raftstate.pb.v1 import pipeline_pb2
 from raftstate.server.machine.types import Batch, Code
-from raftstate.server.node.consensus import backlog, requests
+from raftstate.server.node.consensus import requests
+from raftstate.server.node.consensus.flow import backlog
 from raftstate.server.node.peers.messages import Executed
 
 

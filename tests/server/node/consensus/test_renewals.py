@@ -6,7 +6,7 @@ import pytest
 
 from chaos.sim.world.clock import MS
 from chaos.sim.world.cluster import SimCluster
-from raftstate.server.node.consensus.renewals import GATHERED_MAX
+from raftstate.server.node.consensus.flow.renewals import GATHERED_MAX
 from tests.server.node.consensus.test_backlog import puts, renewal, submit
 from tests.server.node.consensus.test_upkeep import done, granted, has_lease
 

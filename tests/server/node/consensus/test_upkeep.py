@@ -24,7 +24,7 @@ from raftstate.server.machine.types import (
     MoveTo,
 )
 from raftstate.server.node.consensus import upkeep
-from raftstate.server.node.consensus.expiry import LEASE_KEYS_AT_ONCE_MAX
+from raftstate.server.node.consensus.flow.expiry import LEASE_KEYS_AT_ONCE_MAX
 from raftstate.server.node.consensus.upkeep import (
     GRACE_MS_MAX,
     GRACE_NS,

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from raftstate.server.machine.limits import BATCH_COMMANDS_MAX
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.types import ExpireLease, Item
-from raftstate.server.node.consensus.admission import COST_NS_FIRST, COST_NS_MIN, TRANSIT_FACTOR
+from raftstate.server.node.consensus.flow.admission import COST_NS_FIRST, COST_NS_MIN, TRANSIT_FACTOR
 
 ROUND_NS = 2_000_000
 """How long a round should take to apply. A write may wait for two rounds, on the leader and on a follower."""

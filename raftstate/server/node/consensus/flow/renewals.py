@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from raftstate.server.machine.commands.checks import parse_batch
 from raftstate.server.machine.types import Batch, Fault, Item, plain
-from raftstate.server.node.consensus.admission import PAUSE_NS_MIN
+from raftstate.server.node.consensus.flow.admission import PAUSE_NS_MIN
 from raftstate.server.node.consensus.request import Request
 from raftstate.server.node.environment import Timer
 

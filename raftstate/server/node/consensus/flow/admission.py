@@ -28,7 +28,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Hashable
 
-from raftstate.server.node.consensus.holds import Hold
+from raftstate.server.node.consensus.flow.holds import Hold
 from raftstate.server.node.environment import ApplyTime, Clock
 
 BATCH_NS = 6_000_000

@@ -1,0 +1,1 @@
+"""Flow control: decides when writes, renewals and the ends of leases may enter the log."""
