@@ -104,9 +104,11 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
 def print_figures(console: Console, args: argparse.Namespace, figures: dict[str, Any]) -> None:
     """Print the figures for people."""
     first, *others = tables.headings(figures)
-    table = Table(first, title="A fleet: all figures are costs", box=SIMPLE_HEAD, pad_edge=False)
+    table = Table(
+        first, title="A fleet: all figures are costs", box=SIMPLE_HEAD, pad_edge=False, collapse_padding=True
+    )
     for heading in others:
-        table.add_column(heading, justify="right", overflow="fold")
+        table.add_column(heading.replace(" ", "\n"), justify="right", overflow="fold")
     for title, lines in tables.sections(figures):
         table.add_row(title, style="bold")
         for label, *cells in lines:

@@ -74,11 +74,11 @@ def _changes(token: int) -> Iterator[list[Put | Delete]]:
 
 
 @contextmanager
-def tolerating_outages() -> Iterator[None]:
-    """Log an error that an outage explains, and go on after the block."""
+def tolerating_outages(*others: type[Exception]) -> Iterator[None]:
+    """Log an error that an outage explains, or one of the `others`, and go on after the block."""
     try:
         yield
-    except _PASSING_ERRORS as error:
+    except _PASSING_ERRORS + others as error:
         log.info("going on after %r", error)
 
 

@@ -28,6 +28,8 @@ SETTINGS = WRITTEN + "settings/"
 ROLL_CALL = b"roll call"
 """Each service answers a setting with this value. The answer has that setting's revision."""
 TTL_S = 10.0
+BUSY = raftstate.ResourceExhaustedError
+"""A write gets this if an outage has used up its time, and the returning fleet is ahead of it."""
 _START_S, _WRITE_PAUSE_S, _FENCED_PAUSE_S = 3.0, 30.0, 1.0
 
 log = logging.getLogger(__name__)
@@ -114,7 +116,7 @@ class Service:
     async def _answer(self) -> None:
         revision = await self._roll_calls.get()
         while True:
-            with tolerating_outages():
+            with tolerating_outages(BUSY):
                 await self._store.put(f"{ANSWERS}service {self._number}", b"%d" % revision)
                 revision = await self._roll_calls.get()
 
@@ -122,12 +124,12 @@ class Service:
         for count in itertools.count():
             await asyncio.sleep(random.expovariate(1 / _WRITE_PAUSE_S))
             key = f"{WRITTEN}{self._number}/{count}"
-            with tolerating_outages():
+            with tolerating_outages(BUSY):
                 self._note(Written(key, (await self._store.put(key, b"")).revision))
 
     async def _contend(self, name: str) -> None:
         while True:
-            with tolerating_outages():
+            with tolerating_outages(BUSY):
                 try:
                     async with self._store.lock(name, ttl=TTL_S) as lock:
                         await self._hold(name, lock)
@@ -138,7 +140,7 @@ class Service:
     async def _hold(self, name: str, lock: raftstate.AsyncLock) -> None:
         since_s, token, answer = time.monotonic(), lock.token, raftstate.Put(f"{ANSWERS}lock {name}", b"")
         while True:
-            with tolerating_outages():
+            with tolerating_outages(BUSY):
                 result = await self._store.txn().when(lock.held()).then(answer).commit()
                 self._note(
                     Fenced(name, token, result.revision) if result.succeeded else Lost(name, time.monotonic())

@@ -21,7 +21,18 @@ import msgspec
 import raftstate
 from chaos.discovery.faults import node_fault
 from chaos.discovery.member import TIMEOUT_S, tolerating_outages
-from chaos.fleet.member import ANSWERS, ROLL_CALL, SERVICES, SETTINGS, TTL_S, WRITTEN, Note, Written, lock_of
+from chaos.fleet.member import (
+    ANSWERS,
+    BUSY,
+    ROLL_CALL,
+    SERVICES,
+    SETTINGS,
+    TTL_S,
+    WRITTEN,
+    Note,
+    Written,
+    lock_of,
+)
 from chaos.fleet.verdict import RECOVERY_S_MAX, Outage, Run, Stored
 from chaos.live.released import ROOT
 from cluster.local import LocalServices
@@ -177,7 +188,7 @@ class _Stage:
 
         def keep_changing() -> None:
             while not stop.wait(_CHANGE_PAUSE_S):
-                with tolerating_outages():
+                with tolerating_outages(BUSY):
                     self._change(b"")
 
         with ThreadPoolExecutor() as pool:
