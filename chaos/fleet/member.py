@@ -13,8 +13,9 @@ import os
 import random
 import sys
 import time
-from collections.abc import Coroutine
-from typing import Any, BinaryIO
+from collections.abc import Callable, Coroutine
+from contextlib import AbstractAsyncContextManager
+from typing import Any, BinaryIO, TypeVar
 
 import msgspec
 import uvloop
@@ -31,6 +32,7 @@ TTL_S = 10.0
 BUSY = raftstate.ResourceExhaustedError
 """A write gets this if an outage has used up its time, and the returning fleet is ahead of it."""
 _START_S, _WRITE_PAUSE_S, _FENCED_PAUSE_S = 3.0, 30.0, 1.0
+_T = TypeVar("_T")
 
 log = logging.getLogger(__name__)
 
@@ -95,14 +97,12 @@ class Service:
         """Serve for ever. The watch begins first, so a registered service must see every later change."""
         await asyncio.sleep(random.uniform(0, _START_S))
         store, lock = self._store, lock_of(self._number)
-        async with (
-            store.watch(prefix=SETTINGS) as watch,
-            store.register(f"{SERVICES}{self._number}", b"10.0.0.7:8080", ttl=TTL_S),
-        ):
-            work = [self._follow(watch), self._answer(), self._write()]
-            if lock is not None:
-                work.append(self._contend(lock))
-            await asyncio.gather(*map(_or_exit, work))
+        watch = await _enter(lambda: store.watch(prefix=SETTINGS))
+        await _enter(lambda: store.register(f"{SERVICES}{self._number}", b"10.0.0.7:8080", ttl=TTL_S))
+        work = [self._follow(watch), self._answer(), self._write()]
+        if lock is not None:
+            work.append(self._contend(lock))
+        await asyncio.gather(*work)
 
     def _note(self, note: Note) -> None:
         self._notes.write(msgspec.json.encode(note) + b"\n")
@@ -151,6 +151,13 @@ class Service:
             self._note(Held(name, token, since_s, until_s))
             if name.startswith("shared"):
                 return
+
+
+async def _enter(make: Callable[[], AbstractAsyncContextManager[_T]]) -> _T:
+    """Enter a block that lasts as long as the process. On a busy machine, the first try may time out."""
+    while True:
+        with tolerating_outages(BUSY):
+            return await make().__aenter__()
 
 
 async def _or_exit(work: Coroutine[Any, Any, None]) -> None:

@@ -83,7 +83,10 @@ def _member(url: str, folder: Path, number: int, run: Run) -> Iterator[None]:
     command = [sys.executable, "-m", "chaos.fleet.member", url, str(folder / f"{number}.jsonl"), *services]
     with (
         (folder / "members.log").open("ab") as log,
-        subprocess.Popen(command, stdin=subprocess.PIPE, stderr=log, cwd=ROOT) as process,
+        # Linux may share the cores out by session, and each node has one.
+        subprocess.Popen(
+            command, stdin=subprocess.PIPE, stderr=log, cwd=ROOT, start_new_session=True
+        ) as process,
     ):
         try:
             yield
@@ -131,6 +134,7 @@ class _Stage:
             time.sleep(_POLL_S)
             self._registry = self._read_registry()
         self._require_all("at the start")
+        self._registry = self._read_registry()  # a service may have needed a second try
 
     def _require_all(self, when: str) -> None:
         absent = self._call_roll()
