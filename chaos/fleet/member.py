@@ -13,8 +13,9 @@ import os
 import random
 import sys
 import time
-from collections.abc import Coroutine
-from typing import Any, BinaryIO
+from collections.abc import Callable, Coroutine
+from contextlib import AbstractAsyncContextManager
+from typing import Any, BinaryIO, TypeVar
 
 import msgspec
 import uvloop
@@ -28,7 +29,10 @@ SETTINGS = WRITTEN + "settings/"
 ROLL_CALL = b"roll call"
 """Each service answers a setting with this value. The answer has that setting's revision."""
 TTL_S = 10.0
+BUSY = raftstate.ResourceExhaustedError
+"""A write gets this if an outage has used up its time, and the returning fleet is ahead of it."""
 _START_S, _WRITE_PAUSE_S, _FENCED_PAUSE_S = 3.0, 30.0, 1.0
+_T = TypeVar("_T")
 
 log = logging.getLogger(__name__)
 
@@ -93,14 +97,12 @@ class Service:
         """Serve for ever. The watch begins first, so a registered service must see every later change."""
         await asyncio.sleep(random.uniform(0, _START_S))
         store, lock = self._store, lock_of(self._number)
-        async with (
-            store.watch(prefix=SETTINGS) as watch,
-            store.register(f"{SERVICES}{self._number}", b"10.0.0.7:8080", ttl=TTL_S),
-        ):
-            work = [self._follow(watch), self._answer(), self._write()]
-            if lock is not None:
-                work.append(self._contend(lock))
-            await asyncio.gather(*map(_or_exit, work))
+        watch = await _enter(lambda: store.watch(prefix=SETTINGS))
+        await _enter(lambda: store.register(f"{SERVICES}{self._number}", b"10.0.0.7:8080", ttl=TTL_S))
+        work = [self._follow(watch), self._answer(), self._write()]
+        if lock is not None:
+            work.append(self._contend(lock))
+        await asyncio.gather(*work)
 
     def _note(self, note: Note) -> None:
         self._notes.write(msgspec.json.encode(note) + b"\n")
@@ -114,7 +116,7 @@ class Service:
     async def _answer(self) -> None:
         revision = await self._roll_calls.get()
         while True:
-            with tolerating_outages():
+            with tolerating_outages(BUSY):
                 await self._store.put(f"{ANSWERS}service {self._number}", b"%d" % revision)
                 revision = await self._roll_calls.get()
 
@@ -122,12 +124,12 @@ class Service:
         for count in itertools.count():
             await asyncio.sleep(random.expovariate(1 / _WRITE_PAUSE_S))
             key = f"{WRITTEN}{self._number}/{count}"
-            with tolerating_outages():
+            with tolerating_outages(BUSY):
                 self._note(Written(key, (await self._store.put(key, b"")).revision))
 
     async def _contend(self, name: str) -> None:
         while True:
-            with tolerating_outages():
+            with tolerating_outages(BUSY):
                 try:
                     async with self._store.lock(name, ttl=TTL_S) as lock:
                         await self._hold(name, lock)
@@ -138,7 +140,7 @@ class Service:
     async def _hold(self, name: str, lock: raftstate.AsyncLock) -> None:
         since_s, token, answer = time.monotonic(), lock.token, raftstate.Put(f"{ANSWERS}lock {name}", b"")
         while True:
-            with tolerating_outages():
+            with tolerating_outages(BUSY):
                 result = await self._store.txn().when(lock.held()).then(answer).commit()
                 self._note(
                     Fenced(name, token, result.revision) if result.succeeded else Lost(name, time.monotonic())
@@ -149,6 +151,13 @@ class Service:
             self._note(Held(name, token, since_s, until_s))
             if name.startswith("shared"):
                 return
+
+
+async def _enter(make: Callable[[], AbstractAsyncContextManager[_T]]) -> _T:
+    """Enter a block that lasts as long as the process. On a busy machine, the first try may time out."""
+    while True:
+        with tolerating_outages(BUSY):
+            return await make().__aenter__()
 
 
 async def _or_exit(work: Coroutine[Any, Any, None]) -> None:

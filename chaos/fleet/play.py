@@ -21,7 +21,18 @@ import msgspec
 import raftstate
 from chaos.discovery.faults import node_fault
 from chaos.discovery.member import TIMEOUT_S, tolerating_outages
-from chaos.fleet.member import ANSWERS, ROLL_CALL, SERVICES, SETTINGS, TTL_S, WRITTEN, Note, Written, lock_of
+from chaos.fleet.member import (
+    ANSWERS,
+    BUSY,
+    ROLL_CALL,
+    SERVICES,
+    SETTINGS,
+    TTL_S,
+    WRITTEN,
+    Note,
+    Written,
+    lock_of,
+)
 from chaos.fleet.verdict import RECOVERY_S_MAX, Outage, Run, Stored
 from chaos.live.released import ROOT
 from cluster.local import LocalServices
@@ -72,7 +83,10 @@ def _member(url: str, folder: Path, number: int, run: Run) -> Iterator[None]:
     command = [sys.executable, "-m", "chaos.fleet.member", url, str(folder / f"{number}.jsonl"), *services]
     with (
         (folder / "members.log").open("ab") as log,
-        subprocess.Popen(command, stdin=subprocess.PIPE, stderr=log, cwd=ROOT) as process,
+        # Linux may share the cores out by session, and each node has one.
+        subprocess.Popen(
+            command, stdin=subprocess.PIPE, stderr=log, cwd=ROOT, start_new_session=True
+        ) as process,
     ):
         try:
             yield
@@ -120,6 +134,7 @@ class _Stage:
             time.sleep(_POLL_S)
             self._registry = self._read_registry()
         self._require_all("at the start")
+        self._registry = self._read_registry()  # a service may have needed a second try
 
     def _require_all(self, when: str) -> None:
         absent = self._call_roll()
@@ -177,7 +192,7 @@ class _Stage:
 
         def keep_changing() -> None:
             while not stop.wait(_CHANGE_PAUSE_S):
-                with tolerating_outages():
+                with tolerating_outages(BUSY):
                     self._change(b"")
 
         with ThreadPoolExecutor() as pool:
