@@ -37,10 +37,8 @@ rare, and the end of the lock's lease is noticed without a watch.
 """
 WAITING_WATCHES_MAX = 100
 """How many watches a client uses to wait for locks."""
-REGISTRATIONS_WATCHED_MAX = 2
-"""How many watches a client uses for its registrations. The others poll. A node of 0.5.0 has only 10,000
-watches for 1,024 clients, and the programs' own watches need them more.
-"""
+REGISTRATIONS_WATCHED_MAX = 10
+"""How many watches a client uses for its registrations. The others poll."""
 
 EXPIRING_PUTS_MAX = 500
 """Further puts with a TTL wait without a lease. In a longer queue, leases would end before their puts."""

@@ -173,8 +173,11 @@ class AsyncRegistration(AsyncClosing):
 
     async def _watch_key(self, revision: int, put_at: float, poll_s: float) -> None:
         """Wait until the key may have changed since a revision. Return at once if it can't be watched."""
-        watches = self._client._connected().registration_watches
-        if watches.locked() or boot_s() < self._polls_until_s:
+        connections = self._client._connected()
+        watches, tracker = connections.registration_watches, connections.tracker
+        # Nodes of 0.5.0 send no checksum. They serve only 10,000 watches, which programs may need themselves.
+        has_old_nodes = tracker.is_cluster and not tracker._members_checksum
+        if has_old_nodes or watches.locked() or boot_s() < self._polls_until_s:
             return
         async with watches:
             watch = self._client.watch(self._key, start_revision=revision + 1)

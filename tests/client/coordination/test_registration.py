@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from raftstate.client.connection.connections import REGISTRATIONS_WATCHED_MAX
+from raftstate.client.connection.leader import LeaderTracker
 from raftstate.client.coordination import registration
 from raftstate.client.watch.watch import AsyncWatch
 from raftstate.errors import LeaseNotFoundError
@@ -17,6 +18,11 @@ from tests.support.waiting import until_async
 POLL_S = 0.005
 
 
+def set_checksum(monkeypatch, checksum):
+    fixed = property(lambda _: checksum, lambda *_: None)
+    monkeypatch.setattr(LeaderTracker, "_members_checksum", fixed, raising=False)
+
+
 @pytest.fixture(autouse=True)
 def reads(store, monkeypatch):
     """The keys that registrations have read."""
@@ -26,6 +32,7 @@ def reads(store, monkeypatch):
     monkeypatch.setattr(
         store, "range", lambda key, *end, **named: keys.append(key) or read(key, *end, **named)
     )
+    set_checksum(monkeypatch, 1)
     return keys
 
 
@@ -47,15 +54,22 @@ async def test_an_idle_registration_reads_nothing(cluster, store, reads):
     await until_async(lambda: not cluster.watched_keys(0))
 
 
+async def test_a_registration_takes_no_watch_of_an_old_node(cluster, store, reads, monkeypatch):
+    set_checksum(monkeypatch, 0)
+    async with store.register("s", b"", ttl=600):
+        await until_async(lambda: len(reads) > 3)
+        assert cluster.watches[0].serving is None
+
+
 async def test_many_registrations_share_a_few_watches_and_all_come_back(cluster, store):
     async with AsyncExitStack() as stack:
-        for number in range(6):
+        for number in range(12):
             await stack.enter_async_context(store.register(f"s/{number}", b"", ttl=600))
-        await until_async(lambda: cluster.watched_keys(0))
+        await until_async(lambda: len(cluster.watched_keys(0)) >= REGISTRATIONS_WATCHED_MAX)
         await some_polls()
         assert len(cluster.watched_keys(0)) == REGISTRATIONS_WATCHED_MAX
         await store.delete("s/", prefix=True)
-        await until_async(lambda: len(cluster.keys()) == 6)
+        await until_async(lambda: len(cluster.keys()) == 12)
 
 
 async def test_a_registration_whose_watch_is_refused_polls_and_does_not_insist(cluster, store, reads):
