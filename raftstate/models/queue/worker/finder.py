@@ -47,7 +47,9 @@ from raftstate.protocol.types import RangeResult
 OTHERS_S = 0.05
 """How long a worker leaves a job in another worker's share alone, counted from when it first sees it."""
 CROWD = 16
-"""So many workers look for a job after `OTHERS_S`. Their number doubles with each further `OTHERS_S`."""
+"""So many workers look for a job after `OTHERS_S`."""
+CROWD_STEP_S = 0.01
+"""Each further worker looks this much later. If all looked soon, they would make a slow claim slower."""
 ON_DUTY = 4
 """So many workers of a queue do its periodic work; see `peers`."""
 OWN_FIRST_S = 1.0
@@ -394,7 +396,7 @@ class JobFinder:
     def _delay_s(self, key: bytes, at_once: int) -> float:
         """Return how long to leave a row to others. `at_once`: how many workers don't wait."""
         rank = self.rank(key)
-        return 0 if rank < at_once else OTHERS_S * (1 + math.log2(max(1, rank / CROWD)))
+        return 0 if rank < at_once else OTHERS_S + max(0, rank + 1 - CROWD) * CROWD_STEP_S
 
     def note_worker_left(self, revision: int) -> None:
         """End the wait if a job may be on hold, because it then gets another replay."""
