@@ -20,8 +20,8 @@ from pydantic_core import PydanticCustomError
 
 from raftstate._util.address import ADDRESS_FORM, NAME_FORM, NAME_PATTERN, is_loopback, split_address
 from raftstate.errors import ConfigError
-from raftstate.protocol.limits import CLIENT_MEMORY_BYTES_DEFAULT
 
+CLIENT_MEMORY_BYTES_DEFAULT = 1 << 30
 ENV_PREFIX = "RAFTSTATE_"
 METRICS_PORT_OFFSET = 200
 """By default, the metrics port is the client port plus this."""

@@ -19,8 +19,6 @@ BATCH_BYTES_MAX = 1 << 20
 """A batch with a single command may be larger."""
 SESSION_WINDOW = 4_096
 """How far a serial may be above its session's floor."""
-CLIENT_MEMORY_BYTES_DEFAULT = 1 << 30
-"""The default of the setting `client_memory_bytes`."""
 FILES_FIELD, MEMORY_FIELD = "open_files", "client_memory_bytes"
 """If a node has no room for a client, the `field` of its refusal names the limit."""
 

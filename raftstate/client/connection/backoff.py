@@ -14,6 +14,9 @@ BACKOFF_S_MIN = 0.01
 BACKOFF_S_MAX = 0.2
 """Half of the shortest election timeout: a new leader is found soon, without flooding the nodes before."""
 
+OUTAGE_PART = 0.25
+"""While no node can be used, the pause between attempts grows to this part of the outage."""
+
 SLOW_FACTOR = 3
 """An answer may take this multiple of the time that recent ones took."""
 SLOW_S_MAX = 2.0

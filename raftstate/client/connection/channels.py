@@ -19,6 +19,7 @@ from raftstate.client.connection.token import NO_TOKEN, Token
 from raftstate.client.connection.transport import Metadata, Method, Request, Response, Stream
 from raftstate.client.runtime import fork
 from raftstate.errors import ClosedError
+from raftstate.pb.v1 import cluster_pb2
 from raftstate.protocol.clocks import system_time_s
 from raftstate.protocol.limits import FILES_FIELD, MESSAGE_BYTES_MAX
 
@@ -134,19 +135,26 @@ class Channels:
         timeout_s = timeout_s if silent_s is None else silent_s
         # Clients ask for a node's status whenever it is silent.
         with self._names.waiting_for(address) if method.name.endswith("/Status") else nullcontext():
+            channel = self._channel(address)
             try:
-                channel = self._channel(address)
-                return await channel.unary(method, request, timeout_s, self._metadata(address, method))
+                response = await channel.unary(method, request, timeout_s, self._metadata(address, method))
             except RpcFailure as failure:
-                is_full = failure.error is not None and failure.error.field == FILES_FIELD
-                if is_full and not self._closed and address in self._channels:
-                    self._close_soon(address)  # the node needs the file to tell the next client
+                if failure.error is not None and failure.error.field == FILES_FIELD:
+                    self._make_room(address, channel)
                 is_tls = failure.error is None and may_be_tls(
                     failure, speaks_tls=self._certificates is not None
                 )
                 if is_tls and (fault := await self._tls_fault(address)):
                     raise TlsFailure(address, failure.status, fault, None) from failure
                 raise
+        if isinstance(response, cluster_pb2.StatusResponse) and response.no_room:
+            self._make_room(address, channel)
+        return response
+
+    def _make_room(self, address: str, channel: _Channel) -> None:
+        """Close a connection that a node has no room for. It needs the file to tell the next client."""
+        if not self._closed and self._channels.get(address) is channel:
+            self._close_soon(address)
 
     async def _tls_fault(self, address: str) -> str:
         loop = asyncio.get_running_loop()

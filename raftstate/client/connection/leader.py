@@ -25,7 +25,7 @@ import random
 from collections.abc import Callable, Iterable
 
 from raftstate._util.logs import get_logger
-from raftstate.client.connection.backoff import Latency, backoff_s
+from raftstate.client.connection.backoff import OUTAGE_PART, Latency, backoff_s, jitter
 from raftstate.client.connection.discovery import MOMENT_S, Discovery
 from raftstate.client.connection.engine import CLUSTER, POSTGRES, SQLITE, engine_of
 from raftstate.client.connection.errors import RpcFailure, StatusCode, TlsFailure
@@ -43,11 +43,15 @@ from raftstate.client.connection.transport import Transport
 from raftstate.client.connection.url import URL_DEFAULT
 from raftstate.errors import ConfigError, NoLeaderError, RaftstateError, WrongClusterError
 from raftstate.pb.v1 import cluster_pb2, common_pb2
+from raftstate.protocol.waiting import wait_for_event
 
 _ASK_S_MIN = 0.5
 """How long a search waits for a node's status. The time doubles while no node answers, because a distant
 cluster is not a dead one.
 """
+
+_DOWN_PAUSE_S_MAX = 0.8
+"""The longest pause between two searches while all nodes are down. A node takes longer to start."""
 
 _LOST_DATA = "leads, but lacks what this client has seen: it was started without its disk, as a new cluster"
 
@@ -83,7 +87,8 @@ class LeaderTracker:
         self._learned: tuple[str, ...] = ()
         """The members' addresses besides the user's."""
         self._learned_index = 0
-        self._members_checksum = 0
+        self.members_checksum = 0
+        """From the status that the members were learned from; 0: its node runs 0.5.0 or older."""
         self._reached: set[str] = set()
         """Learned addresses that have answered."""
         self._node_ids: dict[str, int] = {}
@@ -105,6 +110,9 @@ class LeaderTracker:
         self._last_outcome: dict[str, str] = {}
         self._round: asyncio.Task[str | None] | None = None
         self._ask_s = _ASK_S_MIN
+        self._down_since = math.inf
+        self._next_round_at = 0.0
+        self._is_closed = asyncio.Event()
         self.latency = Latency()
         self.is_cluster = engine_of(endpoints) is CLUSTER
         self._calls = StatusCalls(self._ask_for_role, self.latency, keeps_open=self.is_cluster)
@@ -197,7 +205,7 @@ class LeaderTracker:
 
     def ask_other_members(self) -> None:
         """Ask the members that are not among `endpoints`, in the background. Those that answer join them."""
-        is_open = self._is_discovered and self._refresh_due != math.inf
+        is_open = self._is_discovered and not self._is_closed.is_set()
         if is_open and not self._reached.issuperset(self._learned):
             self._begin_round()
 
@@ -207,7 +215,7 @@ class LeaderTracker:
             return
         addresses = dict.fromkeys(member.client_address for member in members if member.client_address)
         if addresses:
-            self._learned_index, self._members_checksum = header.applied_index, header.members_checksum
+            self._learned_index, self.members_checksum = header.applied_index, header.members_checksum
             self._learned = tuple(address for address in addresses if address not in self._user_addresses)
             self._reached.intersection_update(self._learned)
 
@@ -364,6 +372,7 @@ class LeaderTracker:
     async def close(self) -> None:
         """Wait for the current round. Closing the transport ends it."""
         self._refresh_due = math.inf
+        self._is_closed.set()
         if self._refresh is not None:
             self._refresh.cancel()
             await asyncio.wait([self._refresh])
@@ -378,7 +387,7 @@ class LeaderTracker:
             return
         first = self._refresh_due == 0
         self._refresh_due = loop.time() + REFRESH_S
-        is_unchanged = 0 < header.members_checksum == self._members_checksum
+        is_unchanged = 0 < header.members_checksum == self.members_checksum
         if not first and not is_unchanged and self._refresh is None:
             self._refresh = loop.create_task(self._ask_for_members(), name="raftstate-members")
             self._refresh.add_done_callback(self._refreshed)
@@ -423,7 +432,10 @@ class LeaderTracker:
         """Run one round: ask every endpoint, and the leader that they name, until one confirms that it leads,
         all have answered, or most know no leader.
         """
-        replies = {}
+        replies, began = {}, asyncio.get_running_loop().time()
+        if began < self._next_round_at:
+            await wait_for_event(self._is_closed, self._next_round_at - began)
+            began = self._next_round_at
         if not self._is_discovered:
             replies = await self._discover()
             if self.leader or not self._is_discovered:
@@ -472,11 +484,18 @@ class LeaderTracker:
                 task.cancel()
             self._ask_s = _ASK_S_MIN if answered else min(ANSWER_S_MAX, self._ask_s * 2)
         if not answered:
+            self._note_all_down(began)
             self.raise_refusal()
             self.raise_for(self._user_addresses)
         forwarders = [address for term, address in followers if term >= self.term]
         self.leader = forwarders[0] if forwarders else None
         return self.leader
+
+    def _note_all_down(self, asked_at: float) -> None:
+        if self.is_cluster:
+            self._down_since = min(self._down_since, asked_at)
+            pause_s = min(_DOWN_PAUSE_S_MAX, OUTAGE_PART * (asked_at - self._down_since))
+            self._next_round_at = asked_at + jitter(pause_s)
 
     async def _try_status(self, address: str) -> Status | None:
         return await self._calls.status(address, self._ask_s)
@@ -499,6 +518,7 @@ class LeaderTracker:
         """Learn from a node's status. Raises `RpcFailure` like `observe`."""
         self.observe(address, reply.header)
         self._reached.add(address)
+        self._down_since, self._next_round_at = math.inf, 0.0
         self._node_ids[address] = reply.header.node_id
         if self._home in self._foreign:
             self._home = address

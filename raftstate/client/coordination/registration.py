@@ -176,7 +176,7 @@ class AsyncRegistration(AsyncClosing):
         connections = self._client._connected()
         watches, tracker = connections.registration_watches, connections.tracker
         # Nodes of 0.5.0 send no checksum. They serve only 10,000 watches, which programs may need themselves.
-        has_old_nodes = tracker.is_cluster and not tracker._members_checksum
+        has_old_nodes = tracker.is_cluster and not tracker.members_checksum
         if has_old_nodes or watches.locked() or boot_s() < self._polls_until_s:
             return
         async with watches:

@@ -28,7 +28,7 @@ import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable
 
-from raftstate.client.connection.backoff import SLOW_S_MAX, backoff_s, jitter
+from raftstate.client.connection.backoff import OUTAGE_PART, SLOW_S_MAX, backoff_s, jitter
 from raftstate.client.connection.errors import (
     RpcFailure,
     StatusCode,
@@ -66,9 +66,6 @@ over.
 """
 SILENT_S = 15.0
 """Three times a node's interval between progress notifications (5 s)."""
-
-OUTAGE_PART = 0.25
-"""While no node serves the watches, the pause between two streams grows to this part of the outage."""
 
 REQUESTS_MAX = 100
 """The maximum number of waiting requests, besides two for each watch. Beyond that, a new stream is

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator
 
 from raftstate._util.address import is_loopback, split_address
 from raftstate._util.logs import get_logger
-from raftstate._util.open_files import raise_files_limit
 from raftstate._util.shortages import is_shortage
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import RaftstateError, StorageError
@@ -25,6 +24,7 @@ from raftstate.server.app.sharing import take_directory
 from raftstate.server.app.startup import open_stores
 from raftstate.server.node.environment import GoneError
 from raftstate.server.node.members.member_cache import noted_members
+from raftstate.server.rpc.budgets.rlimit import raise_files_limit
 from raftstate.server.storage.directory import DataDirectory, mark_eio
 from raftstate.server.storage.files import is_full, shortage_errors
 from raftstate.server.storage.log.renewal import must_copy

@@ -24,15 +24,15 @@ from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from typing import NamedTuple
 
-from raftstate._util.open_files import files_limit
+from raftstate.config.settings import CLIENT_MEMORY_BYTES_DEFAULT
 from raftstate.errors import PermissionDeniedError, RaftstateError, UnauthenticatedError
 from raftstate.pb.v1 import pipeline_pb2
-from raftstate.protocol.limits import CLIENT_MEMORY_BYTES_DEFAULT
 from raftstate.server.machine.types import Code, Fault
 from raftstate.server.machine.users import OWNER, Need, Rights, Users
 from raftstate.server.node.local_service import LocalService
-from raftstate.server.rpc.client_files import ClientFiles
-from raftstate.server.rpc.client_memory import Account, ClientMemory
+from raftstate.server.rpc.budgets.files import ClientFiles
+from raftstate.server.rpc.budgets.memory import Account, ClientMemory
+from raftstate.server.rpc.budgets.rlimit import files_limit
 from raftstate.server.rpc.required_rights import COMMANDS, METHODS
 
 RIGHTS_MS_MAX = 700
@@ -63,6 +63,8 @@ class Caller:
         self, gate: Gate | None = None, proof: Proof = _NO_PROOF, memory: Account | None = None
     ) -> None:
         self.memory = memory or Account()
+        self.is_admitted = True
+        """False: the node has no room for its connection (`ClientFiles.admits`)."""
         self._gate = gate
         self._proof = proof
         self._token_hash = hash_of(proof.token) if proof.token else b""

@@ -26,7 +26,7 @@ _NEEDED_BY_CLIENTS = frozenset(
     {
         *("header", "name", "version", "role", "leader_id", "leader_silent_ms", "machine_version"),
         *("last_log_index", "compacted_revision", "members", "wall_clock_ms", "stream_port", "stream_token"),
-        *("heartbeat_ms", "can_wait_for_leader"),
+        *("heartbeat_ms", "can_wait_for_leader", "no_room"),
     }
 )
 _OPERATOR_FIELDS = sorted(set(cluster_pb2.StatusResponse.DESCRIPTOR.fields_by_name) - _NEEDED_BY_CLIENTS)
@@ -54,7 +54,7 @@ class ClusterHandlers:
         if request.wait_for_leader_ms and not self._service.leader_id:
             await self._wait_for_leader(min(timeout_s, request.wait_for_leader_ms / 1_000))
         message = self._service.status()
-        message.can_wait_for_leader = True
+        message.can_wait_for_leader, message.no_room = True, not current_caller.get().is_admitted
         message.header.CopyFrom(present_header(self._service))
         rights = await current_caller.get().rights(max_age_ms=None)
         if rights is None:

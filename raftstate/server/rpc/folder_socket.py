@@ -14,7 +14,7 @@ from raftstate._util.inherited import leave_to_parent
 from raftstate.protocol.framing import HAND_OVER, Frames, Kind, timed_request
 from raftstate.protocol.limits import MESSAGE_BYTES_MAX
 from raftstate.server.rpc.access import Caller
-from raftstate.server.rpc.client_memory import Account
+from raftstate.server.rpc.budgets.memory import Account
 from raftstate.server.rpc.meter import Meter
 from raftstate.server.rpc.methods import Method, UnaryMethod, call
 from raftstate.server.rpc.port.serving import kind_of

@@ -14,17 +14,17 @@ import grpc
 from grpc_health.v1 import health
 
 from raftstate._util.address import is_loopback, join_address
-from raftstate._util.open_files import files_limit
 from raftstate._util.port_check import listen_error, why_not
 from raftstate._util.tls import Loaded
 from raftstate._util.tls_listener import Acceptor, Security, relay
+from raftstate.config.settings import CLIENT_MEMORY_BYTES_DEFAULT
 from raftstate.errors import ConfigError, ListenError
 from raftstate.pb.v1 import cluster_pb2
-from raftstate.protocol.limits import CLIENT_MEMORY_BYTES_DEFAULT
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.raft.types import NONE
 from raftstate.server.rpc.access import Gate
-from raftstate.server.rpc.client_files import ClientFiles
+from raftstate.server.rpc.budgets.files import ClientFiles
+from raftstate.server.rpc.budgets.rlimit import files_limit
 from raftstate.server.rpc.meter import Meter
 from raftstate.server.rpc.methods import PACKAGE, methods_of, service_names
 from raftstate.server.rpc.port.core import CoreServer

@@ -19,7 +19,7 @@ from raftstate._util import tls_listener
 from raftstate._util.tls_listener import Acceptor, Security
 from raftstate.protocol.framing import HEAD_BYTES, Frames, FrameTooLongError, Kind, opened_by
 from raftstate.server.rpc.access import Caller, Gate, Proof
-from raftstate.server.rpc.client_memory import Account
+from raftstate.server.rpc.budgets.memory import Account
 from raftstate.server.rpc.meter import Meter
 from raftstate.server.rpc.methods import Method, StreamMethod, serve
 from raftstate.server.rpc.port.serving import kind_of

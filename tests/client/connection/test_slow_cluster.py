@@ -44,7 +44,7 @@ class Nodes:
         self.leader, self.term, self.members_checksum = N1, 1, 5
         self.delay_s = dict.fromkeys(ADDRESSES, 0.001)
         self.cut_off, self.asked, self.streams = set(), Counter(), []
-        self.refuses_streams = False
+        self.refuses_streams = self.are_down = False
 
     def leader_id(self, address):
         return 0 if self.leader is None or address in self.cut_off else int(self.leader[1])
@@ -59,6 +59,8 @@ class Nodes:
 
     async def unary(self, address, method, request, timeout_s, silent_s=None):
         self.asked[address] += method is STATUS
+        if self.are_down:
+            raise RpcFailure(address, StatusCode.UNAVAILABLE, "connection refused", None)
         await asyncio.sleep(min(timeout_s, self.delay_s[address]))
         if timeout_s < self.delay_s[address]:
             raise RpcFailure(address, StatusCode.DEADLINE_EXCEEDED, "no answer", None)
@@ -108,7 +110,8 @@ class Watches(Stream):
         if nodes.refuses_streams:
             raise RpcFailure(self.address, StatusCode.UNAVAILABLE, "no leader", None)
         try:
-            request = await asyncio.wait_for(self.requests.get(), self.silence_s)
+            async with asyncio.timeout(self.silence_s):
+                request = await self.requests.get()
         except TimeoutError:
             request = watch_pb2.WatchRequest()
         if request.progress.repeat:
@@ -210,6 +213,19 @@ def test_a_long_election_costs_a_call_every_few_seconds():
         await store.put("k", b"")
         assert now_s() < 10.25
         assert max(nodes.asked.values()) <= 6
+
+    run(scenario)
+
+
+def test_searches_become_rare_while_all_nodes_are_down():
+    async def scenario(nodes, store):
+        await connect(nodes, store)
+        nodes.are_down, tracker = True, store._connected().tracker
+        tracker.forget(N1)
+        asyncio.get_running_loop().call_later(30, setattr, nodes, "are_down", False)
+        assert await tracker.find(60, 60) == N1
+        assert nodes.asked[N1] < 80
+        assert now_s() < 31
 
     run(scenario)
 

@@ -20,7 +20,7 @@ POLL_S = 0.005
 
 def set_checksum(monkeypatch, checksum):
     fixed = property(lambda _: checksum, lambda *_: None)
-    monkeypatch.setattr(LeaderTracker, "_members_checksum", fixed, raising=False)
+    monkeypatch.setattr(LeaderTracker, "members_checksum", fixed, raising=False)
 
 
 @pytest.fixture(autouse=True)

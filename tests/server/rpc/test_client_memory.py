@@ -10,7 +10,7 @@ from raftstate.client.connection.methods import READ, WATCH, WRITE
 from raftstate.client.connection.tcp_streams import FramedStream, open_stream
 from raftstate.pb.v1 import cluster_pb2, kv_pb2, pipeline_pb2, watch_pb2
 from raftstate.protocol.framing import Kind, opening
-from raftstate.server.rpc.client_memory import STREAM_BYTES
+from raftstate.server.rpc.budgets.memory import STREAM_BYTES
 from tests.support.waiting import until_async
 
 LARGE = bytes(2 << 20)

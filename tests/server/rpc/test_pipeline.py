@@ -14,7 +14,7 @@ from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2, session_pb2, txn_p
 from raftstate.server.machine.commands import items
 from raftstate.server.machine.types import Batch, Item
 from raftstate.server.rpc import pipeline
-from raftstate.server.rpc.client_memory import STREAM_BYTES
+from raftstate.server.rpc.budgets.memory import STREAM_BYTES
 from tests.server.machine.rig import op_delete, op_put, op_range, txn
 from tests.server.rpc.answers import header
 from tests.server.rpc.conftest import Served

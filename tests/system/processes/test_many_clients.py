@@ -1,6 +1,7 @@
 """A real node with many clients: its limit of open files, and reads that arrive together."""
 
 import asyncio
+import gc
 import resource
 import socket
 import sys
@@ -12,9 +13,9 @@ import pytest
 
 import raftstate
 from raftstate._util.address import split_address
-from raftstate._util.open_files import as_count
 from raftstate.admin.doctor.clients import judge_clients
 from raftstate.admin.doctor.finding import Verdict
+from raftstate.server.rpc.budgets.rlimit import as_count
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster
 from tests.support.waiting import until
 
@@ -59,7 +60,8 @@ def test_clients_beyond_the_limit_are_told_so_and_the_others_go_on(tmp_path):
                 assert len(await each.range(prefix="k/")) == len(served)
             for each in served[:20]:
                 await each.close()
-            while (await store.status())[0].clients > status.clients_max - 5:  # noqa: ASYNC110
+            while (await store.status())[0].clients > status.clients_max - 5:
+                gc.collect()  # gRPC keeps a connection for as long as the objects of its streams exist
                 await asyncio.sleep(0.05)
             await store.put("late", b"")
         return status, len(errors)

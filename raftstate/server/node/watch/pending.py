@@ -10,7 +10,7 @@ for all streams, but fully towards the limit of each stream.
 When events are handed out, the stream gets its own copy of them, which lives until it is written. The copy
 goes on counting towards the stream's limit. It counts towards the limit for all streams only if it is large.
 If small copies counted, too, clients that read nothing could keep events from all others. Each stream has
-only one copy at a time, and the node's budget for all streams counts it (`rpc.client_memory`).
+only one copy at a time, and the node's budget for all streams counts it (`rpc.budgets.memory`).
 """
 
 from __future__ import annotations

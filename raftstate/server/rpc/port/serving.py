@@ -19,7 +19,7 @@ from raftstate.errors import InvalidArgumentError, RaftstateError, ResourceExhau
 from raftstate.server.node.service import TIMEOUT_S_DEFAULT
 from raftstate.server.rpc import methods
 from raftstate.server.rpc.access import Caller, Gate, Proof
-from raftstate.server.rpc.client_memory import Account
+from raftstate.server.rpc.budgets.memory import Account
 from raftstate.server.rpc.meter import CallKind, Meter
 from raftstate.server.rpc.methods import PACKAGE, Method, StreamMethod, UnaryMethod
 from raftstate.server.rpc.pace import Pace
@@ -145,7 +145,9 @@ class Handlers:
         """Return the caller, as identified by the call's metadata and the certificate of its connection."""
         address = self._gate.origins.get(call.peer, call.peer)
         proof = Proof(token_in(call.metadata), call.certificate_name(), address)
-        return Caller(self._gate, proof, Account(call.cancel))
+        caller = Caller(self._gate, proof, Account(call.cancel))
+        caller.is_admitted = self._gate.files.admits(call.peer)
+        return caller
 
     async def _answer(self, method: UnaryMethod, kind: CallKind, call: Call) -> None:
         with self._meter.counting(kind):

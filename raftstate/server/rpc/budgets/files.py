@@ -17,9 +17,9 @@ from collections import OrderedDict
 from collections.abc import Callable
 
 from raftstate._util.logs import get_logger
-from raftstate._util.open_files import count_open_files
 from raftstate.errors import ResourceExhaustedError
 from raftstate.protocol.limits import FILES_FIELD
+from raftstate.server.rpc.budgets.rlimit import count_open_files
 
 RESERVE_MIN, RESERVE_MAX = 96, 512
 """The reserve is an eighth of the limit, within these bounds. A node itself has about 40 files."""
