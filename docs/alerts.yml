@@ -281,6 +281,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors."
           action: "Raise the limit (ulimit -n, LimitNOFILE=), or look for clients that open too many connections."
+      - alert: RaftstateManyClients
+        expr: raftstate_server_clients / raftstate_server_clients_max > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of the clients that its open files allow."
+          action: "Raise the limit (ulimit -n, LimitNOFILE=), and restart the nodes one by one."
       - alert: RaftstateCertificateExpires
         expr: raftstate_tls_certificate_remaining_seconds < 14 * 86400
         for: 5m

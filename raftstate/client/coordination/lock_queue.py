@@ -10,7 +10,7 @@ gone from a long queue, the contender reads only the oldest keys.
 A turn is lost when somebody deletes the key or when its lease ends. A client also treats it as lost when it
 can't be sure any more: when the time to live has passed since it sent the last renewal.
 
-A node serves 10,000 watches to all its clients, so the locks of one client share a few. The next in a queue
+A node limits the watches of all its clients, so the locks of one client share a few. The next in a queue
 gets a watch first. A contender without a watch polls every second.
 """
 
