@@ -478,6 +478,10 @@ class Ledger:
             default=None,
         )
 
+    def least_timeout_s(self) -> float:
+        """Return the shortest timeout of the open writes; 0: there are none."""
+        return min((write.timeout_s for write in self._open.values()), default=0.0)
+
     def _others_s(self) -> float:
         """Return the time that a write's deadline gains, because other batches are in flight before it."""
         return BATCH_S * max(0, min(self.batches_in_flight, BATCHES_MAX) - 1)

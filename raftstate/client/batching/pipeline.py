@@ -47,6 +47,10 @@ STALL_S = 0.25
 takes, so writes only wait for the new leader, not for this client to notice the change. The time is longer
 after slow answers, and if only renewals wait.
 """
+SUSPECT_S = 10.0
+"""A cluster's silent node is checked for this long, even if all callers have given up. A check takes seconds,
+so writes with short timeouts would otherwise never leave the node.
+"""
 IDLE_S = 5.0
 """A stream is closed after this long without writes. While it is open, gRPC sends keepalive pings, and
 servers with gRPC's default limits disconnect clients that send nothing else.
@@ -256,7 +260,9 @@ class Pipeline:
         self._is_waiting, self._silent_since = False, loop.time()
         while not any(task.done() for task in tasks):
             changed.clear()
-            self._is_idle = not ledger.batches_in_flight
+            silent_s = loop.time() - self._silent_since
+            is_suspect = self._is_waiting and self._tracker.is_cluster and silent_s < SUSPECT_S
+            self._is_idle = not ledger.batches_in_flight and (self._draining or not is_suspect)
             if self._is_idle:
                 self._cancel_check()
                 keep_until = 0.0 if self._is_waiting else self._keep_open_until
@@ -265,8 +271,10 @@ class Pipeline:
                     self._draining = True  # it is finished, which is no reason to look for another leader
                     return
             else:
-                silent_s = loop.time() - self._silent_since
-                left_s = max(self._tracker.latency.extend(STALL_S), self._slack_s) - silent_s
+                left_s = max(STALL_S, self._slack_s) - silent_s
+                if left_s <= 0:
+                    stall_s = self._tracker.latency.extend(STALL_S, ledger.least_timeout_s())
+                    left_s = min(STALL_S, stall_s - silent_s)  # a write with less time may come meanwhile
                 if left_s <= 0 and self._is_lost(address):
                     self._tracker.note_failure(address, f"gave no answer for {silent_s:.2f} s")
                     return

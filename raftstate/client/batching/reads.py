@@ -159,7 +159,7 @@ class Reads:
         # Requests without this field, such as the list of members, are always linearizable.
         consistency = getattr(request, "consistency", common_pb2.CONSISTENCY_LINEARIZABLE)
         linearizable = consistency == common_pb2.CONSISTENCY_LINEARIZABLE
-        silent_s = tracker.latency.extend(max(_SILENT_S_MIN, timeout_s / _SILENT_PARTS))
+        silent_s = tracker.latency.extend(max(_SILENT_S_MIN, timeout_s / _SILENT_PARTS), timeout_s)
         attempt = 0
         previous: RpcFailure | None = None
         ruled_out: set[str] = set()

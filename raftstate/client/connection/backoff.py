@@ -7,6 +7,7 @@ work again and again, and stay slow. So waits have jitter, and grow with the tim
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 
 BACKOFF_S_MIN = 0.01
@@ -20,7 +21,9 @@ OUTAGE_PART = 0.25
 SLOW_FACTOR = 3
 """An answer may take this multiple of the time that recent ones took."""
 SLOW_S_MAX = 2.0
-"""Slow answers extend no wait beyond this. So a call with the default timeout still gets a second attempt."""
+"""Slow answers extend no wait beyond this."""
+SLOW_PART_MAX = 0.4
+"""They also extend none beyond this part of a call's timeout. So the call still gets a second attempt."""
 SLOW_COUNTS_S = 10.0
 """How long a slow answer counts if no other one follows."""
 
@@ -47,10 +50,10 @@ class Latency:
         self._latency_s = max(answered_at - asked_at, self._at(answered_at) / 2)
         self._noted_at = answered_at
 
-    def extend(self, wait_s: float) -> float:
+    def extend(self, wait_s: float, timeout_s: float = math.inf) -> float:
         """Return how long to wait for an answer, given the wait that suits a fast cluster."""
         latency_s = self._at(asyncio.get_running_loop().time())
-        return max(wait_s, min(SLOW_S_MAX, SLOW_FACTOR * latency_s))
+        return max(wait_s, min(SLOW_S_MAX, SLOW_PART_MAX * timeout_s, SLOW_FACTOR * latency_s))
 
     def _at(self, now: float) -> float:
         return self._latency_s if now < self._noted_at + SLOW_COUNTS_S else 0.0

@@ -57,6 +57,10 @@ _LOST_DATA = "leads, but lacks what this client has seen: it was started without
 
 REFRESH_S = 10.0
 """How old the member list may get while replies arrive. Replacing all nodes of a cluster takes longer."""
+UNCHANGED_S = 1_200.0
+"""The same while replies show no change. gRPC closes a connection after 30 minutes without a call. The node
+would then no longer count this client, and might give its place to another one.
+"""
 
 LATE_S = 0.1
 """If a timer is this late, the event loop was blocked, for example because it has begun tens of thousands of
@@ -93,7 +97,7 @@ class LeaderTracker:
         """Learned addresses that have answered."""
         self._node_ids: dict[str, int] = {}
         """The node that last answered at each address. The nodes may not know the user's names for them."""
-        self._refresh_due = 0.0
+        self._refresh_due = self._unchanged_due = 0.0
         self._refresh: asyncio.Task[None] | None = None
         self.cluster_id = cluster_id
         self.birth = 0
@@ -388,7 +392,10 @@ class LeaderTracker:
         first = self._refresh_due == 0
         self._refresh_due = loop.time() + REFRESH_S
         is_unchanged = 0 < header.members_checksum == self.members_checksum
-        if not first and not is_unchanged and self._refresh is None:
+        if is_unchanged and loop.time() < self._unchanged_due:
+            return
+        self._unchanged_due = loop.time() + jitter(UNCHANGED_S)
+        if not first and self._refresh is None:
             self._refresh = loop.create_task(self._ask_for_members(), name="raftstate-members")
             self._refresh.add_done_callback(self._refreshed)
 

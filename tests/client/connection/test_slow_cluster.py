@@ -4,13 +4,14 @@ import asyncio
 import math
 import selectors
 from collections import Counter
+from contextlib import suppress
 
 import pytest
 
-from raftstate import AsyncClient
+from raftstate import AsyncClient, RaftstateError
 from raftstate.client.connection.errors import RpcFailure, StatusCode
-from raftstate.client.connection.methods import REGISTER, STATUS, WRITE
-from raftstate.pb.v1 import cluster_pb2, common_pb2, pipeline_pb2, session_pb2, watch_pb2
+from raftstate.client.connection.methods import GET, REGISTER, STATUS, WRITE
+from raftstate.pb.v1 import cluster_pb2, common_pb2, kv_pb2, pipeline_pb2, session_pb2, watch_pb2
 from raftstate.protocol.operations import RenewLease
 from raftstate.server.rpc.watch import HEARTBEAT_S
 
@@ -59,11 +60,14 @@ class Nodes:
 
     async def unary(self, address, method, request, timeout_s, silent_s=None):
         self.asked[address] += method is STATUS
+        timeout_s = silent_s or timeout_s
         if self.are_down:
             raise RpcFailure(address, StatusCode.UNAVAILABLE, "connection refused", None)
         await asyncio.sleep(min(timeout_s, self.delay_s[address]))
         if timeout_s < self.delay_s[address]:
             raise RpcFailure(address, StatusCode.DEADLINE_EXCEEDED, "no answer", None)
+        if method is GET:
+            return kv_pb2.GetResponse(header=self.header(address))
         if method is REGISTER:
             return session_pb2.RegisterResponse(header=self.header(address), session={"index": 1})
         for _ in range(getattr(request, "wait_for_leader_ms", 0) // 10):
@@ -206,6 +210,41 @@ def test_a_client_that_is_cut_off_from_the_leader_writes_through_another_node(wr
     run(scenario)
 
 
+@pytest.mark.parametrize(("timeout_s", "pause_s"), [(0.2, 0.5), (1, 0), (1, 0.1), (2, 0.1), (3, 1), (1, 20)])
+def test_it_does_so_also_if_each_write_gives_up_before(timeout_s, pause_s):
+    async def scenario(nodes, store):
+        await connect(nodes, store)
+        nodes.delay_s[N1], began_s = math.inf, now_s()
+        while now_s() - began_s < 5:
+            with suppress(RaftstateError):
+                await store.put("k", b"", timeout=timeout_s)
+            await asyncio.sleep(pause_s)
+        await store.put("k", b"", timeout=timeout_s)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda store: store.put("k", b"", timeout=1),
+        lambda store: store.get("k", timeout=2),
+        lambda store: store._execute(RenewLease(1, slack_s=0.3), 2, first=True),
+    ],
+)
+def test_a_slow_answer_leaves_a_short_call_time_for_the_next_leader(call):
+    async def scenario(nodes, store):
+        await connect(nodes, store)
+        nodes.delay_s[N1] = 0.7
+        await store.put("k", b"")
+        nodes.delay_s[N1], nodes.leader = math.inf, None
+        asyncio.get_running_loop().call_later(0.6, nodes.elect, N2)
+        await call(store)
+        assert store._connected().tracker.leader == N2
+
+    run(scenario)
+
+
 def test_a_long_election_costs_a_call_every_few_seconds():
     async def scenario(nodes, store):
         nodes.leader = None
@@ -238,6 +277,17 @@ def test_an_idle_watcher_asks_only_when_the_members_change():
             nodes.members_checksum += 1
             await asyncio.sleep(100)
             assert (nodes.asked.total(), len(nodes.streams)) == (4, 1)
+
+    run(scenario)
+
+
+def test_an_idle_watcher_makes_a_call_before_grpc_would_close_its_connection():
+    async def scenario(nodes, store):
+        async with store.watch("k"):
+            for _ in range(3):
+                nodes.asked.clear()
+                await asyncio.sleep(25 * 60)
+                assert 1 <= nodes.asked[N1] <= 3
 
     run(scenario)
 
