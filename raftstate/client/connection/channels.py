@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from contextlib import nullcontext
+from functools import partial
 from typing import Any, Generic, Protocol
 
 import grpc
@@ -19,7 +21,7 @@ from raftstate.client.connection.token import NO_TOKEN, Token
 from raftstate.client.connection.transport import Metadata, Method, Request, Response, Stream
 from raftstate.client.runtime import fork
 from raftstate.errors import ClosedError
-from raftstate.pb.v1 import cluster_pb2
+from raftstate.pb.v1 import cluster_pb2, common_pb2
 from raftstate.protocol.clocks import system_time_s
 from raftstate.protocol.limits import FILES_FIELD, MESSAGE_BYTES_MAX
 
@@ -83,8 +85,9 @@ class Channels:
         self._channels: dict[str, _Channel] = {}
         self._in_use: Loaded | None = None
         """The certificates that these channels use."""
-        self._outdated: list[_Channel] = []
-        """Channels with older certificates, kept until their calls have ended."""
+        self._retired: set[_Channel] = set()
+        """Channels that get no further calls, kept until their open ones have ended."""
+        self._open_calls: Counter[_Channel] = Counter()
         self._closed = False
         self._no_tls_fault_until: dict[str, float] = {}
         self._names = Names(self._close_moved)
@@ -97,8 +100,8 @@ class Channels:
             raise ClosedError("the client was closed")
         if self._certificates is not None and self._certificates.now() is not self._in_use:
             self._in_use = self._certificates.now()
-            self._outdated += self._channels.values()
-            self._channels.clear()
+            for each in list(self._channels.items()):
+                self._retire(*each)
         channel = self._channels.get(address)
         if channel is None:
             channel = self._channels[address] = self._open(address)
@@ -114,11 +117,31 @@ class Channels:
 
     def _close_moved(self, address: str) -> None:
         if not self._closed and address in self._channels:
-            self._close_soon(address)
+            self._close_soon(self._channels.pop(address))
             self.on_move(address)
 
-    def _close_soon(self, address: str) -> None:
-        closing = asyncio.create_task(self._channels.pop(address).close())
+    def _retire(self, address: str, channel: _Channel) -> None:
+        """Close a channel after its open calls, because each connection takes a client's place at a node."""
+        if self._channels.get(address) is channel:
+            self._retired.add(self._channels.pop(address))
+            self._close_if_unused(channel)
+
+    def _end_call(self, address: str, channel: _Channel, outcome: object) -> None:
+        """`outcome`: the node's response or error, if it gave one."""
+        self._open_calls[channel] -= 1
+        if not self._open_calls[channel]:
+            del self._open_calls[channel]
+        if _says_no_room(outcome):  # the node needs the file to tell the next client
+            self._retire(address, channel)
+        self._close_if_unused(channel)
+
+    def _close_if_unused(self, channel: _Channel) -> None:
+        if channel in self._retired and channel not in self._open_calls and not self._closed:
+            self._retired.remove(channel)
+            self._close_soon(channel)
+
+    def _close_soon(self, channel: _Channel) -> None:
+        closing = asyncio.create_task(channel.close())
         self._closing.add(closing)
         closing.add_done_callback(self._closing.discard)
 
@@ -136,25 +159,22 @@ class Channels:
         # Clients ask for a node's status whenever it is silent.
         with self._names.waiting_for(address) if method.name.endswith("/Status") else nullcontext():
             channel = self._channel(address)
+            self._open_calls[channel] += 1
+            outcome: object = None
             try:
                 response = await channel.unary(method, request, timeout_s, self._metadata(address, method))
+                outcome = response
+                return response
             except RpcFailure as failure:
-                if failure.error is not None and failure.error.field == FILES_FIELD:
-                    self._make_room(address, channel)
+                outcome = failure.error
                 is_tls = failure.error is None and may_be_tls(
                     failure, speaks_tls=self._certificates is not None
                 )
                 if is_tls and (fault := await self._tls_fault(address)):
                     raise TlsFailure(address, failure.status, fault, None) from failure
                 raise
-        if isinstance(response, cluster_pb2.StatusResponse) and response.no_room:
-            self._make_room(address, channel)
-        return response
-
-    def _make_room(self, address: str, channel: _Channel) -> None:
-        """Close a connection that a node has no room for. It needs the file to tell the next client."""
-        if not self._closed and self._channels.get(address) is channel:
-            self._close_soon(address)
+            finally:
+                self._end_call(address, channel, outcome)
 
     async def _tls_fault(self, address: str) -> str:
         loop = asyncio.get_running_loop()
@@ -167,7 +187,10 @@ class Channels:
 
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
         """See `transport.Transport.stream`."""
-        return self._channel(address).stream(method, self._metadata(address, method))
+        channel = self._channel(address)
+        stream = channel.stream(method, self._metadata(address, method))
+        self._open_calls[channel] += 1
+        return _CountedStream(stream, partial(self._end_call, address, channel))
 
     def _metadata(self, address: str, method: Method[Any, Any]) -> Metadata:
         token = self._token.read()
@@ -176,8 +199,43 @@ class Channels:
     async def close(self) -> None:
         """Close every channel for good. Their open calls end."""
         self._closed = True
-        for channel in (*self._outdated, *self._channels.values()):
+        for channel in (*self._retired, *self._channels.values()):
             await channel.close()
+
+
+def _says_no_room(outcome: object) -> bool:
+    if isinstance(outcome, common_pb2.Error):
+        return outcome.field == FILES_FIELD
+    return isinstance(outcome, cluster_pb2.StatusResponse) and outcome.no_room
+
+
+class _CountedStream(Generic[Request, Response]):
+    """Implements `transport.Stream`. The first `cancel` calls `on_end`, with the node's error or None."""
+
+    def __init__(self, stream: Stream[Request, Response], on_end: Callable[[object], None]) -> None:
+        self._stream = stream
+        self._on_end: Callable[[object], None] | None = on_end
+        self._error: common_pb2.Error | None = None
+
+    async def write(self, message: Request) -> None:
+        try:
+            await self._stream.write(message)
+        except RpcFailure as failure:
+            self._error = self._error or failure.error
+            raise
+
+    async def read(self) -> Response | None:
+        try:
+            return await self._stream.read()
+        except RpcFailure as failure:
+            self._error = self._error or failure.error
+            raise
+
+    def cancel(self) -> None:
+        self._stream.cancel()
+        on_end, self._on_end = self._on_end, None
+        if on_end is not None:
+            on_end(self._error)
 
 
 class _Channel(Protocol):
@@ -246,7 +304,11 @@ class _GrpcChannel:
 
 
 class _GrpcStream(Generic[Request, Response]):
-    """Implements `transport.Stream`."""
+    """Implements `transport.Stream`.
+
+    gRPC keeps a connection for as long as the object of a stream exists, even after its channel is closed.
+    A program may keep an error, so neither a traceback nor a cancelled stream refers to that object.
+    """
 
     def __init__(self, address: str, call: grpc.aio.StreamStreamCall[Request, Response]) -> None:
         self._address = address
@@ -254,21 +316,21 @@ class _GrpcStream(Generic[Request, Response]):
 
     async def write(self, message: Request) -> None:
         try:
-            await self._call.write(message)
+            await self._open_call().write(message)
         except grpc.aio.AioRpcError as failure:
-            raise failure_of(self._address, failure) from failure
+            raise failure_of(self._address, failure) from failure.with_traceback(None)
         except asyncio.InvalidStateError as error:
             # The stream had already ended. `read` knows why.
-            raise RpcFailure(self._address, StatusCode.UNAVAILABLE, "the stream ended", None) from error
+            raise self._ended() from error.with_traceback(None)
         except asyncio.CancelledError:
             self._raise_cancelled()
             raise
 
     async def read(self) -> Response | None:
         try:
-            message = await self._call.read()
+            message = await self._open_call().read()
         except grpc.aio.AioRpcError as failure:
-            raise failure_of(self._address, failure) from failure
+            raise failure_of(self._address, failure) from failure.with_traceback(None)
         except asyncio.CancelledError:
             self._raise_cancelled()
             raise
@@ -278,10 +340,20 @@ class _GrpcStream(Generic[Request, Response]):
         return received
 
     def cancel(self) -> None:
-        self._call.cancel()
+        if self._call is not None:
+            self._call.cancel()
+            self._call = None
+
+    def _open_call(self) -> Any:
+        if self._call is None:
+            raise self._ended()
+        return self._call
+
+    def _ended(self) -> RpcFailure:
+        return RpcFailure(self._address, StatusCode.UNAVAILABLE, "the stream ended", None)
 
     def _raise_cancelled(self) -> None:
         """Raise `RpcFailure` if the node has cancelled the call, rather than its caller."""
         task = asyncio.current_task()
-        if task is not None and not task.cancelling() and self._call.cancelled():
+        if task is not None and not task.cancelling() and self._open_call().cancelled():
             raise RpcFailure(self._address, StatusCode.CANCELLED, _CANCELLED, None) from None

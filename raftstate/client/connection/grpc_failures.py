@@ -22,7 +22,7 @@ _OWN_FAILURE = "Internal error from Core"
 """grpc.aio's message, with status INTERNAL, for a request that can't be sent because the connection is gone.
 No node has answered.
 """
-_HINT = "; this may not be a client port"
+_HINT = "; this may not be a client port, or the node is full"
 
 
 def failure_of(address: str, failure: grpc.aio.AioRpcError) -> RpcFailure:

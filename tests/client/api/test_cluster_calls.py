@@ -68,7 +68,7 @@ async def test_a_port_with_another_protocol_is_reported_as_perhaps_no_client_por
     server = await asyncio.start_server(answer_http, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     async with server, raftstate.connect_async(f"127.0.0.1:{port}") as store:
-        with pytest.raises(raftstate.NoLeaderError, match="; this may not be a client port"):
+        with pytest.raises(raftstate.NoLeaderError, match="not be a client port, or the node is full"):
             await store.status()
 
 

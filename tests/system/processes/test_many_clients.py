@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import resource
+import shutil
 import socket
 import sys
 import urllib.request
@@ -15,6 +16,7 @@ import raftstate
 from raftstate._util.address import split_address
 from raftstate.admin.doctor.clients import judge_clients
 from raftstate.admin.doctor.finding import Verdict
+from raftstate.cli.cluster import certs
 from raftstate.server.rpc.budgets.rlimit import as_count
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster
 from tests.support.waiting import until
@@ -22,9 +24,9 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.processes, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")]
 
 
-def node_with(folder, ulimit):
+def node_with(folder, ulimit, tls=None):
     shell = "sh", "-c", f'ulimit {ulimit}; exec "$@"', "sh"
-    return LocalCluster(folder, nodes=1, port=0, command=(*shell, *SERVE_COMMAND))
+    return LocalCluster(folder, nodes=1, port=0, command=(*shell, *SERVE_COMMAND), tls=tls)
 
 
 def open_files(cluster):
@@ -75,6 +77,48 @@ def test_clients_beyond_the_limit_are_told_so_and_the_others_go_on(tmp_path):
                 f'raftstate_server_clients_refused_total{{limit="open_files"}} {refused}.0'
                 in answer.read().decode()
             )
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("call", [lambda store: store.get("k"), lambda store: store.watch("k").__aenter__()])
+def test_readers_and_watchers_beyond_the_limit_are_told_so_too(tmp_path, call):
+    async def main(url):
+        watches, errors = [], []
+        async with AsyncExitStack() as stack:
+            while len(errors) < 30:
+                store = await stack.enter_async_context(raftstate.connect_async(url, timeout=10))
+                try:
+                    watches.append(await (call(store) if errors else store.watch("k").__aenter__()))
+                except raftstate.ResourceExhaustedError as error:
+                    errors.append(error)
+            assert {each.field for each in errors} == {"open_files"}
+            # The first answer must not close the connection under the other calls.
+            answers = await asyncio.gather(*(store.status() for _ in range(20)))
+            assert all(status.clients_max for [status] in answers)
+
+    with node_with(tmp_path, "-n 200") as cluster:
+        cluster.wait_for_leader()
+        asyncio.run(main(cluster.url))
+
+
+@pytest.mark.gate
+def test_renewed_certificates_take_no_further_connections(tmp_path, monkeypatch):
+    monkeypatch.setattr("raftstate._util.tls.LOOK_S", 0)
+    folder = tmp_path / "certs"
+    certs.init(folder)
+    certs.issue("n1", ["127.0.0.1"], folder)
+    own = shutil.copytree(folder / "n1", tmp_path / "own")
+    with (
+        node_with(tmp_path / "c", "-n 200", folder / "n1") as cluster,
+        raftstate.connect(cluster.endpoints[0], tls=own, timeout=30) as store,
+    ):
+        store.put("k", b"")
+        before = open_files(cluster)
+        for number in range(10):
+            certs.issue(f"c{number}", [], folder)
+            shutil.copytree(folder / f"c{number}", own, dirs_exist_ok=True)
+            store.status()
+        until(lambda: open_files(cluster) < before + 4)
 
 
 @pytest.mark.gate
