@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 
 from raftstate.errors import InvalidArgumentError, NoLeaderError
 from raftstate.pb.v1 import kv_pb2
@@ -68,6 +69,12 @@ class ReadHandlers:
     async def _serve(self, stream: Stream) -> None:
         replies = _Replies(stream)
         room = asyncio.Semaphore(BATCHES_MAX)
+        memory = current_caller.get().memory
+
+        def release(size_bytes: int, _: object) -> None:
+            memory.add(-size_bytes)
+            room.release()
+
         async with asyncio.TaskGroup() as tasks:
             while True:
                 await room.acquire()
@@ -82,8 +89,9 @@ class ReadHandlers:
                         f"a batch has at most {READS_MAX} reads, this one has {len(batch.reads)}",
                         field="reads",
                     )
+                memory.add(len(raw))
                 answering = tasks.create_task(self._answer(batch, replies))
-                answering.add_done_callback(lambda _: room.release())
+                answering.add_done_callback(partial(release, len(raw)))
 
     async def _answer(self, batch: kv_pb2.ReadBatch, replies: _Replies) -> None:
         timeout_s = batch.timeout_ms / 1_000 if batch.timeout_ms else TIMEOUT_S_DEFAULT

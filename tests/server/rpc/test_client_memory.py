@@ -76,6 +76,18 @@ async def test_a_client_that_reads_nothing_loses_its_stream_and_others_keep_thei
     assert (await good.read()).ByteSize() > len(LARGE)
 
 
+async def test_a_read_counts_until_it_is_answered(served, open_to):
+    memory, stream, held_bytes = served.server.gate.memory, await open_to(READ), []
+
+    async def on_read(*_):
+        held_bytes.append(memory.used_bytes)
+
+    served.node.on_read = on_read
+    await stream.write(REQUESTS[READ])
+    await stream.read()
+    assert held_bytes == [STREAM_BYTES + REQUESTS[READ].ByteSize()]
+
+
 async def test_half_of_a_request_counts(served):
     memory, port = served.server.gate.memory, await served.server.streams.start(["127.0.0.1"], 0)
     frames = await open_stream(opening(served.server.streams.token, WRITE.name), host="127.0.0.1", port=port)
