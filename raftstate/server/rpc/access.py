@@ -166,11 +166,13 @@ class Caller:
     @asynccontextmanager
     async def streaming(self) -> AsyncIterator[None]:
         """Serve a stream in this context. If the caller loses the right to it, the stream ends, and this
-        raises the reason. Raises `ResourceExhaustedError` if the node has no memory for it.
+        raises the reason. Raises `ResourceExhaustedError` if the node has no room for it.
         """
         if self._gate is None:
             yield
             return
+        if not self.is_admitted:
+            raise self._gate.files.refuse()
         try:
             async with asyncio.timeout(None) as self._scope:
                 with self._gate.memory.counting(self.memory, self.address), self._gate.tracking(self):

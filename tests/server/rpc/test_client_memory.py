@@ -6,6 +6,7 @@ import pytest
 
 import raftstate
 from raftstate.client.connection.channels import Channels
+from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.methods import READ, WATCH, WRITE
 from raftstate.client.connection.tcp_streams import FramedStream, open_stream
 from raftstate.pb.v1 import cluster_pb2, kv_pb2, pipeline_pb2, watch_pb2
@@ -116,6 +117,24 @@ async def test_a_client_beyond_the_budget_gets_a_definite_error_that_names_it(se
                 assert caught.value.definite
         await until_async(lambda: not served.server.gate.memory.used_bytes)
         assert (await late.put("k", b"")).revision == 2
+
+
+@pytest.mark.parametrize("field", ["client_memory_bytes", "open_files"])
+async def test_a_refusal_does_not_overtake_the_first_message(served, monkeypatch, field):
+    monkeypatch.setattr("raftstate.server.rpc.port.serving.FIRST_MESSAGE_S", 60)
+    gate, channels = served.server.gate, Channels()
+    if field == "open_files":
+        gate.files.clients_max = 0
+    else:
+        gate.memory.limit_bytes = 0
+    stream = channels.stream(f"127.0.0.1:{served.server.port}", WRITE)
+    await until_async(lambda: gate.files.refused + gate.memory.refused)
+    await asyncio.sleep(0.05)
+    await stream.write(REQUESTS[WRITE])
+    with pytest.raises(RpcFailure) as caught:
+        await stream.read()
+    assert caught.value.error.field == field
+    await channels.close()
 
 
 @pytest.mark.gate

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
 from functools import partial
 from weakref import WeakValueDictionary
 
@@ -16,6 +17,7 @@ from google.protobuf.message import Message
 
 from raftstate._util.logs import get_logger
 from raftstate.errors import InvalidArgumentError, RaftstateError, ResourceExhaustedError
+from raftstate.protocol.limits import FILES_FIELD, MEMORY_FIELD
 from raftstate.server.node.service import TIMEOUT_S_DEFAULT
 from raftstate.server.rpc import methods
 from raftstate.server.rpc.access import Caller, Gate, Proof
@@ -53,6 +55,10 @@ URGENT_PATHS = (
 """Calls with these path prefixes don't wait behind the others of their connection."""
 OPERATORS_PATHS = ("/grpc.health.v1.Health/", f"/{PACKAGE}.Cluster/")
 """These are answered even if the node has no room for another client."""
+FIRST_MESSAGE_S = 1.0
+"""If the node has no room for a stream, the refusal waits this long for the stream's first message. grpc.aio
+drops a status that arrives while it sends, and the client could then not know that nothing was written.
+"""
 
 Handler = Callable[[Call], Coroutine[None, None, None]]
 """Serves a call, and finishes it."""
@@ -79,6 +85,7 @@ class Handlers:
         self._timeouts = Timeouts()
         self._tasks: dict[Call, asyncio.Task[None]] = {}
         self._handlers = dict(public)
+        self._stream_paths: set[str] = set()
         self._kinds: dict[str, CallKind] = {}
         for method in node_methods.values():
             kind, path = kind_of(method), f"/{PACKAGE}.{method.name}"
@@ -88,6 +95,7 @@ class Handlers:
                 self._handlers[path] = partial(self._answer, method, kind)
             else:
                 self._handlers[path] = partial(self._stream, method, kind)
+                self._stream_paths.add(path)
 
     def accept(self, call: Call) -> None:
         """Take a new call."""
@@ -95,7 +103,8 @@ class Handlers:
             call.finish(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
             return
         files = self._gate.files
-        if not files.admits(call.peer) and not call.path.startswith(OPERATORS_PATHS):
+        is_stream = call.path in self._stream_paths  # `_stream` refuses these
+        if not files.admits(call.peer) and not is_stream and not call.path.startswith(OPERATORS_PATHS):
             self._refuse_unread(call, refusal_of_error(files.refuse(), write=True))
             return
         call.on_closed = partial(self._closed, call)
@@ -181,7 +190,14 @@ class Handlers:
         with self._meter.counting(kind):
             caller = self._caller_of(call)
             await call.send_headers()  # some clients wait for them before they send
-            await methods.serve(method, _CallStream(call, self._meter, caller.memory), caller)
+            try:
+                await methods.serve(method, _CallStream(call, self._meter, caller.memory), caller)
+            except RefusedError as error:
+                if error.refusal.error.field in (FILES_FIELD, MEMORY_FIELD):
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(FIRST_MESSAGE_S):
+                            await call.read()
+                raise
         call.finish()
 
 
