@@ -65,6 +65,8 @@ tests:
       - {series: 'raftstate_tls_certificate_remaining_seconds{instance="n1:7201", job="raftstate-RaftstateCertificateExpires"}', values: '864000x60'}
       - {series: 'process_open_fds{instance="n1:7201", job="raftstate-RaftstateOpenFiles"}', values: '810x60'}
       - {series: 'process_max_fds{instance="n1:7201", job="raftstate-RaftstateOpenFiles"}', values: '1000x60'}
+      - {series: 'raftstate_server_clients{instance="n1:7201", job="raftstate-RaftstateManyClients"}', values: '810x60'}
+      - {series: 'raftstate_server_clients_max{instance="n1:7201", job="raftstate-RaftstateManyClients"}', values: '1000x60'}
     promql_expr_test:
       - expr: ALERTS{alertname="RaftstateMemberDown", alertstate="firing", job="raftstate-RaftstateMemberDown"}
         eval_time: 30m
@@ -202,6 +204,10 @@ tests:
         eval_time: 30m
         exp_samples:
           - {labels: 'ALERTS{alertname="RaftstateOpenFiles", alertstate="firing", instance="n1:7201", job="raftstate-RaftstateOpenFiles", severity="warning"}', value: 1}
+      - expr: ALERTS{alertname="RaftstateManyClients", alertstate="firing", job="raftstate-RaftstateManyClients"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="RaftstateManyClients", alertstate="firing", instance="n1:7201", job="raftstate-RaftstateManyClients", severity="warning"}', value: 1}
       - expr: ALERTS{alertname="RaftstateCertificateExpires", alertstate="firing", job="raftstate-RaftstateCertificateExpires"}
         eval_time: 30m
         exp_samples:
@@ -268,6 +274,8 @@ tests:
       - {series: 'raftstate_tls_certificate_remaining_seconds{instance="n1:7201", job="raftstate-RaftstateCertificateExpires"}', values: '1728000x60'}
       - {series: 'process_open_fds{instance="n1:7201", job="raftstate-RaftstateOpenFiles"}', values: '700x60'}
       - {series: 'process_max_fds{instance="n1:7201", job="raftstate-RaftstateOpenFiles"}', values: '1000x60'}
+      - {series: 'raftstate_server_clients{instance="n1:7201", job="raftstate-RaftstateManyClients"}', values: '700x60'}
+      - {series: 'raftstate_server_clients_max{instance="n1:7201", job="raftstate-RaftstateManyClients"}', values: '1000x60'}
     promql_expr_test:
       - expr: ALERTS{alertname="RaftstateMemberDown", alertstate="firing", job="raftstate-RaftstateMemberDown"}
         eval_time: 30m
@@ -369,6 +377,9 @@ tests:
         eval_time: 30m
         exp_samples: []
       - expr: ALERTS{alertname="RaftstateOpenFiles", alertstate="firing", job="raftstate-RaftstateOpenFiles"}
+        eval_time: 30m
+        exp_samples: []
+      - expr: ALERTS{alertname="RaftstateManyClients", alertstate="firing", job="raftstate-RaftstateManyClients"}
         eval_time: 30m
         exp_samples: []
       - expr: ALERTS{alertname="RaftstateCertificateExpires", alertstate="firing", job="raftstate-RaftstateCertificateExpires"}
