@@ -23,6 +23,7 @@ from raftstate.models.agent.agent import AsyncAgent
 from raftstate.models.agent.rows import TIMEOUT, AgentRows
 from raftstate.models.base import records
 from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.claim import duty
 from raftstate.models.base.middleware import send
 from raftstate.models.base.names import map_in_batches
 from raftstate.models.base.scan import read_keys, scan
@@ -81,13 +82,13 @@ async def after_timeouts(
         yield agent
 
 
-async def keep_firing(store: Store, is_on_duty: Callable[[], bool]) -> None:
+async def keep_firing(store: Store) -> None:
     """Fire timeouts as they become due. This ends if the client may not read agents.
 
     The few workers on duty poll. The others are needed only if those lack a right or a key. So they fire
     late, and use a watch while no timeout is near.
     """
-    polls_left = 0
+    is_on_duty, polls_left = duty.get(), 0
     while True:
         polls_left -= 1
         try:

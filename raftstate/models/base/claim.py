@@ -11,7 +11,8 @@ import asyncio
 import contextlib
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from typing import Any
 
 from raftstate._util.logs import get_logger
@@ -31,6 +32,9 @@ from raftstate.protocol.operations import Get, Put
 from raftstate.protocol.waiting import confirming
 
 log = get_logger("raftstate.models")
+
+duty: ContextVar[Callable[[], bool]] = ContextVar("duty", default=lambda: True)
+"""Tells a job worker's background task whether the worker is among the few that do the periodic work."""
 
 
 def this_worker() -> str:

@@ -57,9 +57,7 @@ _AT_ONCE = 100
 class AsyncQueue(Generic[In, Out]):
     """A queue of jobs. `AsyncClient.queue` makes it, and explains its arguments."""
 
-    def __init__(
-        self, store: Store, settings: Settings, chore: Callable[[Callable[[], bool]], Awaitable[None]]
-    ) -> None:
+    def __init__(self, store: Store, settings: Settings, chore: Callable[[], Awaitable[None]]) -> None:
         self.name = settings.name
         self._rules = settings.rules
         self._rows = JobRows(store, settings.rules.name)

@@ -93,7 +93,7 @@ async def test_a_timeout_that_a_worker_may_not_fire_is_logged_and_stops_no_other
         "ask"
     )
     clock.tick(60)
-    firing = asyncio.create_task(keep_firing(MiddlewareStore(store, refuse_payroll), lambda: True))
+    firing = asyncio.create_task(keep_firing(MiddlewareStore(store, refuse_payroll)))
     await until_async(lambda: firing.done() or "no right or key for payroll" in caplog.text)
     assert not firing.done()
     clock.tick(30)

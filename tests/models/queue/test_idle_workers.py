@@ -3,16 +3,20 @@
 import asyncio
 import math
 from contextlib import AsyncExitStack
+from contextvars import copy_context
 from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
+from raftstate import AsyncQueue
 from raftstate.errors import ResourceExhaustedError
 from raftstate.models.agent import timeouts
 from raftstate.models.agent.rows import TIMEOUT, AgentRows
+from raftstate.models.base.claim import duty
 from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.records import now_ms
+from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.wait_record import HELD
 from raftstate.models.queue.worker import agenda, finder, peers
 from raftstate.models.queue.worker.finder import ON_DUTY
@@ -193,6 +197,46 @@ async def test_every_worker_gets_a_job_and_hears_of_its_cancel(store, crowd, mon
     await until_async(lambda: not any(each._tries for each in crowd.runners))
 
 
+async def test_a_worker_off_duty_puts_back_a_claim_that_nothing_has_announced(store, crowd, monkeypatch):
+    await crowd.start(ttl=1)
+    queue, last = store.queue("q"), list(crowd.runners)[-1]
+    restored = JobRecord("a", status="running", data=b"\x01", worker=last._id, tries=1)
+    await queue._rows.commit(queue._rows.change(None, restored))
+    monkeypatch.setattr(peers.random, "random", lambda: 0)
+    assert await (await queue.job("a")).result() == 1
+
+
+async def test_a_worker_off_duty_tries_again_to_put_back_a_job_that_has_changed(store, crowd, monkeypatch):
+    await crowd.start(ttl=1)
+    queue, last = store.queue("q"), list(crowd.runners)[-1]
+    move = last._move_while_alive
+
+    async def move_after_a_change(job, *arguments):
+        monkeypatch.setattr(last, "_move_while_alive", move)
+        assert await queue._rows.move(job, job)
+        return await move(job, *arguments)
+
+    monkeypatch.setattr(last, "_move_while_alive", move_after_a_change)
+    left = JobRecord("a", status="running", data=b"\x01", worker=last._id, tries=1)
+    await queue._rows.commit(queue._rows.change(None, left))
+    last._requeues_left = 1  # as after a try that was stopped
+    assert await (await queue.job("a")).result() == 1
+
+
+async def test_a_worker_calls_the_chore_of_its_queue_without_arguments(store):
+    calls = []
+
+    async def chore(*arguments):
+        calls.append((arguments, duty.get()))
+
+    settings = SimpleNamespace(name="q", rules=store.queue("q")._rules, limits={})
+    async with AsyncQueue(store, settings, chore).worker(echo, tasks=1) as worker:
+        [(arguments, is_on_duty)] = await until_async(lambda: calls)
+        assert (arguments, is_on_duty()) == ((), True)
+        worker._runners.each[0]._finder.workers[:0] = range(ON_DUTY)
+        assert not is_on_duty()
+
+
 async def test_a_worker_off_duty_polls_after_its_clock_was_set(store, clock):
     idle = finder.JobFinder(store.queue("q")._rows, 9)
     idle.workers, idle._now_s = list(range(10)), lambda: 0
@@ -211,7 +255,9 @@ async def test_a_worker_off_duty_reads_timeouts_only_when_one_is_set(store, monk
     if is_refused:
         monkeypatch.setattr("raftstate.AsyncWatch.begin", refuse)
     counting, key = Counting(store), AgentRows(store).key(TIMEOUT, now_ms(), "gone")
-    firing = asyncio.create_task(timeouts.keep_firing(counting, lambda: False))
+    context = copy_context()
+    context.run(duty.set, lambda: False)
+    firing = asyncio.create_task(timeouts.keep_firing(counting), context=context)
     await until_async(lambda: counting.watches)
     await asyncio.sleep(0.1)
     assert is_refused or counting.requests == 2

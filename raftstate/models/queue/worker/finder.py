@@ -149,7 +149,7 @@ class JobFinder:
         """
         has_jumped = abs(self._clock_offset_s() - self._polled_offset_s) > TIMED_S
         may_get_slot = self._is_blocked and self._rows.store.encryption is not None
-        return self.is_on_duty or has_jumped or may_get_slot
+        return has_jumped or may_get_slot
 
     def _clock_offset_s(self) -> float:
         return now_ms() / 1_000 - self._now_s()

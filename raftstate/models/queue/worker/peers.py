@@ -150,11 +150,12 @@ class Peers:
             await adopt_jobs(self._rows, rules)
             await self._rows.clear()
             await asyncio.sleep(self._ttl_s)
-            while not self._has_turn():
+            while not self.draw_turn():
                 await self._check_own_tries()
                 await asyncio.sleep(self._ttl_s)
             await self.check()  # a restore silently brings claims of dead workers back
 
-    def _has_turn(self) -> bool:
+    def draw_turn(self) -> bool:
+        """Return whether this worker does periodic work in this TTL."""
         finder = self._finder
         return finder.is_on_duty or self._held.has_leftovers or random.random() * len(finder.workers) < 1
