@@ -41,15 +41,14 @@ from raftstate.models.queue.stored.record import WHOLE_QUEUE, JobRecord
 from raftstate.models.queue.stored.rows import BY_KEY, JOBS_AT_ONCE, WAITING, JobRows, in_batches
 from raftstate.models.queue.stored.wait_record import HELD
 from raftstate.models.queue.worker.agenda import Agenda
+from raftstate.models.queue.worker.pace import Pace
 from raftstate.protocol.compare import where
 from raftstate.protocol.types import RangeResult
 
 OTHERS_S = 0.05
 """How long a worker leaves a job in another worker's share alone, counted from when it first sees it."""
 CROWD = 16
-"""So many workers look for a job after `OTHERS_S`."""
-CROWD_STEP_S = 0.01
-"""Each further worker looks this much later. If all looked soon, they would make a slow claim slower."""
+"""So many workers look for a job after `OTHERS_S`. Then their number doubles again and again; see `pace`."""
 ON_DUTY = 4
 """So many workers of a queue do its periodic work; see `peers`."""
 OWN_FIRST_S = 1.0
@@ -87,6 +86,7 @@ class JobFinder:
         self._rows = rows
         self.worker = worker
         self._now_s = asyncio.get_running_loop().time
+        self.pace = Pace(self._now_s)
         self.workers = [worker]
         """The ids of all live workers, in order."""
         self.has_more = False
@@ -186,10 +186,11 @@ class JobFinder:
             self.schedules_s = now_s + 2 * TIMED_S
             self._polled_offset_s = self._clock_offset_s()
         ready_spans = [rows.span(family, "now") for family in families]
-        pages = await asyncio.gather(
-            *(rows.page(*span, page_size) for span in ready_spans),
-            *(self._read_timed(*each, page_size) for each in timed),
-        )
+        with self.pace.measure():
+            pages = await asyncio.gather(
+                *(rows.page(*span, page_size) for span in ready_spans),
+                *(self._read_timed(*each, page_size) for each in timed),
+            )
         self._revision = min(page.revision for page in pages)
         self._poll_at_s = math.inf if reads_timed else self._read_timed_at_s
 
@@ -396,7 +397,8 @@ class JobFinder:
     def _delay_s(self, key: bytes, at_once: int) -> float:
         """Return how long to leave a row to others. `at_once`: how many workers don't wait."""
         rank = self.rank(key)
-        return 0 if rank < at_once else OTHERS_S + max(0, rank + 1 - CROWD) * CROWD_STEP_S
+        doublings = max(0, math.log2((rank + 1) / CROWD))
+        return 0 if rank < at_once else OTHERS_S + doublings * self.pace.doubling_s
 
     def note_worker_left(self, revision: int) -> None:
         """End the wait if a job may be on hold, because it then gets another replay."""
