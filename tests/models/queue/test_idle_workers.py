@@ -3,18 +3,22 @@
 import asyncio
 import math
 from contextlib import AsyncExitStack
+from contextvars import copy_context
 from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
+from raftstate import AsyncQueue
 from raftstate.errors import ResourceExhaustedError
 from raftstate.models.agent import timeouts
 from raftstate.models.agent.rows import TIMEOUT, AgentRows
+from raftstate.models.base.claim import duty
 from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.records import now_ms
+from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.wait_record import HELD
-from raftstate.models.queue.worker import agenda, finder, peers
+from raftstate.models.queue.worker import agenda, finder, pace, peers
 from raftstate.models.queue.worker.finder import ON_DUTY
 from tests.models.queue import queues
 from tests.models.queue.queues import echo, queue_on
@@ -193,6 +197,70 @@ async def test_every_worker_gets_a_job_and_hears_of_its_cancel(store, crowd, mon
     await until_async(lambda: not any(each._tries for each in crowd.runners))
 
 
+async def test_a_worker_off_duty_puts_back_a_claim_that_nothing_has_announced(store, crowd, monkeypatch):
+    await crowd.start(ttl=1)
+    queue, last = store.queue("q"), list(crowd.runners)[-1]
+    restored = JobRecord("a", status="running", data=b"\x01", worker=last._id, tries=1)
+    await queue._rows.commit(queue._rows.change(None, restored))
+    monkeypatch.setattr(peers.random, "random", lambda: 0)
+    assert await (await queue.job("a")).result() == 1
+
+
+async def test_a_worker_off_duty_tries_again_to_put_back_a_job_that_has_changed(store, crowd, monkeypatch):
+    await crowd.start(ttl=1)
+    queue, last = store.queue("q"), list(crowd.runners)[-1]
+    move = last._move_while_alive
+
+    async def move_after_a_change(job, *arguments):
+        monkeypatch.setattr(last, "_move_while_alive", move)
+        assert await queue._rows.move(job, job)
+        return await move(job, *arguments)
+
+    monkeypatch.setattr(last, "_move_while_alive", move_after_a_change)
+    left = JobRecord("a", status="running", data=b"\x01", worker=last._id, tries=1)
+    await queue._rows.commit(queue._rows.change(None, left))
+    last._requeues_left = 1  # as after a try that was stopped
+    assert await (await queue.job("a")).result() == 1
+
+
+async def test_a_worker_calls_the_chore_of_its_queue_without_arguments(store):
+    calls = []
+
+    async def chore(*arguments):
+        calls.append((arguments, duty.get()))
+
+    settings = SimpleNamespace(name="q", rules=store.queue("q")._rules, limits={})
+    async with AsyncQueue(store, settings, chore).worker(echo, tasks=1) as worker:
+        [(arguments, is_on_duty)] = await until_async(lambda: calls)
+        assert (arguments, is_on_duty()) == ((), True)
+        worker._runners.each[0]._finder.workers[:0] = range(ON_DUTY)
+        assert not is_on_duty()
+
+
+@pytest.mark.parametrize("slow_call", ["page", "commit"])
+async def test_a_crowd_looks_within_half_a_second_unless_the_store_was_slow(store, monkeypatch, slow_call):
+    queue, time = queue_on(store, "q"), SimpleNamespace(now_s=0)
+    call = getattr(queue._rows, slow_call)
+
+    async def slowly(*arguments, **named):
+        time.now_s += 0.5
+        return await call(*arguments, **named)
+
+    monkeypatch.setattr(queue._rows, slow_call, slowly)
+    monkeypatch.setattr(finder, "Pace", lambda _: pace.Pace(lambda: time.now_s))
+    async with queue.worker(echo, tasks=1, ttl=600) as worker:
+        await (await store.queue("q").add()).result()
+        idle = worker._runners.each[0]._finder
+    idle.rank = int
+
+    def count_looks(within_s):
+        return sum(idle._delay_s(b"%d" % rank, 1) <= within_s for rank in range(300))
+
+    assert [count_looks(each) for each in (0, 0.05, 0.5)] == [1, 16, 21]
+    time.now_s += pace.SLOW_FOR_S
+    assert [count_looks(each) for each in (0, 0.05, 0.151, 0.5)] == [1, 16, 32, 300]
+
+
 async def test_a_worker_off_duty_polls_after_its_clock_was_set(store, clock):
     idle = finder.JobFinder(store.queue("q")._rows, 9)
     idle.workers, idle._now_s = list(range(10)), lambda: 0
@@ -211,7 +279,9 @@ async def test_a_worker_off_duty_reads_timeouts_only_when_one_is_set(store, monk
     if is_refused:
         monkeypatch.setattr("raftstate.AsyncWatch.begin", refuse)
     counting, key = Counting(store), AgentRows(store).key(TIMEOUT, now_ms(), "gone")
-    firing = asyncio.create_task(timeouts.keep_firing(counting, lambda: False))
+    context = copy_context()
+    context.run(duty.set, lambda: False)
+    firing = asyncio.create_task(timeouts.keep_firing(counting), context=context)
     await until_async(lambda: counting.watches)
     await asyncio.sleep(0.1)
     assert is_refused or counting.requests == 2
