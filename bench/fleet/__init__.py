@@ -105,7 +105,11 @@ def print_figures(console: Console, args: argparse.Namespace, figures: dict[str,
     """Print the figures for people."""
     first, *others = tables.headings(figures)
     table = Table(
-        first, title="A fleet: all figures are costs", box=SIMPLE_HEAD, pad_edge=False, collapse_padding=True
+        first,
+        title="A fleet: lower is better; CPU and memory are of all three nodes",
+        box=SIMPLE_HEAD,
+        pad_edge=False,
+        collapse_padding=True,
     )
     for heading in others:
         table.add_column(heading.replace(" ", "\n"), justify="right", overflow="fold")

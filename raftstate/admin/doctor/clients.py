@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from raftstate.admin.doctor.finding import Finding, ok, warning
 from raftstate.client import NodeStatus
 
+MORE_FILES = "raise the hard limit of open files (ulimit -Hn, LimitNOFILE=), and restart the nodes one by one"
 FILES_PART_MAX = 0.8
 MEMORY_PART_MAX = 0.4
 """New streams are refused when idle ones hold half of the memory."""
@@ -14,15 +15,16 @@ MEMORY_PART_MAX = 0.4
 
 def judge_clients(nodes: Sequence[NodeStatus]) -> Finding:
     """Evaluate the nodes that are nearest to their limits. All must report them."""
-    by_files = max(nodes, key=lambda node: node.clients / node.clients_max)
+    crowded = [node for node in nodes if node.clients > FILES_PART_MAX * node.clients_max]
+    shown = crowded or [max(nodes, key=lambda node: node.clients / node.clients_max)]
+    counts = ", ".join(f"{node.name} has {node.clients:,} of {node.clients_max:,}" for node in shown)
     by_memory = max(nodes, key=lambda node: node.client_memory_used_bytes / node.client_memory_bytes)
     found = (
-        f"{by_files.name} has {by_files.clients:,} of {by_files.clients_max:,}; at {by_memory.name} they hold"
+        f"{counts}; at {by_memory.name} they hold"
         f" {by_memory.client_memory_used_bytes >> 20:,} of {by_memory.client_memory_bytes >> 20:,} MiB"
     )
-    if by_files.clients > FILES_PART_MAX * by_files.clients_max:
-        advice = "raise the limit of open files (ulimit -n, LimitNOFILE=), and restart the nodes one by one"
-        return warning("clients", found, advice)
+    if crowded:
+        return warning("clients", found, MORE_FILES)
     if by_memory.client_memory_used_bytes > MEMORY_PART_MAX * by_memory.client_memory_bytes:
         return warning("clients", found, "raise the setting client_memory_bytes")
     return ok("clients", found)

@@ -27,6 +27,7 @@ from raftstate.protocol.backup_note import (
     LastBackup,
     decode,
 )
+from raftstate.protocol.limits import FILES_FIELD
 
 CHECKPOINT_AGE_MS_MAX = 60_000
 MAP_PART_MAX = 0.8
@@ -118,6 +119,8 @@ async def check_reads(client: AsyncClient, nodes: Sequence[NodeStatus], timeout_
                 progress.known_cause(needed)
                 or "check the connections between the nodes, and their round trips (raftstate status --all)"
             )
+            if error.field == FILES_FIELD:
+                advice = clients.MORE_FILES
             make_finding = warning if node.role == "learner" else failed  # it may still be joining
             return make_finding("reads", f"{node.name}: {error.message}", advice)
         return ok("reads", f"{node.name} in {(loop.time() - began_s) * 1_000:,.0f} ms")

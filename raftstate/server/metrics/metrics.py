@@ -148,7 +148,7 @@ def raftstate_server_admission_wait_duration_seconds(p: Parts) -> Found:
 
 @counter("reason")
 def raftstate_server_admission_held_seconds_total(p: Parts) -> Found:
-    """Time during which this node held writes back. The reasons are no_leader, forwarding, log_full,
+    """Time during which this node held writes back. The reasons are no_leader, forwarding, log_busy,
     apply_rate, contention and gathering.
     """
     return [((reason.value,), total_s) for reason, total_s in p.driver.requests.holds.totals_s().items()]

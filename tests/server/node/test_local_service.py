@@ -47,6 +47,8 @@ from raftstate.server.node.startup import StartStorage
 from raftstate.server.raft.config import Config
 from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.types import ConfState, Entry, HardState
+from raftstate.server.rpc.access import Gate
+from raftstate.server.rpc.server import RpcServer
 from raftstate.server.storage.log.log import LogStore
 from raftstate.server.storage.log.writer import LogWriter
 from raftstate.server.storage.state.state import StateStore
@@ -356,7 +358,7 @@ async def test_a_lease_is_returned_with_its_remaining_time_and_its_keys(rig: Rig
 
 
 async def test_the_node_measures_each_field_of_its_status(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`raftstate.server.rpc.cluster` sets the header, and the fields about the caller."""
+    """`raftstate.server.rpc.cluster` sets the header, and the fields about the call and its caller."""
     fields = cluster_pb2.StatusResponse.DESCRIPTOR.fields_by_name
 
     class Recorded(SimpleNamespace):
@@ -364,7 +366,9 @@ async def test_the_node_measures_each_field_of_its_status(rig: Rig, monkeypatch:
             vars(self).update(vars(other))
 
     monkeypatch.setattr(cluster_pb2, "StatusResponse", Recorded)
-    assert vars(rig.node.status()).keys() | {"header", "restricted", "user", "rights"} == {*fields}
+    rig.node.client_figures = lambda: RpcServer.figures(SimpleNamespace(gate=Gate(rig.node)))
+    of_the_call = {"header", "restricted", "user", "rights", "can_wait_for_leader", "no_room"}
+    assert vars(rig.node.status()).keys() | of_the_call == {*fields}
 
 
 async def test_watches_are_counted_and_receive_applied_changes(rig: Rig) -> None:

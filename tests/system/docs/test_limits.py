@@ -11,6 +11,7 @@ from raftstate.server.machine import limits
 from raftstate.server.node.members.change_rules import LEARNERS_MAX
 from raftstate.server.node.watch.pending import WatchLimits
 from raftstate.server.rpc import kv, server
+from raftstate.server.rpc.budgets.files import ClientFiles
 from tests.system.docs.pages import ROOT
 
 STATE_MAP_BYTES = NodeSettings.model_fields["state_map_bytes"].default
@@ -35,11 +36,15 @@ LIMITS = {
     "lease": f"lives {limits.LEASE_TTL_MS_MIN // 1_000} s to {limits.LEASE_TTL_MS_MAX // 3_600_000} h,"
     f" holds {limits.LEASE_KEYS_MAX:,} keys",
     "leases": f"{limits.LEASES_MAX:,} ",
-    "watches": f"{WatchLimits().watches:,} at one node, in {WatchLimits().streams:,} streams",
+    "watches": f"{WatchLimits().watches:,} at one node",
     "client session": f"ends {limits.SESSION_TTL_MS_DEFAULT // 60_000} minutes after",
     "voters": f"1 to {VOTERS_MAX}",
     "learners": f"{LEARNERS_MAX}",
     "state on one node, with its history": f"{STATE_MAP_BYTES >> 30} GiB",
+    **{
+        f"{each:,}": f"{ClientFiles(each).clients_max:,} | {ClientFiles(each).streams_max:,}"
+        for each in (1_024, 8_192, 65_536)
+    },
 }
 
 

@@ -256,7 +256,7 @@ class Requests:
         """
 
         def hold(work: int, ahead: int, _now_ns: int) -> Hold | None:
-            return None if self.admission.apply_ns(ahead + work) <= REPLACED_NS_MAX / 3 else Hold.LOG_FULL
+            return None if self.admission.apply_ns(ahead + work) <= REPLACED_NS_MAX / 3 else Hold.LOG_BUSY
 
         self._gathering.end()
         if self._may_propose() and any(request.forwarded or request.only_renews for request in self.held):
@@ -314,7 +314,7 @@ class Requests:
             # Renewals may exceed the limits, but only twofold, so that reads don't fall behind.
             may_exceed = request.only_renews and commands < 2 * self.proposed_commands_max
             if (has_many_bytes or has_many_commands) and not may_exceed:
-                reason = Hold.LOG_FULL if hold else Hold.FORWARDING
+                reason = Hold.LOG_BUSY if hold else Hold.FORWARDING
             elif hold and not may_exceed:
                 reason = hold(request.work, work, now_ns)
             if reason is not None:

@@ -160,7 +160,7 @@ def test_neither_a_stall_nor_a_queue_opens_the_log():
     admission.note_commit(900 * MS, 0, 0)
     for _ in range(100):
         admission.note_commit(900 * MS, batch, 0)
-    assert admission.hold(1, 3 * batch, 0) is Hold.LOG_FULL
+    assert admission.hold(1, 3 * batch, 0) is Hold.LOG_BUSY
 
 
 @pytest.mark.parametrize(("waited_ms", "admits"), [(0, True), (3, False)])
@@ -170,7 +170,7 @@ def test_a_leader_that_waits_for_the_cpu_takes_one_batch_at_a_time(waited_ms, ad
         admission.note_commit(12 * MS, 0, 0)
         admission.note_apply(ApplyTime(6 * MS, waited_ms * MS), 200, 0)
     assert admission.hold(200, 0, 100 * MS) is None
-    assert admission.hold(200, 200, 100 * MS) is (None if admits else Hold.LOG_FULL)
+    assert admission.hold(200, 200, 100 * MS) is (None if admits else Hold.LOG_BUSY)
 
 
 @pytest.mark.parametrize(
@@ -198,8 +198,8 @@ def test_a_small_write_follows_a_batch_at_once_unless_cpus_are_very_short(waited
         admission.note_commit(4 * MS, 0, 0)
         admission.note_apply(ApplyTime(6 * MS, waited_ms * MS), 200, 0)
     assert admission.hold(200, 0, 100 * MS) is None
-    assert admission.hold(200, 200, 100 * MS) is Hold.LOG_FULL
-    assert admission.hold(1, 200, 100 * MS) is (None if admits else Hold.LOG_FULL)
+    assert admission.hold(200, 200, 100 * MS) is Hold.LOG_BUSY
+    assert admission.hold(1, 200, 100 * MS) is (None if admits else Hold.LOG_BUSY)
 
 
 @pytest.mark.parametrize("work", [40, 100])

@@ -22,7 +22,7 @@ def held_s(node):
     return {reason: total_s for (reason,), total_s in samples if total_s}
 
 
-@pytest.mark.parametrize(("role", "reason"), [("leader", "log_full"), ("follower", "forwarding")])
+@pytest.mark.parametrize(("role", "reason"), [("leader", "log_busy"), ("follower", "forwarding")])
 def test_the_wait_behind_another_write_is_counted(role, reason):
     cluster, node = crowded(role)
     for _ in range(2):

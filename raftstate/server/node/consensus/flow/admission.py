@@ -128,7 +128,7 @@ class Admission:
     def hold(self, work: int, ahead: int, now_ns: int) -> Hold | None:
         """Return why a request may not enter the log behind the work `ahead`. None: it may, and counts."""
         if not self._has_followers():
-            return None if ahead < OPERATIONS_ALONE else Hold.LOG_FULL
+            return None if ahead < OPERATIONS_ALONE else Hold.LOG_BUSY
         if now_ns < self._pause_until_ns and not self._is_little(work):
             self._is_batch_waiting = True
             self._pause(self._pause_until_ns - now_ns)
@@ -141,7 +141,7 @@ class Admission:
         elif self._is_draining or ahead_ns >= self._limit_ns(work):
             # The log is full. If a sample is overdue, it takes nothing until it is nearly empty.
             self._is_draining = self._drain_at_ns is not None and now_ns >= self._drain_at_ns
-            return Hold.LOG_FULL
+            return Hold.LOG_BUSY
         elif busy_ns >= LOG_BATCHES * self._batch_ns:
             # The log has room, but work must not enter faster than it can be applied.
             self._pause(busy_ns - LOG_BATCHES * self._batch_ns)

@@ -14,7 +14,7 @@ class Hold(StrEnum):
     NO_LEADER = auto()
     FORWARDING = auto()
     """A follower has forwarded as much as it may."""
-    LOG_FULL = auto()
+    LOG_BUSY = auto()
     APPLY_RATE = auto()
     CONTENTION = auto()
     GATHERING = auto()
