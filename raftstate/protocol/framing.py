@@ -128,7 +128,8 @@ class Frames(asyncio.Protocol):
         self._too_long: FrameTooLongError | None = None
         self.on_received: Callable[[int], None] | None = None
         """Called with the size of the data that arrive."""
-        self.closed = asyncio.get_running_loop().create_future()
+        self._loop = asyncio.get_running_loop()
+        self.closed = self._loop.create_future()
         """Done when the connection has ended, whichever end closed it."""
 
     # ---- for users of the connection
@@ -166,11 +167,11 @@ class Frames(asyncio.Protocol):
                 raise self._too_long
             if self.closed.done():
                 return None
-            self._reader = asyncio.get_running_loop().create_future()
+            self._reader = self._loop.create_future()
             await self._reader
         frame = self._frames.popleft()
         self._waiting_bytes -= _HEAD.size + len(frame.body)
-        if self._is_admitted and self._waiting_bytes < _READ_AHEAD_BYTES:
+        if self._is_paused and self._is_admitted and self._waiting_bytes < _READ_AHEAD_BYTES:
             self._resume_reading()
         return frame
 
@@ -192,9 +193,14 @@ class Frames(asyncio.Protocol):
 
     def send(self, kind: Kind, body: bytes = b"") -> None:
         """Send a frame. If the connection has ended, this does nothing; `receive` reports it."""
-        if self._transport is not None and self.is_open:
+        if self._transport is not None and not self._transport.is_closing():
             self._transport.write(_HEAD.pack(kind, len(body)) + body)
             self._turn_bytes += max(len(body), _TURN_BYTES // _TURN_FRAMES)
+
+    @property
+    def must_drain(self) -> bool:
+        """Whether `drain` would wait."""
+        return self._turn_bytes >= _TURN_BYTES or self._writable is not None
 
     async def drain(self) -> None:
         """Wait while the other end accepts no more."""
@@ -266,7 +272,7 @@ class Frames(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         """See `asyncio.Protocol`."""
-        self._writable = asyncio.get_running_loop().create_future()
+        self._writable = self._loop.create_future()
 
     def resume_writing(self) -> None:
         """See `asyncio.Protocol`."""

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import ipaddress
 from collections import Counter
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, Generic, Protocol
 
@@ -257,6 +258,9 @@ class _GrpcChannel:
         self._address = address
         self._multicallables: dict[tuple[str, str], Any] = {}
         target = address.rpartition("://")[2]  # an etcd's address includes the scheme
+        with suppress(ValueError):
+            ipaddress.IPv4Address(target.rpartition(":")[0])
+            target = f"ipv4:{target}"  # otherwise gRPC sets up a DNS resolver for it
         if certificates is None:
             self._channel = grpc.aio.insecure_channel(target, options=_OPTIONS)
         else:

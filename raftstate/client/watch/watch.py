@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
 from datetime import timedelta
 from typing import Self
 
@@ -28,8 +27,6 @@ from raftstate.protocol.sealed import refuse_sealed
 from raftstate.protocol.types import Timeout
 from raftstate.protocol.waiting import confirming
 
-_NO_LIMIT = nullcontext()
-"""Much cheaper than `asyncio.timeout(None)`, and each event passes it."""
 BEHIND_S = 0.005
 """If a watch lags behind, ask for its progress again after this time."""
 
@@ -262,9 +259,13 @@ class AsyncWatch(HoldsClient, AsyncClosing):
             return
         watcher = self._ensure_started()
         self._refill()  # the consumer may have taken everything while this was being set up
-        left_s = None if timeout_s is None else max(0.0, timeout_s - waited_s)
+        if timeout_s is None:  # each event of an iteration passes here, and a timeout's block is slow
+            while not inbox.events and inbox.error is None:
+                inbox.news.clear()
+                await inbox.news.wait()
+            return
         try:
-            async with _NO_LIMIT if left_s is None else asyncio.timeout(left_s):
+            async with asyncio.timeout(max(0.0, timeout_s - waited_s)):
                 while not inbox.events and inbox.error is None:
                     await self._wait_for_news()
         except TimeoutError:

@@ -45,6 +45,7 @@ class ClusterHandlers:
         self._service = service
         self._election: asyncio.Task[None] | None = None
         self._held = 0
+        self._shared: cluster_pb2.StatusResponse | None = None
         self._pace = Pace(HELD_A_TURN)
 
     async def status(
@@ -53,10 +54,10 @@ class ClusterHandlers:
         """Return this node's status. This needs no leader."""
         if request.wait_for_leader_ms and not self._service.leader_id:
             await self._wait_for_leader(min(timeout_s, request.wait_for_leader_ms / 1_000))
-        message = self._service.status()
-        message.can_wait_for_leader, message.no_room = True, not current_caller.get().is_admitted
-        message.header.CopyFrom(present_header(self._service))
-        rights = await current_caller.get().rights(max_age_ms=None)
+        caller = current_caller.get()
+        message = cluster_pb2.StatusResponse(can_wait_for_leader=True, no_room=not caller.is_admitted)
+        message.MergeFrom(self._present_status() if caller.is_program else self._shared_status())
+        rights = await caller.rights(max_age_ms=None)
         if rights is None:
             return message
         if not rights.operations:
@@ -70,6 +71,19 @@ class ClusterHandlers:
         for operation in sorted(rights.operations):
             message.rights.add(action=operation)
         return message
+
+    def _present_status(self) -> cluster_pb2.StatusResponse:
+        message = self._service.status()
+        message.header.CopyFrom(present_header(self._service))
+        return message
+
+    def _shared_status(self) -> cluster_pb2.StatusResponse:
+        """Return one status for the calls of this turn of the loop, because each new client asks for it."""
+        if self._shared is None:
+            asyncio.get_running_loop().call_soon(setattr, self, "_shared", None)
+        if self._shared is None or self._shared.header.applied_index != self._service.applied_index:
+            self._shared = self._present_status()
+        return self._shared
 
     async def _wait_for_leader(self, timeout_s: float) -> None:
         if self._election is None or self._election.done():

@@ -205,6 +205,7 @@ class ServedStream:
         body: bytes = message.SerializeToString()
         self._meter.sent_bytes += len(body)
         self._frames.send(Kind.MESSAGE, body)
-        self._memory.add(len(body))
-        await self._frames.drain()
-        self._memory.add(-len(body))
+        if self._frames.must_drain:
+            self._memory.add(len(body))
+            await self._frames.drain()
+            self._memory.add(-len(body))

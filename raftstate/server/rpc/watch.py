@@ -92,7 +92,7 @@ class _Heartbeats:
 
     def postpone(self, watches: Watches, loop: asyncio.AbstractEventLoop) -> None:
         """Let a stream's next heartbeat be due in `HEARTBEAT_S`."""
-        self.remove(watches)
+        self._due_at.pop(watches, None)
         self._due_at[watches] = loop.time() + HEARTBEAT_S
         if self._timer is None:
             self._timer = loop.call_later(HEARTBEAT_S, self._send_due)
@@ -229,18 +229,16 @@ class _WatchStream:
 
     async def _write_news(self) -> None:
         while not self._all_read or self._open:
-            await self._write(await self._next_message())
-
-    async def _next_message(self) -> watch_pb2.WatchResponse:
-        # Release the news here, because the message has a copy of them while it is written.
-        news = await self._watches.next()
-        for end in news.ended:  # before any wait, after which another watch may have the id
-            self._needs.pop(end.watch_id, None)
-            self._require_leader.discard(end.watch_id)
-        if not self._service.users.is_open:
-            await self._check_rights()
-        self._open -= len(news.ended)
-        return self._messages.of(news)
+            news = await self._watches.next()
+            for end in news.ended:  # before any wait, after which another watch may have the id
+                self._needs.pop(end.watch_id, None)
+                self._require_leader.discard(end.watch_id)
+            if not self._service.users.is_open:
+                await self._check_rights()
+            self._open -= len(news.ended)
+            writing = self._write(self._messages.of(news))
+            del news  # the message has a copy of them while it is written
+            await writing
 
     async def _check_rights(self) -> None:
         """Check that the caller may still watch these keys.
@@ -261,5 +259,8 @@ class _WatchStream:
     async def _write(self, message: watch_pb2.WatchResponse) -> None:
         if self._wants_heartbeats:
             self._heartbeats.postpone(self._watches, self._loop)
-        async with self._writing:
+        await self._writing.acquire()  # `async with` takes twice as long
+        try:
             await self._stream.write(message)
+        finally:
+            self._writing.release()

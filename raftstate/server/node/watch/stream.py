@@ -103,6 +103,8 @@ class Watches(Stream):
                 if not self._has_news():
                     await self._wake.wait()
                     continue
+                if hub.turns.enter(self):
+                    return self._take()
                 await hub.turns.wait(self)
                 self._require_open()
                 if self._has_news():  # it may have been dropped while this waited for its turn

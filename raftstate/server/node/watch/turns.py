@@ -53,14 +53,18 @@ class Turns:
         self._large_first = False
         self._timer: Timer | None = None
 
-    async def wait(self, stream: Stream) -> None:
-        """Wait until a stream may take its news. Large news counts against the memory limit until `leave`.
-        Each stream may have only one call waiting."""
+    def enter(self, stream: Stream) -> bool:
+        """Return whether a stream may take its news now. Large news counts against the memory limit until
+        `leave`."""
         size = stream.waiting_bytes
-        queue = self._queue_for(size)
-        if not queue and self._has_room(size):
-            self._enter(stream, size)
-            return
+        if self._queue_for(size) or not self._has_room(size):
+            return False
+        self._enter(stream, size)
+        return True
+
+    async def wait(self, stream: Stream) -> None:
+        """Wait for the turn of a stream that could not `enter`. Only one call may wait for each stream."""
+        queue = self._queue_for(stream.waiting_bytes)
         waiting = queue[stream] = asyncio.get_running_loop().create_future()
         self._turn_soon()
         try:
