@@ -300,5 +300,8 @@ def _notes(nodes: list[NodeStatus]) -> Iterator[Text]:
             yield Text(f"{node.name}: still has erased data in its files")
         for alarm in node.alarms:
             yield Text(f"{node.name}: {alarm}", style="bold red")
+        if node.clients >= node.clients_max > 0:
+            text = f"{node.name}: refuses new clients, because its open files allow only {node.clients_max:,}"
+            yield Text(text, style="yellow")
         if node.disk == "slow":
             yield Text(disk_text(node), style="yellow")

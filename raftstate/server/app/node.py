@@ -367,6 +367,7 @@ class Node(DriverPart):
             self.service.stream_port = await open_streams(self._rpc.streams, self._settings)
             self.service.stream_token = self._rpc.streams.token
             self.service.client_figures = self._rpc.figures
+            self._rpc.gate.files.begin(self._settings.name, self._links.count_connections)
             await self._rpc.start()
         if self._stores.directory.listener is not None:
             await self._folder_server.start(self._stores.directory.listener)

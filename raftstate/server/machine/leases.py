@@ -149,8 +149,7 @@ class Leases:
         """Return leases that have expired at `clock_ms`, oldest first, at most `count_max`.
 
         It examines at most 2,000 entries, including those of renewed leases. So there may be more expired
-        leases even if it returns few; the next call continues. Another thread may apply meanwhile, but only
-        one thread may call this.
+        leases even if it returns few; the next call continues. Nothing may be applied meanwhile.
         """
         found: dict[int, int] = {}
         for _ in range(_EXAMINED_AT_ONCE_MAX):

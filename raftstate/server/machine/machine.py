@@ -226,7 +226,7 @@ class Machine(Items):
 
     def expired_leases(self, clock_ms: int, count_max: int = DUE_AT_ONCE_MAX) -> list[int]:
         """Return leases that have expired at lease clock `clock_ms`, oldest first, at most 1,000. A leader
-        may propose to end them. Only one thread may call this; another may apply meanwhile.
+        may propose to end them. Nothing may be applied meanwhile.
         """
         return self._leases.due(clock_ms, min(count_max, DUE_AT_ONCE_MAX))
 

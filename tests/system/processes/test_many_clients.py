@@ -57,6 +57,7 @@ def test_clients_beyond_the_limit_are_told_so_and_the_others_go_on(tmp_path):
             assert {(each.definite, "limit of 200 open files" in each.message) for each in errors} == {
                 (True, True)
             }
+            assert errors[0].message.startswith("n1 has ")
             assert judge_clients([status]).verdict is Verdict.WARNING
             for each in served:
                 assert len(await each.range(prefix="k/")) == len(served)
@@ -139,6 +140,15 @@ def test_silent_connections_leave_the_node_its_own_files_and_give_their_share_ba
         with raftstate.connect(cluster.url, timeout=30) as other:
             assert other.get("k").value == b"2"
         assert "Too many open files" not in cluster.nodes[0].log.read_text()
+
+
+@pytest.mark.gate
+def test_clients_that_have_left_and_peers_do_not_count(tmp_path):
+    with LocalCluster(tmp_path, port=0) as cluster, raftstate.connect(cluster.url, timeout=30) as store:
+        for _ in range(20):
+            with raftstate.connect(cluster.url, timeout=30) as other:
+                other.put("k", b"")
+        until(lambda: all(not node.error and node.clients <= 3 for node in store.status()))
 
 
 async def test_reads_wait_for_a_reader_slot(tmp_path, monkeypatch):

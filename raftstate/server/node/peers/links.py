@@ -268,6 +268,10 @@ class PeerLinks:
         traffic.sent_bytes += len(frame)
         return True
 
+    def count_connections(self) -> int:
+        """Return the number of open connections with all peers."""
+        return len(self._inbound) + len(self._outbound)
+
     def connected(self, peer: int) -> bool:
         """Whether both connections to a peer are up."""
         return all((peer, channel) in self._outbound for channel in Channel)

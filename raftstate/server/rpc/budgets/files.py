@@ -51,16 +51,26 @@ class ClientFiles:
         """The calls that were refused."""
         self._admitted: OrderedDict[str, None] = OrderedDict()
         """The addresses of admitted connections, by their last call. gRPC doesn't tell which have ended."""
-        self._own_files = count_open_files() or 0
+        self._name = "this node"
+        self._own_files = 0
+        self._count_peers: Callable[[], int] = lambda: 0
         self._connections = 0
         self._counted_at = -COUNT_S
 
+    def begin(self, name: str, count_peers: Callable[[], int]) -> None:
+        """Take the open files for the node's own, before any client connects.
+
+        `name`: the node's, for errors. `count_peers`: counts its connections with other nodes.
+        """
+        self._name, self._count_peers = name, count_peers
+        self._own_files = (count_open_files() or 0) - count_peers() - self.count_streams()
+
     @property
     def clients(self) -> int:
-        """About how many clients are connected. This takes each new file that is no stream for a client."""
+        """About how many clients are connected. gRPC doesn't tell, so each unexplained file counts."""
         now = asyncio.get_running_loop().time()
         if now >= self._counted_at + COUNT_S:
-            files = (count_open_files() or 0) - self._own_files - self.count_streams()
+            files = (count_open_files() or 0) - self._own_files - self._count_peers() - self.count_streams()
             self._connections, self._counted_at = max(0, files) // self._files_each, now
         return min(self._connections, len(self._admitted))
 
@@ -82,8 +92,8 @@ class ClientFiles:
         """Count the refusal of a call, and return its error."""
         self.refused += 1
         message = (
-            f"this node has {self.clients_max:,} clients, the most that its limit of {self._limit:,} open"
-            " files allows; raise that limit (ulimit -n, LimitNOFILE=), and restart the node"
+            f"{self._name} has {self.clients_max:,} clients, the most that its limit of {self._limit:,} open"
+            " files allows; raise the hard limit (ulimit -Hn, LimitNOFILE=) on all nodes"
         )
         log.warning("a new client is refused", reason=message)
         return ResourceExhaustedError(message, field=FILES_FIELD)
