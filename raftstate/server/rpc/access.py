@@ -41,6 +41,8 @@ POLL_S = 0.2
 """How often to check whether users or roles have changed, while streams are open."""
 CONFIRM_S = 0.5
 """How long to wait for the leader to confirm the rights. Clients wait longer than this, and ask again."""
+LEADER_CONFIRM_S = 3.0
+"""The same for a new stream at the leader. If a slow leader refused it, the client would only come back."""
 
 
 class Proof(NamedTuple):
@@ -134,6 +136,12 @@ class Caller:
                 "RAFTSTATE_TOKEN_FILE, or give --token-file, or connect(token=...)"
             )
         return service.users.rights_of(user)
+
+    async def authenticate_stream(self) -> None:
+        """Check that the caller may open a stream. Raises as `rights`."""
+        gate = self._gate
+        is_leader = gate is not None and gate.service.leader_id == gate.service.node_id
+        await self.rights(confirm_s=LEADER_CONFIRM_S if is_leader else CONFIRM_S)
 
     def count_refusals(self, reason: str, count: int = 1) -> None:
         """Count requests that were refused for the caller's token or rights."""

@@ -159,7 +159,7 @@ async def serve(method: StreamMethod, stream: Stream, caller: Caller = _PROGRAM)
     """
     watched = _WatchedStream(stream)
     try:
-        await caller.rights()
+        await caller.authenticate_stream()
         current_caller.set(caller)
         async with caller.streaming():
             await method.handler(watched)

@@ -219,6 +219,27 @@ async def test_a_node_that_can_t_confirm_rights_refuses_all_users(guarded: Guard
     assert await guarded.ask("KV/Get", request, SECRET) is None
 
 
+@pytest.mark.parametrize("name", STREAMS)
+@pytest.mark.parametrize("leads", [True, False])
+async def test_only_the_leader_lets_a_new_stream_wait_for_a_slow_confirmation(
+    guarded: Guarded, monkeypatch: pytest.MonkeyPatch, name: str, leads: bool
+) -> None:
+    """A follower's client may find a better node. The leader's client would connect again and again."""
+    needed_s = 2
+
+    async def confirm_users(max_age_ms: int, *, timeout_s: float) -> None:
+        nonlocal needed_s
+        if timeout_s < needed_s:
+            raise NoLeaderError("the leader answers too late")
+        needed_s = 0
+
+    monkeypatch.setattr(guarded.node, "confirm_users", confirm_users)
+    guarded.node.leader_id = guarded.node.node_id if leads else guarded.node.node_id + 1
+    request, _ = STREAMS[name][0]
+    error = await guarded.ask_stream(name, request, token_of("rw a/"))
+    assert (error and error.code) == (None if leads else common_pb2.ERROR_CODE_NO_LEADER)
+
+
 async def test_rights_are_still_checked_for_a_watch_whose_id_a_refused_watch_has_used(
     guarded: Guarded,
 ) -> None:
