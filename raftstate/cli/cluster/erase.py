@@ -114,7 +114,11 @@ def defragment(
         for each in _nodes(client, node):
             name = each.name
             _await_rebuild(client, each)  # an erase may be rewriting the files already
-            before_bytes = client.defragment(each.node_id)
+            try:
+                before_bytes = client.defragment(each.node_id)
+            except FailedPreconditionError:  # or it may have begun just now
+                _await_rebuild(client, each)
+                before_bytes = client.defragment(each.node_id)
             after = _await_rebuild(client, each)
             done.append({"node": name, "before_bytes": before_bytes, "after_bytes": after.state_bytes})
             if not options.json:

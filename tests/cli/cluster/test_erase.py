@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
+from unittest.mock import Mock
 
 import pytest
 
 from raftstate.cli.cluster import erase
 from raftstate.client import MemberErase, MemberStatus, NodeStatus
-from raftstate.errors import RaftstateError
+from raftstate.errors import FailedPreconditionError, RaftstateError
 from tests.cli.fake_client import FakeClient
 from tests.support.commands import Run
 
@@ -105,6 +106,16 @@ def test_no_node_is_defragmented_if_one_of_them_is_down(run: Run, client: FakeCl
     assert client.calls == []
     assert run("defragment", "1").code == 0
     assert run("defragment", "n9").err == "raftstate: no member is 'n9'; members are n1 (1), n2 (2), n3 (3)\n"
+
+
+@pytest.mark.parametrize(("refusals", "code"), [(1, 0), (2, 1)])
+def test_defragment_tries_again_if_an_erase_has_begun_just_before_it(
+    run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch, refusals: int, code: int
+) -> None:
+    client.nodes = nodes()
+    outcomes = [FailedPreconditionError("being rewritten already")] * refusals + [3_000_000]
+    monkeypatch.setattr(client, "defragment", Mock(side_effect=outcomes))
+    assert run("defragment", "n1").code == code
 
 
 def test_defragment_waits_for_the_rebuild(
