@@ -106,6 +106,7 @@ class Pipeline:
         self._keep_open_until = 0.0
         self._changed = asyncio.Event()
         """Wakes the task that supervises the stream. Most batches don't need to."""
+        tracker.on_leader = self._changed.set
         self._is_idle = False
         """Whether that task has no timer for a stall, so that the next batch must wake it."""
         self._check: asyncio.Task[None] | None = None
@@ -282,7 +283,8 @@ class Pipeline:
 
     def _is_lost(self, address: str) -> bool:
         """Return whether to leave the node of a stalled stream. Begin to check it, if that is not known."""
-        if self._draining:
+        has_new_leader = self._tracker.term > self._term and self._tracker.leader not in (None, address)
+        if self._draining or has_new_leader:
             return True
         if self._check is None:
             self._check = asyncio.create_task(wait_until_lost(self._tracker, address, self._term))

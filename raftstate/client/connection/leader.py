@@ -117,9 +117,14 @@ class LeaderTracker:
         self._down_since = math.inf
         self._next_round_at = 0.0
         self._is_closed = asyncio.Event()
+        self._leaders_found = 0
+        self.on_leader: Callable[[], None] = lambda: None
+        """Called when a node has said that it leads, which may be before or after the end of a search."""
         self.latency = Latency()
         self.is_cluster = engine_of(endpoints) is CLUSTER
-        self._calls = StatusCalls(self._ask_for_role, self.latency, keeps_open=self.is_cluster)
+        self._calls = StatusCalls(
+            self._ask_for_role, lambda: self.leader, self.latency, keeps_open=self.is_cluster
+        )
         self.advice = ""
         """The advice of the last status request, if it failed. Timeout errors include it."""
 
@@ -456,7 +461,7 @@ class LeaderTracker:
         followers: list[tuple[int, str]] = []
         voters: set[int] = set()
         leaderless: set[int] = set()  # of the voters, because learners elect nobody
-        answered = False
+        answered, leaders_found = False, self._leaders_found
         try:
             while pending:
                 # While a dead leader is still being asked, the other nodes may elect a new one, so ask again
@@ -495,7 +500,8 @@ class LeaderTracker:
             self.raise_refusal()
             self.raise_for(self._user_addresses)
         forwarders = [address for term, address in followers if term >= self.term]
-        self.leader = forwarders[0] if forwarders else None
+        if self.leader is None or self._leaders_found == leaders_found:  # else a held call has named one
+            self.leader = forwarders[0] if forwarders else None
         return self.leader
 
     def _note_all_down(self, asked_at: float) -> None:
@@ -514,6 +520,8 @@ class LeaderTracker:
         is_leader = reply.role == cluster_pb2.ROLE_LEADER and reply.header.term >= self.term
         if is_leader and self._is_discovered and self._node_ids.get(self.leader or "") != reply.leader_id:
             self.leader = address
+            self._leaders_found += 1
+            self.on_leader()
         return reply
 
     def _round_done(self, task: asyncio.Task[str | None]) -> None:

@@ -30,12 +30,13 @@ async def wait_until_lost(tracker: LeaderTracker, address: str, term: int) -> No
     `LeaderTracker.locate`.
     """
     probing = _begin_probes(tracker, address)
-    pause_s = PAUSE_S
+    pause_s, has_leader = PAUSE_S, True
     try:
         while True:
-            if probing.done() or not await tracker.is_heard_by_another(address, term):
+            if not has_leader or probing.done() or not await tracker.is_heard_by_another(address, term):
                 found = await tracker.locate()
-                if found is None:
+                has_leader = found is not None
+                if not has_leader:
                     await asyncio.sleep(RECHECK_S)
                     continue
                 if found == address:

@@ -35,13 +35,17 @@ class StatusCalls:
 
     Args:
         ask: makes one call.
+        leader: returns the address that the client writes to, if it has one.
         latency: learns how long the calls take.
         keeps_open: whether calls outlast their callers. Other engines than a cluster need the timeout of a
             call to notice a dead connection.
     """
 
-    def __init__(self, ask: Ask, latency: Latency, *, keeps_open: bool) -> None:
+    def __init__(
+        self, ask: Ask, leader: Callable[[], str | None], latency: Latency, *, keeps_open: bool
+    ) -> None:
         self._ask = ask
+        self._leader = leader
         self._latency = latency
         self._keeps_open = keeps_open
         self._open: dict[str, asyncio.Task[Status | None]] = {}
@@ -79,7 +83,8 @@ class StatusCalls:
             return None
         finally:
             self._leaderless.pop(address, None)
-        if self._keeps_open and not hold_ms:
+        # If the client has found another leader meanwhile, only this node was slow.
+        if self._keeps_open and not hold_ms and self._leader() in (None, address):
             self._latency.note(asked_at, loop.time())
         if self._keeps_open and reply.can_wait_for_leader and not reply.leader_id:
             self._leaderless[address] = reply

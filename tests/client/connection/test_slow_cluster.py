@@ -186,14 +186,15 @@ def test_rare_renewals_keep_their_stream_and_do_not_suspect_a_slow_leader():
 
 
 @pytest.mark.parametrize("beside_a_renewal", [False, True])
-def test_a_write_follows_an_election_at_once(beside_a_renewal):
+@pytest.mark.parametrize("election_s", [0.5, 0.6, 0.7, 0.8, 0.9])
+def test_a_write_follows_an_election_at_once(beside_a_renewal, election_s):
     async def scenario(nodes, store):
         await connect(nodes, store)
         nodes.delay_s[N1], nodes.leader, began_s = math.inf, None, now_s()
-        asyncio.get_running_loop().call_later(0.6, nodes.elect, N2)
+        asyncio.get_running_loop().call_later(election_s, nodes.elect, N2)
         await asyncio.gather(*([renew(store)] if beside_a_renewal else []), store.put("k", b""))
         assert nodes.streams == [N1, N2]
-        assert now_s() - began_s < 0.75
+        assert now_s() - began_s < election_s + 0.05
 
     run(scenario)
 
@@ -238,9 +239,23 @@ def test_a_slow_answer_leaves_a_short_call_time_for_the_next_leader(call):
         nodes.delay_s[N1] = 0.7
         await store.put("k", b"")
         nodes.delay_s[N1], nodes.leader = math.inf, None
-        asyncio.get_running_loop().call_later(0.6, nodes.elect, N2)
+        asyncio.get_running_loop().call_later(election_s, nodes.elect, N2)
         await call(store)
         assert store._connected().tracker.leader == N2
+
+    run(scenario)
+
+
+def test_the_late_answer_of_a_former_leader_does_not_delay_the_next_failover():
+    async def scenario(nodes, store):
+        await connect(nodes, store)
+        for old, new in ((N1, N2), (N2, N3)):
+            nodes.delay_s[old], nodes.leader, began_s = 2, None, now_s()
+            asyncio.get_running_loop().call_later(0.6, nodes.elect, new)
+            await store.put("k", b"")
+            assert now_s() - began_s < 0.65
+            nodes.delay_s[old] = 0.001
+            await asyncio.sleep(3)
 
     run(scenario)
 
