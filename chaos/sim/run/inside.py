@@ -315,6 +315,8 @@ class Inside:
     def _look(self) -> None:
         now_ns = self._cluster.time.now_ns
         for node in self._cluster.nodes.values():
+            if node.paused:  # it can't hand over, and must hear from its peers again afterwards
+                self._needed_ns[node.id] = now_ns
             if not node.running or node.paused:
                 continue
             raft = node.driver.raw.raft
