@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import re
+from itertools import chain, repeat
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -226,10 +228,14 @@ async def test_a_step_is_shown_no_longer_once_it_has_ended_in_any_way(queue: Asy
 
 @pytest.mark.gate
 async def test_a_try_does_not_show_the_steps_of_an_earlier_one(store: raftstate.AsyncClient) -> None:
-    queue, seen = store.queue("q"), []
+    queue, seen, begun = store.queue("q"), [], []
+
+    async def hang(name: str) -> None:
+        begun.append(name)
+        await asyncio.Event().wait()
 
     async def first(job: AsyncJob) -> None:
-        await asyncio.gather(*(job.step(f"hangs {number}", asyncio.Event().wait) for number in range(40)))
+        await asyncio.gather(*(job.step(name, hang, name) for name in map(str, range(40))))
 
     async def second(job: AsyncJob) -> None:
         seen.extend([await running(job), await rows_of_running(job)])
@@ -237,9 +243,26 @@ async def test_a_try_does_not_show_the_steps_of_an_earlier_one(store: raftstate.
 
     job = await queue.add()
     async with queue.worker(first, grace=0):
-        await until_running(job, [f"hangs {number}" for number in range(25)])
+        await until_async(lambda: len(begun) == 40)
+        await until_running(job, begun[:25])
     await queue.work(second, until_empty=True)
     assert (seen, await rows_of_running(job)) == ([[], 25], 0)
+
+
+async def test_a_pause_of_the_process_does_not_show_a_younger_step_first(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    times_s = chain([0, 0.001, slow_steps.SLOW_S - 0.001], repeat(1))
+    monkeypatch.setattr(slow_steps, "time", SimpleNamespace(monotonic=lambda: next(times_s)))
+    keys = SimpleNamespace(running=lambda *_: b"key")
+    steps = slow_steps.SlowSteps(SimpleNamespace(is_stopped=False, token=1, keys=keys))
+    steps.begin("older")
+    steps.begin("younger")
+    for _ in range(2):
+        steps.close()
+        steps._tick()
+    steps.close()
+    assert [each.name for each in steps._shown] == ["older", "younger"]
 
 
 @pytest.mark.parametrize("is_slow", [False, True])

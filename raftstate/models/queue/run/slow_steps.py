@@ -83,7 +83,8 @@ class SlowSteps:
         if self._claim.is_stopped or not (running or self._shown):
             return
         ended = [each for each in self._shown if running.get(each.name) is not each]
-        slow = [each for each in running.values() if time.monotonic() - each.begun_s >= SLOW_S]
+        now_s = time.monotonic()  # read once, so that a younger step can't pass an older one
+        slow = [each for each in running.values() if now_s - each.begun_s >= SLOW_S]
         new = [each for each in slow if not each.key][: RUNNING_MAX - len(self._shown)]
         for each in new:
             each.key = self._claim.keys.running(self._claim.token, next(self._numbers))
