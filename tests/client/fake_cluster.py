@@ -378,6 +378,7 @@ class _Pipeline(_Service, pipeline_pb2_grpc.PipelineServicer):
             reply = await serve(self.node, batch)
             if reply is None:
                 await context.abort(grpc.StatusCode.UNAVAILABLE, "the node went away")
+            reply.header.node_id = self.node.number + 1  # also if it has forwarded the batch
             await context.write(reply)
 
 

@@ -166,9 +166,11 @@ class Ledger:
         self._window = window
         self.queue: deque[Write] = deque()
         self.batches_in_flight = 0
-        self._bytes_in_flight = 0
+        self.bytes_in_flight = 0
         self._operations_max = _NO_ADVICE
         """A batch ends at this size, as the node has advised: see `BatchReply.batch_operations`."""
+        self._proxy_bytes = 0
+        """The most bytes to have in flight, after a proxy has refused more; 0: none has."""
         self.answers = 0
         self._open: dict[int, Write] = {}
         self._given_up: set[int] = set()
@@ -236,12 +238,14 @@ class Ledger:
         left_ms = int((deadline - now) * 1_000 * _ANSWER_PART)
         message.timeout_ms = min(_TIMEOUT_MS_MAX, max(1, left_ms))
         self.batches_in_flight += 1
-        self._bytes_in_flight += batch.size_bytes
+        self.bytes_in_flight += batch.size_bytes
         self._sent_at = now
         return batch
 
     def _commands_to_send(self, now: float) -> int:
         """Return how many of the queued writes may be sent now, at most."""
+        if self._proxy_bytes and self.batches_in_flight:
+            return 0
         if self.batches_in_flight < BATCHES_EAGER:
             return BATCH_COMMANDS_MAX
         # Renewals don't wait for answers to bulk writes. A batch of their own passes those at the node.
@@ -255,7 +259,7 @@ class Ledger:
         if renewals and self.batches_in_flight < batches_max + BATCHES_MAX:
             return renewals
         is_due = self.is_light and now - self._sent_at >= LINGER_S
-        has_few_bytes = self._bytes_in_flight < (BATCHES_MAX - 1) * BATCH_BYTES_MAX
+        has_few_bytes = self.bytes_in_flight < (BATCHES_MAX - 1) * BATCH_BYTES_MAX
         has_room = self.batches_in_flight < (batches_max if has_few_bytes else BATCHES_MAX)
         return BATCH_COMMANDS_MAX if has_room and (is_due or self._fills_a_batch()) else 0
 
@@ -272,7 +276,8 @@ class Ledger:
         Serials stay below `ceiling`.
         """
         queue, opened, add = self.queue, self._open, batch.message.commands.add
-        free_bytes = BATCH_BYTES_MAX - _HEADER_BYTES - _SERIAL_BYTES * len(self._given_up)
+        bytes_max = self._proxy_bytes or BATCH_BYTES_MAX
+        free_bytes = bytes_max - _HEADER_BYTES - _SERIAL_BYTES * len(self._given_up)
         deadline, others_s = 0.0, self._others_s()
         count, free_operations = 0, self._operations_max
         while queue and count < count_max and free_operations > 0:
@@ -305,7 +310,7 @@ class Ledger:
             count += 1
             if due > deadline:
                 deadline = due
-        batch.open, batch.size_bytes = count, BATCH_BYTES_MAX - free_bytes
+        batch.open, batch.size_bytes = count, bytes_max - free_bytes
         return deadline
 
     def _fills_a_batch(self) -> bool:
@@ -411,9 +416,9 @@ class Ledger:
 
     # ---- writes that get no answer
 
-    def stream_broken(self) -> None:
+    def stream_broken(self) -> list[Write]:
         """Queue everything again that was in flight on a broken stream, and record that the outcome of those
-        copies is unknown.
+        copies is unknown. Return these writes.
         """
         unanswered = [write for write in self._open.values() if write.batch is not None]
         if unanswered:
@@ -422,7 +427,18 @@ class Ledger:
             write.batch = None
             write.lost = True
         self._to_resend.extend(unanswered)
-        self.batches_in_flight = self._bytes_in_flight = 0
+        self.batches_in_flight = self.bytes_in_flight = 0
+        if not self.has_work:
+            self._proxy_bytes = 0  # its limit may be raised some day
+        return unanswered
+
+    def too_large(self, writes: list[Write], size_bytes: int, error: RaftstateError) -> None:
+        """React to a proxy that refuses these writes together: send less at once, or end the only one."""
+        if len(writes) > 1:
+            self._proxy_bytes = min(BATCH_BYTES_MAX, size_bytes // 2)
+        else:
+            writes[0].end(error)
+            self.give_up(writes[0])
 
     def stream_refused(self, error: common_pb2.Error) -> None:
         """End the writes on a stream that a node has refused unread. Those with a lost copy stay, because
@@ -538,7 +554,7 @@ class Ledger:
 
     def _end_batch(self, batch: Batch) -> None:
         self.batches_in_flight -= 1
-        self._bytes_in_flight -= batch.size_bytes
+        self.bytes_in_flight -= batch.size_bytes
 
 
 def _refusal_error(write: Write, error: common_pb2.Error) -> NoLeaderError:

@@ -7,7 +7,8 @@ when
 - it breaks;
 - its node refuses writes because there is no leader, or the term changes. Then nothing more is sent, and the
   batches in flight are answered first;
-- answers stop, and another node is better (`connection.silence`);
+- answers stop, and another node is better (`connection.silence`). A node behind a load balancer can't be
+  asked, so it gets a time that grows with each attempt;
 - it runs over gRPC, and the node's faster port has turned out to work;
 - there has been nothing to write for some seconds.
 
@@ -22,9 +23,11 @@ from collections.abc import Iterable
 from typing import Any
 
 from raftstate.client.batching.ledger import BATCHES_EAGER, LESS_AT_ONCE, LINGER_S, Advice, Ledger, Write
-from raftstate.client.connection.backoff import backoff_s, jitter
+from raftstate.client.connection.backoff import SLOW_FACTOR, backoff_s, jitter
+from raftstate.client.connection.balancers import SILENT_S
 from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.errors import (
+    SIZE_ADVICE,
     RpcFailure,
     as_error,
     error_of_ended,
@@ -37,7 +40,13 @@ from raftstate.client.connection.silence import wait_until_lost
 from raftstate.client.connection.status_calls import mark_error_seen
 from raftstate.client.connection.tcp_streams import should_reopen
 from raftstate.client.connection.transport import Stream, Transport
-from raftstate.errors import ClosedError, DeadlineError, RaftstateError, SessionExpiredError
+from raftstate.errors import (
+    ClosedError,
+    DeadlineError,
+    RaftstateError,
+    ResourceExhaustedError,
+    SessionExpiredError,
+)
 from raftstate.pb.v1 import common_pb2, pipeline_pb2, session_pb2
 from raftstate.protocol.operations import Operation, RenewLease
 from raftstate.protocol.waiting import wait_for_event
@@ -63,6 +72,9 @@ CROWDED_S = 1.0
 """How long to wait before resending a copy that a node had no room for, because large ones fill the
 connection.
 """
+
+BYTES_PER_S = 1 << 20
+"""A node behind a balancer gets time to receive the open writes at this rate."""
 
 REGISTER_S = 2.0
 """If a node does not open a session within this time, another node is tried."""
@@ -111,6 +123,12 @@ class Pipeline:
         """Whether that task has no timer for a stall, so that the next batch must wake it."""
         self._check: asyncio.Task[None] | None = None
         """Checks the node of a stalled stream."""
+        self._silent_s_max = SILENT_S
+        """How long a node behind a balancer may be silent."""
+        self._failures = 0
+        """How many streams and registrations have failed since the last good answer."""
+        self._began_at = 0.0
+        """When the last of them began."""
         self._late_leader: str | None = None
         """A node that has not finished its writes in time, until the next search has ended."""
         self._task: asyncio.Task[None] | None = None
@@ -202,7 +220,7 @@ class Pipeline:
                 await self._write_on_one_stream()
             except RpcFailure as failure:
                 self._tracker.note_failure(failure.address, failure.text)
-                self._tracker.forget(failure.address)
+                self._forget(failure.address)
             except RaftstateError as error:
                 self._ledger.end_all(error)
             attempt = 0 if self._ledger.answers != answers else attempt + 1
@@ -210,6 +228,13 @@ class Pipeline:
             if attempt and self._slack_s:
                 self._changed.clear()
                 await wait_for_event(self._changed, jitter(self._slack_s / 2))
+
+    def _forget(self, address: str) -> None:
+        """Try another node next time. One failure is usual at an election, and not worth a new connection."""
+        self._tracker.forget(address)
+        self._failures += 1
+        if self._failures > 1:
+            self._tracker.balancers.leave(address, self._began_at)
 
     def _on_task_end(self, task: asyncio.Task[None]) -> None:
         """Report the end of the task at once, so that callers need not wait for their deadlines."""
@@ -226,6 +251,7 @@ class Pipeline:
             self._late_leader = None
         if address is None:
             return
+        self._began_at = self._loop.time()
         if self._session is None:
             self._session = await self._register(address)
         self._draining = False
@@ -245,11 +271,21 @@ class Pipeline:
                 task.cancel()
             self._cancel_check()
             stream.cancel()
-            self._ledger.stream_broken()
+            size_bytes = self._ledger.bytes_in_flight
+            unanswered = self._ledger.stream_broken()
             if self._ledger.has_work:
                 self._schedule_expiry(self._loop.time())  # they have less time now
             outcomes = await asyncio.gather(*tasks, return_exceptions=True)
         self._end_of_stream(outcomes, address)
+        was_reset = any(isinstance(each, RpcFailure) and each.error is None for each in outcomes)
+        if was_reset and unanswered and self._ledger.answers == answers and self._tracker.is_cluster:
+            await self._check_size(address, unanswered, size_bytes)
+
+    async def _check_size(self, address: str, writes: list[Write], size_bytes: int) -> None:
+        """Find out whether a proxy has reset a new stream for the size of its first writes."""
+        if await self._tracker.balancers.refuses_size(address, size_bytes):
+            message = f"a proxy at {address} refuses {size_bytes:,} bytes with HTTP 413; {SIZE_ADVICE}"
+            self._ledger.too_large(writes, size_bytes, ResourceExhaustedError(message))
 
     async def _until_done(self, tasks: tuple[asyncio.Task[None], ...], address: str) -> None:
         """Wait until a task of the stream ends, the stream is idle, or it is stalled while another node
@@ -276,16 +312,24 @@ class Pipeline:
                 if left_s <= 0:
                     stall_s = self._tracker.latency.extend(STALL_S, ledger.least_timeout_s())
                     left_s = min(STALL_S, stall_s - silent_s)  # a write with less time may come meanwhile
-                if left_s <= 0 and self._is_lost(address):
+                if left_s <= 0 and self._is_lost(address, silent_s):
                     self._tracker.note_failure(address, f"gave no answer for {silent_s:.2f} s")
                     return
             await wait_for_event(changed, left_s + _TIMER_STEP_S if left_s > 0 else STALL_S)
 
-    def _is_lost(self, address: str) -> bool:
+    def _is_lost(self, address: str, silent_s: float) -> bool:
         """Return whether to leave the node of a stalled stream. Begin to check it, if that is not known."""
         has_new_leader = self._tracker.term > self._term and self._tracker.leader not in (None, address)
         if self._draining or has_new_leader:
             return True
+        if self._tracker.balancers.is_balancer(address):
+            self._cancel_check()
+            is_lost = (
+                silent_s >= self._silent_s_max + self._slack_s + self._ledger.bytes_in_flight / BYTES_PER_S
+            )
+            if is_lost:
+                self._silent_s_max = min(REGISTER_S_MAX, 1.5 * self._silent_s_max)
+            return is_lost
         if self._check is None:
             self._check = asyncio.create_task(wait_until_lost(self._tracker, address, self._term))
             self._check.add_done_callback(lambda _: self._changed.set())
@@ -315,7 +359,7 @@ class Pipeline:
             elif outcome is not None and not isinstance(outcome, asyncio.CancelledError):
                 raise outcome
         if not self._draining:
-            self._tracker.forget(address)
+            self._forget(address)
 
     async def _send(self, stream: _WriteStream, session: common_pb2.SessionId) -> None:
         ledger, tracker, work, loop = self._ledger, self._tracker, self._work, self._loop
@@ -347,6 +391,8 @@ class Pipeline:
             advice = ledger.accept(reply, now)
             if self._is_waiting and advice is None:
                 tracker.latency.note(self._silent_since, now)
+                self._failures = 0
+                self._silent_s_max = max(SILENT_S, SLOW_FACTOR * (now - self._silent_since))
             self._is_waiting, self._silent_since = ledger.batches_in_flight > 0, now
             self._cancel_check()
             self._is_catching_up = False
@@ -372,7 +418,7 @@ class Pipeline:
         else:
             self._late_leader = address if error.outcome == common_pb2.OUTCOME_UNKNOWN else None
             self._tracker.note_failure(address, error.message)
-            self._tracker.forget(address)
+            self._forget(address)
 
     # ---- the session
 

@@ -14,6 +14,7 @@ from typing import Protocol, TypeVar
 from raftstate.client.connection.backoff import backoff_s
 from raftstate.client.connection.errors import RpcFailure, StatusCode, is_retryable
 from raftstate.client.connection.leader import LATE_S, LeaderTracker
+from raftstate.client.connection.status_calls import ANSWER_S_MAX
 from raftstate.client.connection.transport import Method, Transport
 from raftstate.errors import DeadlineError, NoLeaderError
 from raftstate.pb.v1 import common_pb2
@@ -159,7 +160,10 @@ class Reads:
         # Requests without this field, such as the list of members, are always linearizable.
         consistency = getattr(request, "consistency", common_pb2.CONSISTENCY_LINEARIZABLE)
         linearizable = consistency == common_pb2.CONSISTENCY_LINEARIZABLE
-        silent_s = tracker.latency.extend(max(_SILENT_S_MIN, timeout_s / _SILENT_PARTS), timeout_s)
+        part_s = timeout_s / _SILENT_PARTS
+        if tracker.balancers.are_possible:  # each attempt may reach the same bad node, so more must fit in
+            part_s = min(part_s, _SILENT_S_MIN if tracker.balancers.are_known else ANSWER_S_MAX)
+        silent_s = tracker.latency.extend(max(_SILENT_S_MIN, part_s), timeout_s)
         attempt = 0
         previous: RpcFailure | None = None
         ruled_out: set[str] = set()
@@ -172,7 +176,8 @@ class Reads:
             address = address or await _find_node(find, deadline, timeout_s, tracker, previous)
             if address in too_far:
                 address = _try_another(tracker, ruled_out, too_far)
-            left_s = deadline - loop.time()
+            asked_at = loop.time()
+            left_s = deadline - asked_at
             seen_index = tracker.applied_index if linearizable else 0
             try:
                 reply = await transport.unary(address, method, request, left_s, min(left_s, silent_s))
@@ -192,12 +197,14 @@ class Reads:
                 if if_stale == "forward" and failure.error is not None and failure.error.least_staleness_ms:
                     too_far[address] = failure.error  # the node is fine for other calls
                     continue
-                if failure.error is not None or failure.status is not StatusCode.UNAVAILABLE:
+                if not failure.is_down:
                     # This node is not down, so it may answer next time. And the leader may move meanwhile.
                     ruled_out.clear()
                     too_far.clear()
                 if not too_old or if_stale == "forward":
                     tracker.forget(address)
+                    if not failure.is_down:
+                        tracker.balancers.leave(address, asked_at)
                 pause_s = backoff_s(attempt)
                 if loop.time() + pause_s >= deadline:
                     raise _timeout_error(tracker, failure, timeout_s) from failure
@@ -205,7 +212,8 @@ class Reads:
                 return reply
             await asyncio.sleep(pause_s)
             attempt += 1
-            silent_s *= 2
+            if not tracker.balancers.are_possible or loop.time() > asked_at + silent_s / 2:
+                silent_s *= 2
 
 
 async def _find_node(

@@ -16,7 +16,7 @@ import msgspec
 from raftstate.client.connection.errors import RpcFailure, StatusCode
 from raftstate.client.connection.methods import GET, RANGE, READ
 from raftstate.client.connection.tcp_streams import should_reopen
-from raftstate.client.connection.transport import Method, Request, Response, Stream, Transport
+from raftstate.client.connection.transport import Method, Request, Response, Stream, Transport, reconnect
 from raftstate.pb.v1 import common_pb2, kv_pb2
 
 READS_MAX = 128
@@ -45,6 +45,7 @@ class SharedReads:
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._nodes: dict[str, _NodeReads] = {}
+        self._retired: set[_NodeReads] = set()
         self._old_until: dict[str, float] = {}
 
     async def unary(
@@ -91,10 +92,20 @@ class SharedReads:
         """See `transport.Transport.stream`."""
         return self._transport.stream(address, method)
 
+    def reconnect(self, address: str) -> None:
+        """See `transport.Reconnecting.reconnect`."""
+        node = self._nodes.pop(address, None)
+        if node is not None:
+            self._retired.add(node)
+            node.task.add_done_callback(lambda _: self._retired.discard(node))
+            node.retire()
+        reconnect(self._transport, address)
+
     async def close(self) -> None:
         """See `transport.Transport.close`."""
         loop = asyncio.get_running_loop()
-        nodes = [node for node in self._nodes.values() if node.task.get_loop() is loop]  # others have ended
+        nodes = [*self._nodes.values(), *self._retired]
+        nodes = [node for node in nodes if node.task.get_loop() is loop]  # others have ended
         for node in nodes:
             node.task.cancel()
         if nodes:
@@ -152,6 +163,7 @@ class _NodeReads:
         """One timer serves all reads, because making and cancelling one for each is slow."""
         self._timer_at_s = math.inf
         self._work = asyncio.Event()
+        self._is_retired = False
         self.task = asyncio.create_task(self._run_stream(), name="raftstate-reads")
         self.task.add_done_callback(self._on_task_end)
 
@@ -204,6 +216,11 @@ class _NodeReads:
 
     # ---- the stream
 
+    def retire(self) -> None:
+        """End the stream after its open reads."""
+        self._is_retired = True
+        self._work.set()
+
     def _on_task_end(self, task: asyncio.Task[Exception | None]) -> None:
         """Report the end of the task to all waiting reads, even if it was cancelled before it began. A retry
         then finds a closed transport, or gets a new stream.
@@ -245,6 +262,8 @@ class _NodeReads:
         while True:
             batch = self._next_batch()
             if batch is None:
+                if self._is_retired and not self._sent:
+                    return
                 self._work.clear()
                 await self._work.wait()
             else:

@@ -121,6 +121,11 @@ class Channels:
             self._close_soon(self._channels.pop(address))
             self.on_move(address)
 
+    def reconnect(self, address: str) -> None:
+        """See `transport.Reconnecting.reconnect`."""
+        if address in self._channels:
+            self._retire(address, self._channels[address])
+
     def _retire(self, address: str, channel: _Channel) -> None:
         """Close a channel after its open calls, because each connection takes a client's place at a node."""
         if self._channels.get(address) is channel:

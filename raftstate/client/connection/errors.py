@@ -7,6 +7,7 @@ nothing about the outcome of a write.
 from __future__ import annotations
 
 import asyncio
+import re
 from enum import Enum
 
 from raftstate.errors import (
@@ -88,6 +89,15 @@ _CLASS_OF_STATUS: dict[StatusCode, type[RaftstateError]] = {
 }
 
 
+_HTTP_STATUS = re.compile(r"Received (?:http2 header with status: |:status = ')(\d{3})")
+"""grpcio and grpclib report the answer of a proxy or a web server with these words."""
+_PASSING_HTTP_STATUSES = (408, 429, 499, 500, 502, 503, 504)
+"""Traefik answers 500 if a node dies during a call, and 499 if it has ended the call itself."""
+_RESETS = ("RST_STREAM", "Stream removed", "Missing grpc-status")
+"""Their messages contain one of these if a call was cut off before its status."""
+SIZE_ADVICE = "raise the proxy's limit of size; nginx needs `client_max_body_size 0`"
+
+
 class RpcFailure(Exception):  # noqa: N818  # internal: converted to one of the users' errors
     """A failed unary call: its gRPC status and message, and raftstate's own error if the node sent one.
 
@@ -102,6 +112,11 @@ class RpcFailure(Exception):  # noqa: N818  # internal: converted to one of the 
         self.error = error
         self.advice = ""
         """What a person can do if the node stays silent."""
+
+    @property
+    def is_down(self) -> bool:
+        """Whether the connection or the stream has broken, or could not be opened."""
+        return self.error is None and self.status is StatusCode.UNAVAILABLE
 
     def as_error(self, *, write: bool) -> RaftstateError:
         """Convert it to the error to raise.
@@ -120,6 +135,26 @@ class TlsFailure(RpcFailure):
     """TLS prevented a connection to a node, because of certificates or because one side does not use TLS. The
     text says what to do.
     """
+
+
+class TooLargeFailure(RpcFailure):
+    """A proxy has refused a call for its size."""
+
+
+def explain_proxy(failure: RpcFailure) -> RpcFailure:
+    """Correct the failure of a call that a proxy has ended. gRPC reports many of these as a node's bug."""
+    if failure.error is not None:
+        return failure
+    address, found = failure.address, _HTTP_STATUS.search(failure.text)
+    if found and found[1] == "413":
+        text = f"a proxy answered HTTP 413; {SIZE_ADVICE}"
+        return TooLargeFailure(address, StatusCode.RESOURCE_EXHAUSTED, text, None)
+    if found and int(found[1]) in _PASSING_HTTP_STATUSES:
+        return RpcFailure(address, StatusCode.UNAVAILABLE, f"a proxy answered HTTP {found[1]}", None)
+    is_unexplained = not found and failure.status in (StatusCode.INTERNAL, StatusCode.UNKNOWN)
+    if is_unexplained and any(sign in failure.text for sign in _RESETS):
+        return RpcFailure(address, StatusCode.UNAVAILABLE, "the call was reset", None)
+    return failure
 
 
 def as_error(error: common_pb2.Error) -> RaftstateError:

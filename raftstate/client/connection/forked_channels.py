@@ -22,7 +22,7 @@ from h2.exceptions import H2Error
 
 from raftstate._util.address import split_address
 from raftstate._util.private_names import PrivateNames, require
-from raftstate.client.connection.errors import TRAILER, RpcFailure, StatusCode
+from raftstate.client.connection.errors import TRAILER, RpcFailure, StatusCode, explain_proxy
 from raftstate.client.connection.transport import LazyStream, Metadata, Method, Request, Response, Stream
 from raftstate.pb.v1 import common_pb2
 
@@ -110,8 +110,8 @@ class ForkedChannel:
         except GRPCError as failure:
             trailer = call.trailing_metadata.get(TRAILER) if call.trailing_metadata else None
             error = common_pb2.Error.FromString(trailer) if isinstance(trailer, bytes) else None
-            status = failure.status
-            raise RpcFailure(self._address, status, failure.message or status.name, error) from failure
+            text = failure.message or failure.status.name
+            raise explain_proxy(RpcFailure(self._address, failure.status, text, error)) from failure
         except TimeoutError as failure:
             raise RpcFailure(self._address, StatusCode.DEADLINE_EXCEEDED, "no answer", None) from failure
         except (OSError, StreamTerminatedError, ProtocolError, H2Error) as failure:

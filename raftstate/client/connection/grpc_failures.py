@@ -7,7 +7,7 @@ import ssl
 import grpc
 import grpc.aio
 
-from raftstate.client.connection.errors import TRAILER, RpcFailure, StatusCode
+from raftstate.client.connection.errors import TRAILER, RpcFailure, StatusCode, explain_proxy
 from raftstate.pb.v1 import common_pb2
 
 _NOT_CONNECTED = "failed to connect"
@@ -33,7 +33,7 @@ def failure_of(address: str, failure: grpc.aio.AioRpcError) -> RpcFailure:
     for name, value in failure.trailing_metadata() or ():
         if name == TRAILER:
             error = common_pb2.Error.FromString(value)
-    return RpcFailure(address, failure.code(), _brief(failure), error)
+    return explain_proxy(RpcFailure(address, failure.code(), _brief(failure), error))
 
 
 def may_be_tls(failure: RpcFailure, *, speaks_tls: bool) -> bool:

@@ -8,7 +8,8 @@ writes. A tracker belongs to one event loop.
 Nodes come and go, and one day all nodes named by the user may be gone. So the tracker learns the members'
 addresses from every status, and asks for one when a reply shows that they have changed. The user's own
 addresses stay in any case: the nodes may not know these names. A learned address may be unreachable from
-here, so it is only used if everything else is silent, or after it has answered.
+here, so it is only used if everything else is silent, or after it has answered. One of the user's
+addresses may lead to several nodes; see `balancers`.
 
 No node is used before the `Discovery` of the cluster, even if the user has given its id, because a member
 started without its disk has the same id. The id never changes afterwards, and nodes of other clusters count
@@ -22,10 +23,11 @@ import asyncio
 import contextlib
 import math
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 from raftstate._util.logs import get_logger
 from raftstate.client.connection.backoff import OUTAGE_PART, Latency, backoff_s, jitter
+from raftstate.client.connection.balancers import SILENT_S, Balancers
 from raftstate.client.connection.discovery import MOMENT_S, Discovery
 from raftstate.client.connection.engine import CLUSTER, POSTGRES, SQLITE, engine_of
 from raftstate.client.connection.errors import RpcFailure, StatusCode, TlsFailure
@@ -52,6 +54,9 @@ cluster is not a dead one.
 
 _DOWN_PAUSE_S_MAX = 0.8
 """The longest pause between two searches while all nodes are down. A node takes longer to start."""
+
+_FOREIGN_S = 3.0
+"""How long a balancer may lead only to another cluster before that is an error."""
 
 _LOST_DATA = "leads, but lacks what this client has seen: it was started without its disk, as a new cluster"
 
@@ -122,9 +127,11 @@ class LeaderTracker:
         """Called when a node has said that it leads, which may be before or after the end of a search."""
         self.latency = Latency()
         self.is_cluster = engine_of(endpoints) is CLUSTER
+        self._searching_since = math.inf
         self._calls = StatusCalls(
             self._ask_for_role, lambda: self.leader, self.latency, keeps_open=self.is_cluster
         )
+        self.balancers = Balancers(endpoints if self.is_cluster else (), transport, self._calls.ask_again)
         self.advice = ""
         """The advice of the last status request, if it failed. Timeout errors include it."""
 
@@ -169,6 +176,7 @@ class LeaderTracker:
         is_other = self.birth != header.birth and 0 not in (self.birth, header.birth)
         if header.cluster_id not in (0, self.cluster_id) or is_other:
             self._foreign[address] = header.cluster_id
+            self.balancers.leave(address)
             self.forget(address)
             failure = RpcFailure(
                 address, StatusCode.UNAVAILABLE, other_cluster_text(header.cluster_id, self.cluster_id), None
@@ -176,7 +184,9 @@ class LeaderTracker:
             self.note_failure(address, failure.text)
             raise failure
         self._foreign.pop(address, None)
+        self.balancers.note_answer(address, header.node_id)
         if header.applied_index < seen_index and self._checks_index:
+            self.balancers.leave(address)
             self.note_failure(address, _LOST_DATA)
             raise RpcFailure(address, StatusCode.UNAVAILABLE, _LOST_DATA, None)
         if header.applied_index >= self.applied_index:
@@ -218,7 +228,7 @@ class LeaderTracker:
         if is_open and not self._reached.issuperset(self._learned):
             self._begin_round()
 
-    def learn_members(self, members: Iterable[cluster_pb2.Member], header: common_pb2.ResponseHeader) -> None:
+    def learn_members(self, members: Sequence[cluster_pb2.Member], header: common_pb2.ResponseHeader) -> None:
         """Learn the members' addresses from a reply, unless they are known from a later state."""
         if header.applied_index < self._learned_index or not engine_of(self._user_addresses).has("addresses"):
             return
@@ -227,6 +237,7 @@ class LeaderTracker:
             self._learned_index, self.members_checksum = header.applied_index, header.members_checksum
             self._learned = tuple(address for address in addresses if address not in self._user_addresses)
             self._reached.intersection_update(self._learned)
+            self.balancers.note_members(members)
 
     def note_failure(self, address: str, reason: str) -> None:
         """Remember why a node could not be used, for error messages."""
@@ -264,7 +275,7 @@ class LeaderTracker:
         # A finished round may still be stored here. Waiting for it would not let any other task run, not even
         # the one that removes it, and its result may be outdated.
         if self._round is None or self._round.done():
-            self._round = asyncio.create_task(self._ask_all())
+            self._round = asyncio.create_task(self._search())
             self._round.add_done_callback(self._round_done)
         return self._round
 
@@ -440,6 +451,19 @@ class LeaderTracker:
                 self.leader = address
         return replies
 
+    async def _search(self) -> str | None:
+        """Run one round. If rounds fail for longer than an election, try other nodes behind a balancer."""
+        loop = asyncio.get_running_loop()
+        self._searching_since = min(self._searching_since, loop.time())
+        found = await self._ask_all()
+        if found is not None:
+            self._searching_since = math.inf
+        elif loop.time() >= self._searching_since + self.latency.extend(SILENT_S):
+            for address in self._user_addresses:
+                if self.balancers.leave(address):
+                    self._searching_since = math.inf
+        return found
+
     async def _ask_all(self) -> str | None:
         """Run one round: ask every endpoint, and the leader that they name, until one confirms that it leads,
         all have answered, or most know no leader.
@@ -467,9 +491,11 @@ class LeaderTracker:
                 # While a dead leader is still being asked, the other nodes may elect a new one, so ask again
                 # soon.
                 has_no_leader = not followers and 2 * len(leaderless) > len(voters)
-                done, _ = await asyncio.wait(
-                    pending, timeout=MOMENT_S if has_no_leader else None, return_when=asyncio.FIRST_COMPLETED
-                )
+                # The members behind a balancer are often behind a silent firewall, too.
+                has_balancer = self.balancers.are_known if followers else self.balancers.are_possible
+                are_hidden = has_balancer and set(pending.values()).isdisjoint(self.endpoints)
+                wait_s = MOMENT_S if has_no_leader or are_hidden else None
+                done, _ = await asyncio.wait(pending, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
                 if not done:
                     break
                 for task in [each for each in pending if each in done]:
@@ -498,7 +524,11 @@ class LeaderTracker:
         if not answered:
             self._note_all_down(began)
             self.raise_refusal()
-            self.raise_for(self._user_addresses)
+            # Behind a balancer, a single node may have begun anew, and the next connection may reach another.
+            if began > self._down_since + _FOREIGN_S or not any(
+                map(self.balancers.may_be_balancer, self._foreign)
+            ):
+                self.raise_for(self._user_addresses)
         forwarders = [address for term, address in followers if term >= self.term]
         if self.leader is None or self._leaders_found == leaders_found:  # else a held call has named one
             self.leader = forwarders[0] if forwarders else None
@@ -511,7 +541,9 @@ class LeaderTracker:
             self._next_round_at = asked_at + jitter(pause_s)
 
     async def _try_status(self, address: str) -> Status | None:
-        return await self._calls.status(address, self._ask_s)
+        # Short rounds let a search leave a silent node behind a balancer. The call stays open meanwhile.
+        is_short = self.balancers.are_possible and self._is_discovered
+        return await self._calls.status(address, _ASK_S_MIN if is_short else self._ask_s)
 
     async def _ask_for_role(self, address: str, timeout_s: float, wait_for_leader_ms: int) -> Status:
         reply = await self.ask(address, timeout_s, wait_for_leader_ms)

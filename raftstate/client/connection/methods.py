@@ -5,6 +5,7 @@ from __future__ import annotations
 from raftstate.client.connection.transport import Method
 from raftstate.pb.v1 import cluster_pb2, kv_pb2, lease_pb2, pipeline_pb2, session_pb2, users_pb2, watch_pb2
 
+PUT = Method("KV/Put", kv_pb2.PutRequest, kv_pb2.PutResponse)
 GET = Method("KV/Get", kv_pb2.GetRequest, kv_pb2.GetResponse)
 RANGE = Method("KV/Range", kv_pb2.RangeRequest, kv_pb2.RangeResponse)
 USER_LIST = Method("Users/List", users_pb2.UserListRequest, users_pb2.UserListResponse)

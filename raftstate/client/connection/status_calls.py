@@ -5,12 +5,15 @@ call stays open, and the next search joins it. So a slow node gets fewer calls, 
 
 A node that knows no leader holds the next call until it knows one. So an election costs a node two calls for
 each client, however often the clients look.
+
+Behind a load balancer, another call may reach a better node (`ask_again`). The first answer then counts.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from raftstate.client.connection.backoff import Latency
 from raftstate.client.connection.discovery import MOMENT_S
@@ -49,6 +52,8 @@ class StatusCalls:
         self._latency = latency
         self._keeps_open = keeps_open
         self._open: dict[str, asyncio.Task[Status | None]] = {}
+        self._earlier: dict[asyncio.Task[Status | None], str] = {}
+        """Open calls that no longer keep the client from making another one, with their addresses."""
         self._leaderless: dict[str, Status] = {}
         """The last answers of the nodes that will hold a call."""
 
@@ -63,14 +68,27 @@ class StatusCalls:
             self._open[address] = call
         # While a node holds the call, its last answer is still true.
         last = self._leaderless.get(address)
-        await asyncio.wait([call], timeout=wait_s if last is None else MOMENT_S)
-        if last is None and not call.done():  # other nodes may have shown meanwhile that all are slow
-            await asyncio.wait([call], timeout=self._latency.extend(wait_s) - wait_s)
-        return call.result() if call.done() and not call.cancelled() else last
+        calls = [
+            call,
+            *(each for each in self._earlier if self._earlier[each] == address and not each.done()),
+        ]
+        wait = partial(asyncio.wait, calls, return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await wait(timeout=wait_s if last is None else MOMENT_S)
+        if last is None and not done:  # other nodes may have shown meanwhile that all are slow
+            await wait(timeout=self._latency.extend(wait_s) - wait_s)
+        return next((each.result() for each in calls if each.done() and not each.cancelled()), last)
+
+    def ask_again(self, address: str) -> None:
+        """Let the next search make a new call, even if one is open."""
+        self._leaderless.pop(address, None)
+        call = self._open.pop(address, None)
+        if call is not None:
+            self._earlier[call] = address
+            call.add_done_callback(self._earlier.pop)
 
     async def close(self) -> None:
         """End the open calls."""
-        calls = [call for call in self._open.values() if call.cancel()]
+        calls = [call for call in (*self._open.values(), *self._earlier) if call.cancel()]
         if calls:
             await asyncio.wait(calls)
 

@@ -22,7 +22,15 @@ from raftstate.client.connection.errors import RpcFailure, StatusCode
 from raftstate.client.connection.methods import STATUS
 from raftstate.client.connection.status_calls import ANSWER_S_MAX
 from raftstate.client.connection.token import NO_TOKEN, Token
-from raftstate.client.connection.transport import LazyStream, Method, Request, Response, Stream, Transport
+from raftstate.client.connection.transport import (
+    LazyStream,
+    Method,
+    Request,
+    Response,
+    Stream,
+    Transport,
+    reconnect,
+)
 from raftstate.errors import RaftstateError
 from raftstate.pb.v1 import cluster_pb2, common_pb2
 from raftstate.protocol.framing import Frame, Frames, FrameTooLongError, Kind, opening
@@ -67,6 +75,8 @@ class TcpStreams:
         self._token = token
         self._ports: dict[str, _StreamPort | None] = {}
         """The port of each node that has given its status; None: it has none for this client."""
+        self._answered: dict[str, set[int]] = {}
+        """The ids of the nodes that have given their status at each address."""
         self._avoided: dict[_StreamPort, float] = {}
         """Ports that could not be opened, and when to try them again."""
         self._retrying: set[asyncio.Task[None]] = set()
@@ -113,6 +123,10 @@ class TcpStreams:
             partial(self._open, address, method), partial(self._usable_port, address, method.name)
         )
 
+    def reconnect(self, address: str) -> None:
+        """See `transport.Reconnecting.reconnect`."""
+        reconnect(self._transport, address)
+
     def _usable_port(self, address: str, method: str) -> _StreamPort | None:
         """Return a node's port, unless it is avoided. Then test it again, if that is due."""
         port, loop = self._ports.get(address), asyncio.get_running_loop()
@@ -148,11 +162,13 @@ class TcpStreams:
         await self._transport.close()
 
     def _learn(self, address: str, status: cluster_pb2.StatusResponse) -> None:
-        member = next((each for each in status.members if each.id == status.header.node_id), None)
-        # If the client uses another port than the node reports, something is in between on purpose.
-        is_direct = (
-            member is not None and member.client_address.rpartition(":")[2] == address.rpartition(":")[2]
-        )
+        members, node_id = {each.id: each.client_address for each in status.members}, status.header.node_id
+        answered, own_address = self._answered.setdefault(address, set()), members.get(node_id, "")
+        answered.add(node_id)
+        # If the client uses another port than the node reports, something is in between on purpose. If
+        # several members answer at one address, it is a balancer.
+        has_own_port = own_address.rpartition(":")[2] == address.rpartition(":")[2]
+        is_direct = own_address == address or (has_own_port and len(answered & members.keys()) == 1)
         if status.stream_port and is_direct:
             self._ports[address] = _StreamPort(status.stream_port, status.stream_token)
         else:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar, runtime_checkable
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
@@ -79,6 +79,20 @@ class Transport(Protocol):
 
     async def close(self) -> None:
         """End everything for good. Open calls fail."""
+
+
+@runtime_checkable
+class Reconnecting(Protocol):
+    """A transport whose connections may pass a load balancer."""
+
+    def reconnect(self, address: str) -> None:
+        """Use a new connection for later calls. Open calls go on."""
+
+
+def reconnect(transport: Transport, address: str) -> None:
+    """Call `Reconnecting.reconnect`, if the transport has it."""
+    if isinstance(transport, Reconnecting):
+        transport.reconnect(address)
 
 
 class LazyStream(Generic[Request, Response]):

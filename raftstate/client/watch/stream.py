@@ -8,11 +8,15 @@ current ones.
 A node sends heartbeats on a quiet stream, and each message says whether the node hears a leader. So the
 client asks a healthy node nothing. Older nodes and other engines are asked for their status instead.
 
-The client leaves a node in three cases:
+The client leaves a node in these cases:
 
 - it has been quiet, and does not answer a status request;
 - it has not heard from a leader for some time, so it misses new commits;
+- it applies nothing, although the client has seen later commits elsewhere;
 - its stream does not even carry progress notifications.
+
+Behind a load balancer, a status may come from any node, so only the stream counts. The next stream may reach
+the same bad node, so it gets a single check.
 
 If far more watches were ended than are left, the client does not send a message for each. It opens another
 stream to the node, and the old stream takes the ended watches with it.
@@ -25,6 +29,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections import deque
 from collections.abc import Callable, Iterable
 
@@ -64,6 +69,8 @@ LEADERLESS_CHECKS_MAX = 2
 """If a node hears no leader in this many checks in a row, the client leaves it. By then, an election is
 over.
 """
+QUICK_ATTEMPTS = 8
+"""How many bad streams in a row get a single check. After that, all nodes seem to be bad."""
 SILENT_S = 15.0
 """Three times a node's interval between progress notifications (5 s)."""
 
@@ -104,13 +111,16 @@ class Watcher:
         self._serving: str | None = None
         """The current stream's node, once it has sent something."""
         self._tried: dict[str, str] = {}
-        self._heard_at = 0.0
+        self._opened_at = self._heard_at = 0.0
         self._stream_closed_at = -STREAM_ENDS_S
         """When a stream that may have had watches was last closed."""
         self._healthy_at = 0.0
         """When the node last sent an event, or said that it hears a leader."""
         self._hears_leader: bool | None = None
         """What the stream's last message said; None: this node doesn't say."""
+        self._applied_index = 0
+        """From the stream's last message."""
+        self._bad_streams = 0
         self._task: asyncio.Task[None] | None = None
         self._closed = False
 
@@ -233,7 +243,7 @@ class Watcher:
 
     async def _watch_on_one_stream(self) -> None:
         """Find a node, and serve all watches from it until the stream ends."""
-        address = None
+        address, is_down = None, False
         try:
             if self._tracker.home is None:
                 await self._tracker.locate()
@@ -244,6 +254,7 @@ class Watcher:
                 pass
         except RpcFailure as failure:
             self._note_failure(failure.address, failure.text)
+            is_down = failure.is_down
             if _refuses_token(failure):
                 await self._check_token(failure.address)
             elif failure.error is not None and not is_retryable(failure.error):
@@ -254,6 +265,8 @@ class Watcher:
             self._end_all(error)
         if address is not None:
             self._tracker.forget(address)
+            if not is_down:
+                self._tracker.balancers.leave(address, self._opened_at)
 
     async def _check_token(self, address: str) -> None:
         """End all watches if a node refuses the client's token. The stream that it has refused may have begun
@@ -272,7 +285,8 @@ class Watcher:
         """
         stream = self._transport.stream(address, WATCH)
         self._streaming, self._hears_leader = True, None
-        self._heard_at = self._loop.time()
+        self._applied_index = 0
+        self._opened_at = self._heard_at = self._loop.time()
         # New watches come last, because they need a leader, and the node may wait for one.
         for inbox in sorted(self._inboxes, key=lambda inbox: not inbox.revision):
             if not inbox.parked:
@@ -307,44 +321,63 @@ class Watcher:
         """Return when the client should leave the node. Raises `RpcFailure` if it does not answer."""
         loop, leaderless_checks = self._loop, 0
         checked_at, wait_s = loop.time(), self._tracker.latency.extend(FIRST_S)
-        has_heartbeats = False
+        has_heartbeats, progress = False, _Progress()
         while True:
             await asyncio.sleep(checked_at + wait_s - loop.time())
             wait_s = QUIET_S if self._serving else self._tracker.latency.extend(FIRST_S)
             if self._hears_leader is not None and not has_heartbeats:
                 has_heartbeats = True
                 self._enqueue(watch_pb2.WatchRequest(progress=watch_pb2.WatchProgress(repeat=True)))
+            index = self._applied_index if has_heartbeats and self._live else 0  # else the node doesn't tell
+            is_stuck = progress.is_stuck(index, self._tracker.applied_index, self._heard_at)
+            if is_stuck and self._can_leave(address):
+                self._note_failure(address, "stays behind another node")
+                return
             if self._healthy_at > checked_at:
-                checked_at, leaderless_checks = self._healthy_at, 0
+                checked_at, leaderless_checks, self._bad_streams = self._healthy_at, 0, 0
                 wait_s += self._tracker.latency.extend(LATE_HEARTBEAT_S) if has_heartbeats else 0
                 continue
             is_leaderless = await self._is_leaderless(address, checked_at)
             checked_at = loop.time()
-            if not self._live:
+            if all(inbox.parked for inbox in self._inboxes):
                 self._heard_at, leaderless_checks = checked_at, 0
                 continue
             leaderless_checks = leaderless_checks + 1 if is_leaderless else 0
             if leaderless_checks and len(self._tracker.endpoints) == 1:
                 self._tracker.ask_other_members()  # so that there is a node to move to
-            if leaderless_checks >= LEADERLESS_CHECKS_MAX and len(self._tracker.endpoints) > 1:
+            if leaderless_checks >= self._checks_max(address) and self._can_leave(address):
+                self._bad_streams += 1
                 self._note_failure(address, "hears no leader")
                 return
             if self._loop.time() - self._heard_at > SILENT_S:
                 self._note_failure(address, f"said nothing for {SILENT_S:g} s")
                 return
 
+    def _can_leave(self, address: str) -> bool:
+        return len(self._tracker.endpoints) > 1 or self._tracker.balancers.may_be_balancer(address)
+
+    def _checks_max(self, address: str) -> int:
+        is_quick = self._healthy_at < self._opened_at and self._bad_streams < QUICK_ATTEMPTS
+        return 1 if is_quick and self._tracker.balancers.may_be_balancer(address) else LEADERLESS_CHECKS_MAX
+
     async def _is_leaderless(self, address: str, since: float) -> bool:
         """Return whether a node hears no leader. Ask it, unless its stream has told that since this time."""
         if self._hears_leader is False and self._heard_at > since:
             return True
+        owes_answer = self._hears_leader is not None or self._serving is None
+        if owes_answer and self._tracker.balancers.is_balancer(address):
+            return True
         # Ask even if all watches are parked. Otherwise gRPC's keepalive pings would be the only traffic, and
         # servers with gRPC's default limits disconnect clients that send nothing else.
         try:
-            return _hears_no_leader(await self._tracker.ask(address, ASK_S))
+            status = await self._tracker.ask(address, ASK_S)
         except RpcFailure:
             if self._healthy_at > since:
                 return False  # it was busy sending
             raise
+        if owes_answer and self._tracker.balancers.is_balancer(address):  # this status has shown it
+            return self._healthy_at <= since
+        return _hears_no_leader(status)
 
     # ---- one stream
 
@@ -384,7 +417,7 @@ class Watcher:
     async def _receive(self, stream: _WatchStream, address: str) -> None:
         while (response := await stream.read()) is not None:
             self._tracker.observe(address, response.header)
-            self._serving = address
+            self._serving, self._applied_index = address, response.header.applied_index
             self._heard_at = self._loop.time()
             if response.hears_leader:
                 self._hears_leader, self._healthy_at = True, self._heard_at
@@ -451,6 +484,22 @@ class Watcher:
             self._loop.call_later(backoff_s(inbox.attempts), self._create_unless_live, inbox)
             return
         self._end([inbox], as_error(error))
+
+
+class _Progress:
+    """Notices that a stream's node applies nothing, although another node is ahead."""
+
+    def __init__(self) -> None:
+        self._index = 0
+        self._behind_since = math.inf
+
+    def is_stuck(self, index: int, highest_index: int, heard_at: float) -> bool:
+        """`index`: the node's applied index at the time `heard_at`; 0: unknown."""
+        if index != self._index:
+            self._index, self._behind_since = index, math.inf
+        if 0 < index < highest_index:
+            self._behind_since = min(self._behind_since, asyncio.get_running_loop().time())
+        return heard_at > self._behind_since + QUIET_S
 
 
 def _refuses_token(failure: RpcFailure) -> bool:

@@ -59,6 +59,12 @@ class WatchHandlers:
                 self._heartbeats.remove(watches)
 
 
+def _hears_leader(service: LocalService) -> bool:
+    return (
+        service.leader_id != 0 and service.leader_silent_ms <= LEADER_SILENT_MS_MAX * service.timing.stretch
+    )
+
+
 class _Messages:
     """Converts news. In a fleet, many streams get the same news at once, and share a message."""
 
@@ -71,10 +77,8 @@ class _Messages:
             asyncio.get_running_loop().call_soon(self._forget)
         elif self._last[0] == news:
             return self._last[1]
-        service = self._service
-        message = watch_message(service, news)
-        silent_ms_max = LEADER_SILENT_MS_MAX * service.timing.stretch
-        message.hears_leader = service.leader_id != 0 and service.leader_silent_ms <= silent_ms_max
+        message = watch_message(self._service, news)
+        message.hears_leader = _hears_leader(self._service)
         self._last = news, message
         return message
 
@@ -210,6 +214,7 @@ class _WatchStream:
         except Exception as error:  # noqa: BLE001 - becomes the answer, which logs unexpected errors
             self._open -= 1
             refused = canceled_message(self._service, create.watch_id, error)
+            refused.hears_leader = _hears_leader(self._service)
             await self._write(refused)
 
     def _check_leader(self) -> None:

@@ -3,7 +3,6 @@
 import asyncio
 import math
 import random
-import selectors
 from collections import Counter
 from contextlib import suppress
 
@@ -11,129 +10,14 @@ import pytest
 
 from raftstate import AsyncClient, RaftstateError
 from raftstate.client.connection import backoff, leader
-from raftstate.client.connection.errors import RpcFailure, StatusCode
-from raftstate.client.connection.methods import GET, REGISTER, STATUS, WRITE
-from raftstate.pb.v1 import cluster_pb2, common_pb2, kv_pb2, pipeline_pb2, session_pb2, watch_pb2
 from raftstate.protocol.operations import RenewLease
-from raftstate.server.rpc.watch import HEARTBEAT_S
-
-ADDRESSES = N1, N2, N3 = "n1:1", "n2:1", "n3:1"
+from tests.client.connection.virtual import ADDRESSES, N1, N2, N3, Nodes, now_s, virtual_loop
 
 
 @pytest.fixture(autouse=True)
 def same_jitter(monkeypatch):
     for module in (backoff, leader):
         monkeypatch.setattr(module, "random", random.Random(1))
-
-
-class Skipping(selectors.DefaultSelector):
-    now_s = 0.0
-
-    def select(self, timeout=None):
-        assert timeout is not None, "all tasks wait for ever"
-        self.now_s += timeout + 1e-6
-        return super().select(0)
-
-
-def virtual_loop():
-    selector = Skipping()
-    loop = asyncio.SelectorEventLoop(selector)
-    loop.time = lambda: selector.now_s
-    return loop
-
-
-def now_s():
-    return asyncio.get_running_loop().time()
-
-
-class Nodes:
-    """A transport to three nodes. `delay_s`: how long each takes for any answer."""
-
-    def __init__(self):
-        self.leader, self.term, self.members_checksum = N1, 1, 5
-        self.delay_s = dict.fromkeys(ADDRESSES, 0.001)
-        self.cut_off, self.asked, self.streams = set(), Counter(), []
-        self.refuses_streams = self.are_down = False
-
-    def leader_id(self, address):
-        return 0 if self.leader is None or address in self.cut_off else int(self.leader[1])
-
-    def header(self, address):
-        return common_pb2.ResponseHeader(
-            cluster_id=1, node_id=int(address[1]), term=self.term, members_checksum=self.members_checksum
-        )
-
-    def elect(self, address):
-        self.leader, self.term = address, self.term + 1
-
-    async def unary(self, address, method, request, timeout_s, silent_s=None):
-        self.asked[address] += method is STATUS
-        timeout_s = silent_s or timeout_s
-        if self.are_down:
-            raise RpcFailure(address, StatusCode.UNAVAILABLE, "connection refused", None)
-        await asyncio.sleep(min(timeout_s, self.delay_s[address]))
-        if timeout_s < self.delay_s[address]:
-            raise RpcFailure(address, StatusCode.DEADLINE_EXCEEDED, "no answer", None)
-        if method is GET:
-            return kv_pb2.GetResponse(header=self.header(address))
-        if method is REGISTER:
-            return session_pb2.RegisterResponse(header=self.header(address), session={"index": 1})
-        for _ in range(getattr(request, "wait_for_leader_ms", 0) // 10):
-            if not self.leader_id(address):
-                await asyncio.sleep(0.01)
-        return cluster_pb2.StatusResponse(
-            header=self.header(address),
-            role=cluster_pb2.ROLE_LEADER if address == self.leader else cluster_pb2.ROLE_FOLLOWER,
-            leader_id=self.leader_id(address),
-            members=[{"id": int(each[1]), "client_address": each} for each in ADDRESSES],
-            can_wait_for_leader=True,
-        )
-
-    def stream(self, address, method):
-        self.streams.append(address)
-        return (Writes if method is WRITE else Watches)(self, address)
-
-    async def close(self):
-        pass
-
-
-class Stream:
-    def __init__(self, nodes, address):
-        self.nodes, self.address, self.requests = nodes, address, asyncio.Queue()
-        self.write = self.requests.put
-
-    def cancel(self):
-        pass
-
-
-class Writes(Stream):
-    async def read(self):
-        batch = await self.requests.get()
-        await asyncio.sleep(self.nodes.delay_s[self.address])
-        answers = [{"serial": each.serial, "lease": {"id": 1, "ttl_ms": 10_000}} for each in batch.commands]
-        return pipeline_pb2.BatchReply(header=self.nodes.header(self.address), answers=answers)
-
-
-class Watches(Stream):
-    silence_s = None
-
-    async def read(self):
-        nodes, created = self.nodes, []
-        if nodes.refuses_streams:
-            raise RpcFailure(self.address, StatusCode.UNAVAILABLE, "no leader", None)
-        try:
-            async with asyncio.timeout(self.silence_s):
-                request = await self.requests.get()
-        except TimeoutError:
-            request = watch_pb2.WatchRequest()
-        if request.progress.repeat:
-            self.silence_s = HEARTBEAT_S
-        if request.HasField("create"):
-            created.append({"watch_id": request.create.watch_id, "start_revision": 1})
-        await asyncio.sleep(nodes.delay_s[self.address])
-        return watch_pb2.WatchResponse(
-            header=nodes.header(self.address), created=created, hears_leader=nodes.leader_id(self.address) > 0
-        )
 
 
 def run(scenario):
@@ -327,6 +211,22 @@ def test_a_watcher_leaves_a_bad_node_in_time(fault, limit_s, calls, after_s):
             nodes.cut_off.add(first)
             await asyncio.sleep(limit_s)
             assert (len(set(nodes.streams)), nodes.asked.total()) == (2, 3 + calls)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("is_stuck", [False, True])
+def test_a_watcher_leaves_a_node_that_is_behind_only_if_it_applies_nothing(is_stuck):
+    async def scenario(nodes, store):
+        store.read_from(N2)
+        async with store.watch("k"):
+            for _ in range(15):
+                nodes.applied_index[N1] += 10
+                nodes.applied_index[N3] += 10
+                nodes.applied_index[N2] += not is_stuck
+                await store.get("k")
+                await asyncio.sleep(1)
+            assert nodes.streams == ([N2, N3] if is_stuck else [N2])
 
     run(scenario)
 

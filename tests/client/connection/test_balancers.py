@@ -1,0 +1,216 @@
+"""A client that knows only a load balancer leaves bad nodes, and spares slow ones. The clock is virtual."""
+
+import asyncio
+import itertools
+import math
+import random
+from contextlib import nullcontext, suppress
+
+import pytest
+
+from raftstate import AsyncClient, DeadlineError, IndefiniteError, NoLeaderError, WrongClusterError
+from raftstate.client.batching.shared_reads import SharedReads
+from raftstate.client.connection import backoff
+from raftstate.client.connection.errors import RpcFailure, StatusCode, explain_proxy, not_applied
+from raftstate.client.connection.methods import READ, WATCH
+from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
+from tests.client.connection.virtual import ADDRESSES, N1, N2, N3, Nodes, Stream, now_s, virtual_loop
+
+BALANCER = "balancer:2"
+SEEDS = 5
+NO_LEADER = not_applied(common_pb2.ERROR_CODE_NO_LEADER, "no leader")
+each_balancer = pytest.mark.parametrize("by_call", [True, False], ids=["by call", "by connection"])
+
+
+class Balancer:
+    """A transport. With seed 0 it takes the nodes in turns, as if it had no other client."""
+
+    def __init__(self, by_call, seed):
+        self.nodes, self.by_call, self.connections, self.last_stream = Nodes(), by_call, 1, None
+        draw = random.Random(seed)
+        self.choices = iter(lambda: draw.choice(ADDRESSES), None) if seed else itertools.cycle((N2, N3, N1))
+        self.connected = next(self.choices)
+
+    def node(self):
+        return next(self.choices) if self.by_call else self.connected
+
+    def reconnect(self, address):
+        self.connections += 1
+        if not self.by_call:
+            self.connected = next(self.choices)
+
+    async def unary(self, address, method, request, timeout_s, silent_s=None):
+        if address != BALANCER:
+            await asyncio.sleep(timeout_s)
+            raise RpcFailure(address, StatusCode.DEADLINE_EXCEEDED, "no answer", None)
+        try:
+            return await self.nodes.unary(self.node(), method, request, timeout_s, silent_s)
+        except RpcFailure as failure:
+            raise RpcFailure(address, failure.status, failure.text, None) from None
+
+    def stream(self, address, method):
+        node = self.last_stream = self.node()
+        stream = self.nodes.stream(node, method)
+        return stream if method is WATCH else (Reads if method is READ else Writes)(self.nodes, node)
+
+    async def close(self):
+        pass
+
+
+class Batches(Stream):
+    async def read(self):
+        batch = await self.requests.get()
+        has_leader = self.nodes.leader_id(self.address)
+        await asyncio.sleep(self.nodes.delay_s[self.address] + (0 if has_leader else 0.5))
+        return self.reply(batch, self.nodes.header(self.address), {} if has_leader else {"error": NO_LEADER})
+
+
+class Reads(Batches):
+    def reply(self, batch, header, refusal):
+        answer = refusal or {"get": {"header": header}}
+        return kv_pb2.ReadReply(answers=[{"serial": each.serial, **answer} for each in batch.reads])
+
+
+class Writes(Batches):
+    def reply(self, batch, header, refusal):
+        serials = [each.serial for each in batch.commands]
+        if refusal:
+            return pipeline_pb2.BatchReply(
+                header=header, answers=[{"serial": each, **refusal} for each in serials]
+            )
+        return pipeline_pb2.BatchReply(header=header, serials=serials, revisions=serials)
+
+
+@pytest.fixture
+def run(monkeypatch, by_call):
+    def run(scenario, seed=0):
+        async def main():
+            balancer = Balancer(by_call, seed)
+            async with AsyncClient((BALANCER,), transport=lambda: SharedReads(balancer)) as store:
+                return await scenario(balancer, store)
+
+        monkeypatch.setattr(backoff, "random", random.Random(seed))
+        with asyncio.Runner(loop_factory=virtual_loop) as runner:
+            return runner.run(main())
+
+    return run
+
+
+def get(store, **options):
+    return store.get("k", **options)
+
+
+def put(store, **options):
+    return store.put("k", b"", **options)
+
+
+def break_node(nodes, node, fault):
+    if node == nodes.leader:
+        nodes.elect(N3)
+    if fault == "silent":
+        nodes.delay_s[node] = math.inf
+    elif fault == "begun anew":
+        nodes.birth[node] = 2
+    else:
+        nodes.cut_off.add(node)
+
+
+@each_balancer
+@pytest.mark.parametrize("fault", ["cut off", "silent", "begun anew"])
+@pytest.mark.parametrize("call", [get, put])
+@pytest.mark.parametrize("timeout_s", [1, 5, 60])
+def test_calls_go_on_although_their_node_is_bad(run, call, fault, timeout_s):
+    async def scenario(balancer, store):
+        await call(store)
+        break_node(balancer.nodes, balancer.last_stream, fault)
+        began_s = now_s()
+        while now_s() < began_s + 100:
+            with suppress(DeadlineError, IndefiniteError, NoLeaderError):
+                await call(store, timeout=timeout_s)
+                break
+        return now_s() - began_s
+
+    assert max(run(scenario, seed) for seed in range(SEEDS)) < 15
+
+
+@each_balancer
+@pytest.mark.parametrize("fault", ["cut off", "silent", "begun anew"])
+def test_a_watch_leaves_its_bad_node(run, fault):
+    async def scenario(balancer, store):
+        async with store.watch("k"):
+            await asyncio.sleep(10)
+            break_node(balancer.nodes, bad := balancer.last_stream, fault)
+            began_s = now_s()
+            while balancer.last_stream == bad and now_s() < began_s + 100:  # noqa: ASYNC110
+                await asyncio.sleep(0.5)
+            return now_s() - began_s
+
+    assert max(run(scenario, seed) for seed in range(SEEDS)) < 15
+
+
+@each_balancer
+@pytest.mark.parametrize("fault", ["cut off", "silent"])
+def test_a_new_client_finds_a_good_node(run, fault):
+    async def scenario(balancer, store):
+        break_node(balancer.nodes, N2, fault)
+        await put(store, timeout=100)
+        return now_s()
+
+    assert max(run(scenario, seed) for seed in range(SEEDS)) < 15
+
+
+@each_balancer
+@pytest.mark.parametrize("delay_s", [0.001, 0.4, 1.5, 3])
+def test_slow_nodes_get_no_more_connections_and_streams_once_that_is_known(run, delay_s):
+    async def scenario(balancer, store):
+        # A watch takes a node for lost after two seconds without an answer, also without a balancer.
+        async with store.watch("k") if delay_s < 2 else nullcontext():
+            await put(store)
+            balancer.nodes.delay_s = dict.fromkeys(ADDRESSES, delay_s)
+            for count in (5, 20):
+                before = balancer.connections, len(balancer.nodes.streams)
+                for _ in range(count):
+                    await put(store, timeout=60)
+            assert (balancer.connections, len(balancer.nodes.streams)) == before
+
+    run(scenario)
+
+
+@each_balancer
+def test_connections_get_rare_while_no_node_has_a_leader(run):
+    async def scenario(balancer, store):
+        async with store.watch("k"):
+            balancer.nodes.leader = None
+            asyncio.get_running_loop().call_later(100, balancer.nodes.elect, N2)
+            await asyncio.gather(put(store, timeout=110), *(get(store, timeout=110) for _ in range(5)))
+            assert 20 < balancer.connections < 55
+            assert balancer.nodes.asked.total() < 110
+
+    run(scenario)
+
+
+@each_balancer
+def test_another_cluster_behind_the_balancer_is_an_error(run):
+    async def scenario(balancer, store):
+        await get(store)
+        balancer.nodes.birth = dict.fromkeys(ADDRESSES, 2)
+        with pytest.raises(WrongClusterError):
+            await get(store)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("status", "text", "is_passing"),
+    [
+        ("INTERNAL", "Stream removed (RST_STREAM (Received RST_STREAM with error code 2))", True),
+        ("UNKNOWN", "Stream removed", True),
+        *(("UNKNOWN", f"Received http2 header with status: {each}", True) for each in (500, 502, 503, 504)),
+        ("UNKNOWN", "Received :status = '500'", True),
+        ("UNKNOWN", "Received http2 header with status: 413", False),
+        ("PERMISSION_DENIED", "Received http2 header with status: 403", False),
+        ("INTERNAL", "a defect", False),
+    ],
+)
+def test_only_a_reset_and_an_outage_of_a_proxy_are_passing(status, text, is_passing):
+    assert explain_proxy(RpcFailure(BALANCER, StatusCode[status], text, None)).is_down == is_passing
