@@ -275,6 +275,12 @@ async def reflected(channel: grpc.aio.Channel, **question: str) -> reflection_pb
     raise AssertionError("no answer")
 
 
+@pytest.mark.parametrize("symbol", ["KV", "KV.Put", "PutRequest", "PutRequest.key", "KV.Nothing"])
+async def test_reflection_finds_each_kind_of_symbol(served: Served, symbol: str) -> None:
+    response = await reflected(served.channel, file_containing_symbol=f"raftstate.v1.{symbol}")
+    assert response.HasField("error_response") == (symbol == "KV.Nothing")
+
+
 async def test_reflection_lists_the_services(served: Served) -> None:
     response = await reflected(served.channel, list_services="")
     listed = {service.name for service in response.list_services_response.service}

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 import grpc
+from google.protobuf import descriptor_pool
 from google.protobuf.message import DecodeError, Message
 from grpc_health.v1 import health, health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
@@ -39,6 +40,19 @@ class _AbortError(Exception):
         self.status = status
 
 
+class _Descriptors:
+    """protobuf's default pool, for reflection. That pool doesn't count a method as a symbol."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(descriptor_pool.Default(), name)
+
+    def FindFileContainingSymbol(self, symbol: str) -> Any:  # noqa: N802 - protobuf's name
+        try:
+            return self.FindMethodByName(symbol).containing_service.file
+        except KeyError:
+            return descriptor_pool.Default().FindFileContainingSymbol(symbol)
+
+
 class PublicServices:
     """The handlers of these services. `services`: the full names of the node's own, for reflection."""
 
@@ -46,7 +60,7 @@ class PublicServices:
         self._statuses: dict[str, int] = {}
         self._changed = asyncio.Event()
         self._reflection = reflection.aio.ReflectionServicer(
-            (*services, health.SERVICE_NAME, reflection.SERVICE_NAME)
+            (*services, health.SERVICE_NAME, reflection.SERVICE_NAME), _Descriptors()
         )
         self._arriving: dict[asyncio.Timeout, None] = {}
         self._ending: set[asyncio.Timeout] = set()
