@@ -169,6 +169,11 @@ postgres-tests: $(VENV)/.all
 postgres-comparison: $(VENV)/.all
 	@$(PY) -m tests.proofs.differential --postgres --operations 1000 --batch 16 --seed 1
 
+.PHONY: test-real
+test-real: $(VENV)/.dev  ## Run the tests with real nginx, HAProxy, Traefik, MinIO, SeaweedFS and grpcurl; as root, it installs them.
+	@bash .ci/tools
+	@$(PYTEST) -n 3 -rs -m 'not prove' tests/real $(ARGS)
+
 .PHONY: test-windows
 test-windows: $(VENV)/.dev  ## Run the client, the command and the models with Windows' Python under Wine; docs/development.md says what that needs.
 	@$(PY) -m tests.windows $(ARGS)

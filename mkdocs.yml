@@ -86,6 +86,7 @@ nav:
       - operations/distance.md
       - operations/docker.md
       - operations/kubernetes.md
+      - operations/balancers.md
       - operations/nodes.md
       - operations/monitoring.md
       - operations/tracing.md

@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from cluster.balancer import balancer, hidden, wait_until_hidden
 from cluster.disks import cold_reads, count_reads, delayed_syncs
 from cluster.interface import DiskReads, Link
 from cluster.power import PowerCutDisk
@@ -48,6 +49,8 @@ class LocalServices:
             this user can mount one.
         clocks: whether clocks can be shifted.
         streams: whether `command` knows the setting `listen_streams`. If not, a node gets it at its upgrade.
+        behind: the kind of load balancer that hides the nodes; None: there is none.
+        tuned: see `balancer.balancer`.
     """
 
     def __init__(
@@ -60,7 +63,12 @@ class LocalServices:
         power: bool = False,
         clocks: bool = False,
         streams: bool = True,
+        behind: str | None = None,
+        tuned: bool = True,
     ) -> None:
+        self._behind, self._is_tuned = behind, tuned
+        self.balancer = ""
+        """The balancer's address, once it runs."""
         self._shifts = clocks
         command = SHIFTED_COMMAND if clocks else command
         self._opened = ExitStack()
@@ -101,8 +109,13 @@ class LocalServices:
         self._proxies = Proxies(api_port)
         try:
             self._put_proxies(self._proxies)
+            if self._behind:
+                running = balancer(self._behind, self._cluster, tuned=self._is_tuned)
+                self.balancer = self._opened.enter_context(running)
             self._cluster.start()
             self._cluster.wait_for_leader()
+            if self._behind:
+                wait_until_hidden(self._cluster, self.balancer)
         except BaseException:
             self.close()
             raise
@@ -204,6 +217,8 @@ class LocalServices:
             self._leave(name)  # the settings that it needs were lost with the answer
             raise
         self._put_proxies(self._links())
+        if self._behind:
+            self._opened.enter_context(hidden(self._cluster, name))
         self.restart(name)
 
     def remove(self, name: str) -> None:

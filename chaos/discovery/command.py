@@ -16,13 +16,15 @@ from chaos.models.play import logs
 HELP = "make outages of up to three TTLs under 50 registered services, an election and mirrors"
 
 
-def run(out: Path, *, seed: int, seconds: float, tell: Callable[[str], None]) -> int:
+def run(
+    out: Path, *, seed: int, seconds: float, tell: Callable[[str], None], behind: str | None = None
+) -> int:
     """Run and judge the scenario, and write the results to the folder `out`. Return the exit code."""
     with (
         tempfile.TemporaryDirectory(prefix="raftstate-chaos-") as folder,
         keeping_logs(out, partial(logs, Path(folder))),
     ):
-        found = play(Path(folder), seed=seed, seconds=seconds, tell=tell)
+        found = play(Path(folder), seed=seed, seconds=seconds, tell=tell, behind=behind)
     verdict = judge(found)
     notes = [*found.outages, *found.writes, *found.notes]
     return write_results(out, "Service discovery through outages", seconds, verdict, notes, summary(verdict))

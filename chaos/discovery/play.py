@@ -92,15 +92,17 @@ class _Members:
         pipe.write(f"{name}\n".encode())
 
 
-def play(folder: Path, *, seed: int, seconds: float, tell: Callable[[str], None]) -> Run:
+def play(
+    folder: Path, *, seed: int, seconds: float, tell: Callable[[str], None], behind: str | None = None
+) -> Run:
     """Play the faults in turns until time is up, and the first two in any case."""
     run = Run(seed)
-    with closing(LocalServices(folder / "nodes")) as cluster:
+    with closing(LocalServices(folder / "nodes", behind=behind)) as cluster:
         cluster.start()
         url = "raftstate://" + ",".join(cluster.endpoints.values())
         with raftstate.connect(url, timeout=TIMEOUT_S) as store:
             first_revision = store.put("begun", b"").revision
-            with closing(_Members(url, folder, run.errors)) as members:
+            with closing(_Members(cluster.balancer or url, folder, run.errors)) as members:
                 stage = _Stage(cluster, store, members, random.Random(seed))
                 try:
                     for outage in stage.outages(seconds):

@@ -21,7 +21,13 @@ _FILES_MIN = 4_096
 
 
 def run(
-    out: Path, *, seed: int, seconds: float, tell: Callable[[str], None], services: int = SERVICES
+    out: Path,
+    *,
+    seed: int,
+    seconds: float,
+    tell: Callable[[str], None],
+    services: int = SERVICES,
+    behind: str | None = None,
 ) -> int:
     """Run and judge the scenario, and write the results to the folder `out`. Return the exit code."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -36,7 +42,7 @@ def run(
         tempfile.TemporaryDirectory(prefix="raftstate-chaos-") as folder,
         keeping_logs(out, partial(logs, Path(folder))),
     ):
-        found = play(Path(folder), seed=seed, seconds=seconds, services=services, tell=tell)
+        found = play(Path(folder), seed=seed, seconds=seconds, services=services, tell=tell, behind=behind)
     verdict = judge(found)
     notes = [*found.outages, *found.notes]
     return write_results(out, "A fleet through outages", seconds, verdict, notes, summary(verdict))

@@ -54,10 +54,18 @@ _CHANGE_PAUSE_S, _POLL_S = 1.0, 0.25
 _STATUS_CALLS = re.compile(r'(?m)^grpc_server_started_total\{.*grpc_method="Status".*\} (\S+)$')
 
 
-def play(folder: Path, *, seed: int, seconds: float, services: int, tell: Callable[[str], None]) -> Run:
+def play(
+    folder: Path,
+    *,
+    seed: int,
+    seconds: float,
+    services: int,
+    tell: Callable[[str], None],
+    behind: str | None = None,
+) -> Run:
     """Play the faults in turns until time is up, and the first three in any case."""
     run = Run(seed, services)
-    with closing(LocalServices(folder / "nodes")) as cluster:
+    with closing(LocalServices(folder / "nodes", behind=behind)) as cluster:
         cluster.start()
         url = "raftstate://" + ",".join(cluster.endpoints.values())
         with raftstate.connect(url, timeout=TIMEOUT_S) as store:
@@ -65,7 +73,7 @@ def play(folder: Path, *, seed: int, seconds: float, services: int, tell: Callab
                 stage = _Stage(cluster, store, run)
                 with ExitStack() as members:
                     for number in range(PROCESSES):
-                        members.enter_context(_member(url, folder, number, run))
+                        members.enter_context(_member(cluster.balancer or url, folder, number, run))
                     stage.play(seconds, tell)
                 pairs = store.scan(prefix=WRITTEN)
                 run.stored = {pair.key.decode(): Stored(pair.mod_revision, pair.version) for pair in pairs}

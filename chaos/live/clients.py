@@ -1,8 +1,8 @@
 """The load on a cluster under faults. Every write has a unique value, which identifies it.
 
-Library clients know all nodes and find the leader. Pinned clients are like programs in another language: they
-make a plain gRPC call for each put or get, without a session. They know only one node, and stay with it
-whatever it answers. If the node is cut off, they are the clients on its side.
+Library clients know all nodes, or only a load balancer, and find the leader. Pinned clients are like programs
+in another language: they make a plain gRPC call for each put or get, without a session. They know only one
+node, and stay with it whatever it answers. If the node is cut off, they are the clients on its side.
 
 Both start operations at a steady rate, however long the earlier ones take. So a store that hangs gets more of
 them, not fewer, up to `OPEN_MAX`.
@@ -84,7 +84,7 @@ class Load:
     Args:
         recorder: records the operations.
         now_ns: returns the time since the run began.
-        endpoints: name of each node -> host:port; new clients read the present ones.
+        endpoints: name of each node, or of the balancer -> host:port; new clients read the present ones.
         seed: the seed for random operations.
         rate: share of the usual rate of operations.
     """

@@ -27,10 +27,12 @@ from chaos.live.readers import LAG_MS
 from chaos.live.released import RELEASE, RELEASE_RATE, released_command
 from chaos.live.report import render
 from chaos.live.scenarios import SCENARIOS, TIMINGS_MS, Scenario
+from chaos.live.stage import FailedStartError
 from chaos.live.timeline import milliseconds, percent
 from chaos.live.verdict import Cut, Run, Verdict, judge
 from chaos.logs import keeping_logs
 from chaos.models import command as models
+from cluster.balancer import KINDS, find_program
 from cluster.docker import DockerNodes
 from cluster.image import build
 from cluster.interface import Cluster
@@ -76,6 +78,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default="local",
         help="processes, or containers (local)",
     )
+    parser.add_argument("--behind", choices=KINDS, help="the library's clients know only this load balancer")
     parser.add_argument("--nodes", type=int, default=NODES_DEFAULT, help="number of nodes (3)")
     parser.add_argument(
         "--release", default=RELEASE, metavar="COMMIT", help=f"where rolling-upgrade begins ({RELEASE})"
@@ -103,6 +106,16 @@ def _why_not_this_cluster(options: argparse.Namespace) -> str:
             f"the scenario {options.scenario} runs three local nodes:"
             " leave out --cluster, --nodes and --ledger"
         )
+    if options.behind and (for_clusters or options.scenario in ("folder", "rolling-upgrade")):
+        return (
+            "--behind needs three local nodes of this release: leave out --cluster, --nodes and --ledger, and"
+            " take another scenario than folder or rolling-upgrade"
+        )
+    if options.behind:
+        try:
+            find_program(options.behind)
+        except FailedPreconditionError as error:
+            return str(error)
     if options.scenario == "disks" and options.nodes < NODES_DEFAULT:
         return "the scenario disks needs a majority beside an ill node: give --nodes 3 or more"
     return ""
@@ -123,7 +136,8 @@ def run(options: argparse.Namespace) -> int:
     print(f"{options.scenario}, seed {seed}", flush=True)
     options.out.mkdir(parents=True, exist_ok=True)
     if (own := _WITH_NOTES.get(options.scenario)) is not None:
-        return int(own.run(options.out, seed=seed, seconds=options.seconds, tell=_tell))
+        behind = {"behind": options.behind} if options.behind else {}
+        return int(own.run(options.out, seed=seed, seconds=options.seconds, tell=_tell, **behind))
     rate = RELEASE_RATE if _begins_with_oldest(options) else 1.0
     try:
         with tempfile.TemporaryDirectory(prefix="raftstate-chaos-") as folder:
@@ -139,17 +153,17 @@ def run(options: argparse.Namespace) -> int:
                             seconds=options.seconds,
                             tell=_tell,
                             rate=rate,
+                            balancer=cluster.balancer if isinstance(cluster, LocalServices) else "",
                         )
                     )
-            except (TimeoutError, RaftstateError) as error:
-                late = isinstance(error, TimeoutError)
+            except (TimeoutError, FailedStartError, RaftstateError) as error:
+                valid, why = _judge_abort(error)
                 if options.ledger is not None:
-                    known = {"scenario": options.scenario, "seed": seed, "valid": False if late else None}
-                    why = "the nodes did not come back in time" if late else f"the run broke off: {error}"
+                    known = {"scenario": options.scenario, "seed": seed, "valid": valid}
                     recorded.replace(options.ledger, {**known, "reasons": [why]}, commit)
-                if not late:
+                if valid is None:
                     raise
-                print("the nodes did not come back in time. They say:")
+                print(f"{why}. They say:")
                 for name, log in _logs(cluster).items():
                     print(f"== {name}", *log.splitlines()[-LOG_TAIL_LINES:], sep="\n")
                 return 1
@@ -161,13 +175,23 @@ def run(options: argparse.Namespace) -> int:
     print("judging", flush=True)
     verdict = judge(found)
     options.seed = seed
-    write(options.out, found, verdict, about=SCENARIOS[options.scenario].help, command=_again(options))
+    about = SCENARIOS[options.scenario].help + (f", behind {options.behind}" if options.behind else "")
+    write(options.out, found, verdict, about=about, command=_again(options))
     print(summary(verdict))
     if options.ledger is not None:
         recorded.replace(options.ledger, figures(found, verdict), commit)
         print(f"recorded: {options.ledger}")
     print(f"report: {options.out / 'report.html'}")
     return {True: 0, False: 1, None: 2}[verdict.valid]
+
+
+def _judge_abort(error: Exception) -> tuple[bool | None, str]:
+    """Return the verdict on a run that has broken off, and its reason."""
+    if isinstance(error, TimeoutError):
+        return False, "the nodes did not come back in time"
+    if isinstance(error, FailedStartError):
+        return False, f"the nodes did not come back: {str(error).partition('. ')[0]}"
+    return None, f"the run broke off: {error}"
 
 
 def _logs(cluster: Cluster) -> dict[str, str]:
@@ -208,6 +232,7 @@ def _make_cluster(folder: Path, scenario: Scenario, options: argparse.Namespace,
         power="power" in needs,
         clocks="clocks" in needs,
         streams=not _begins_with_oldest(options),
+        behind=options.behind,
     )
 
 
@@ -216,7 +241,7 @@ def _again(options: argparse.Namespace) -> str:
     named = {
         name: value
         for name, value in vars(options).items()
-        if name not in {"command", "scenario", "out", "ledger"}
+        if name not in {"command", "scenario", "out", "ledger"} and value is not None
     }
     words = [word for name, value in named.items() for word in (f"--{name}", f"{value}")]
     return shlex.join(["python", "-m", "chaos", "run", options.scenario, *words])

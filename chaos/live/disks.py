@@ -71,7 +71,8 @@ async def _play_phase(
     stage.tell(f"-- {name}")
     probe = Probe(stage.now_ns, stage.tell)
     # The probe begins at an ill node, which is the worst case.
-    async with probe.running([stage.endpoints[node] for node in dict.fromkeys([*ill, *stage.names])]):
+    endpoints = [stage.endpoints[node] for node in dict.fromkeys([*ill, *stage.names])]
+    async with probe.running([stage.balancer] if stage.balancer else endpoints):
         await stage.settle(lambda: probe.has_succeeded(0))
         from_ns, term = stage.now_ns(), stage.observer.term
         if all([await harm(node) for node in ill]):

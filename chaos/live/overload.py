@@ -37,19 +37,20 @@ class Overload(msgspec.Struct):
 
 
 @asynccontextmanager
-async def overload(url: str, kind: str) -> AsyncIterator[Overload]:
+async def overload(url: str, kind: str, balancer: str = "") -> AsyncIterator[Overload]:
     """Overload a cluster while the block runs. The yielded figures are complete after the block.
 
     Args:
         url: the cluster.
         kind: what is written, one of `bulk_writer.KINDS`.
+        balancer: the address for the writers and the lock; empty: they use the URL.
 
     Raises:
         RaftstateError: a writer ended early, or the lock could not be taken.
     """
     seen = Overload()
-    async with connect_async(url, timeout=TIMEOUT_S) as client, AsyncExitStack() as started:
-        writers = [await started.enter_async_context(_writer(url, kind)) for _ in range(WRITERS)]
+    async with connect_async(balancer or url, timeout=TIMEOUT_S) as client, AsyncExitStack() as started:
+        writers = [await started.enter_async_context(_writer(balancer or url, kind)) for _ in range(WRITERS)]
         for writer in writers:
             await _read_line(writer)
         lock = await client.lock(LOCK, ttl=TTL_S).acquire(TIMEOUT_S)

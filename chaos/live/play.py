@@ -24,6 +24,7 @@ async def play(
     seconds: float,
     tell: Callable[[str], None],
     rate: float = 1.0,
+    balancer: str = "",
 ) -> Run:
     """Run a scenario on a running cluster.
 
@@ -34,9 +35,10 @@ async def play(
         seconds: approximate length.
         tell: called with a text for each step.
         rate: share of the scenario's load.
+        balancer: see `Stage`.
     """
     draw = random.Random(f"{seed}/{scenario}")
-    stage = Stage(cluster, seed, tell, rate=rate * SCENARIOS[scenario].rate)
+    stage = Stage(cluster, seed, tell, rate=rate * SCENARIOS[scenario].rate, balancer=balancer)
     return await perform(stage, scenario, lambda: play_rounds(stage, SCENARIOS[scenario], seconds, draw))
 
 

@@ -50,6 +50,15 @@ class Fault(msgspec.Struct):
 Installed = Literal["installed", "skipped", "indeterminate"]
 
 
+class FailedStartError(Exception):
+    """A node has ended at its start. Unlike a slow start, that can't be blamed on a busy machine."""
+
+
+def is_failed_start(error: RaftstateError) -> bool:
+    """Return whether a cluster's error says that a node has ended at its start, by its own fault."""
+    return "ended at its start" in error.message and "can't listen" not in error.message
+
+
 class Stage:
     """The cluster and its load, as scenarios use them.
 
@@ -59,6 +68,7 @@ class Stage:
         tell: called with a text for each step.
         pinned: whether each node gets clients and readers that know only this node.
         rate: share of the usual load.
+        balancer: the only address that the library's clients know; empty: they know the nodes.
     """
 
     def __init__(
@@ -69,6 +79,7 @@ class Stage:
         *,
         pinned: bool = True,
         rate: float = 1.0,
+        balancer: str = "",
     ) -> None:
         self.seed = seed
         self._pinned = pinned
@@ -79,7 +90,10 @@ class Stage:
         self.seen = list(self.endpoints)
         """All nodes that ever existed, including removed ones."""
         self.recorder = Recorder()
-        self.load = Load(self.recorder, self.now_ns, self.endpoints, seed, rate)
+        self.balancer = balancer
+        self.load = Load(
+            self.recorder, self.now_ns, {"balancer": balancer} if balancer else self.endpoints, seed, rate
+        )
         self.programs = Programs(self.load.client, self.now_ns, seed, rate)
         self.readers = Readers(self.load.acknowledged, self.now_ns, seed, tell)
         self.observer = Observer(self.now_ns, rate)
@@ -249,7 +263,12 @@ class Stage:
     async def restart(self, name: str) -> None:
         """Start a node that was stopped or killed."""
         self.tell(f"restart {name}")
-        await asyncio.to_thread(self._cluster.restart, name)
+        try:
+            await asyncio.to_thread(self._cluster.restart, name)
+        except RaftstateError as error:
+            if is_failed_start(error):
+                raise FailedStartError(str(error)) from error
+            raise
         self._over(lambda fault: fault.kind in ("kill", "lost disk") and fault.node == name)
 
     async def pause(self, name: str) -> None:
@@ -310,7 +329,8 @@ class Stage:
         self.tell("overload")
         async with AsyncExitStack() as started:
             try:
-                seen = await started.enter_async_context(overload(",".join(self.endpoints.values()), "rows"))
+                url = ",".join(self.endpoints.values())
+                seen = await started.enter_async_context(overload(url, "rows", self.balancer))
             except RaftstateError as error:
                 self._skip("overload", error)
                 return
@@ -371,6 +391,8 @@ class Stage:
         try:
             await asyncio.to_thread(act)
         except RaftstateError as error:
+            if is_failed_start(error):
+                raise FailedStartError(str(error)) from error
             self._skip(kind, error)
             return False
         except BaseException:

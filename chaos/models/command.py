@@ -15,13 +15,15 @@ from chaos.models.verdict import Verdict, judge
 HELP = "kill leaders and programs, and shift clocks, under jobs, chats, sessions and forgets with encryption"
 
 
-def run(out: Path, *, seed: int, seconds: float, tell: Callable[[str], None]) -> int:
+def run(
+    out: Path, *, seed: int, seconds: float, tell: Callable[[str], None], behind: str | None = None
+) -> int:
     """Run and judge the scenario, and write the results to the folder `out`. Return the exit code."""
     with (
         tempfile.TemporaryDirectory(prefix="raftstate-chaos-") as folder,
         keeping_logs(out, partial(logs, Path(folder))),
     ):
-        found = play(Path(folder), seed=seed, seconds=seconds, tell=tell)
+        found = play(Path(folder), seed=seed, seconds=seconds, tell=tell, behind=behind)
     verdict = judge(found)
     notes = [*found.notes, *found.effects, *found.jumps]
     return write_results(

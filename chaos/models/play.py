@@ -11,6 +11,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TypeVar
@@ -23,6 +24,7 @@ from chaos.models.clocks import JUMP_S
 from chaos.models.keeper import ARCHIVE
 from chaos.models.member import GO, KEYS, NOTES, TIMEOUT_S, TTL_S, Effect, Member, Note
 from chaos.models.verdict import Jump, Person, Run, StoredJob
+from cluster.balancer import balancer, wait_until_hidden
 from cluster.shifted import CLOCK, shift
 from raftstate.models import AsyncConversation, Message
 from raftstate.protocol.clocks import OFFSET_VARIABLE
@@ -78,7 +80,9 @@ class _Clocks:
         self._run.jumps.append(Jump(number, ahead_s, bool(_LIMITS[program]), is_at_start))
 
 
-def play(folder: Path, *, seed: int, seconds: float, tell: Callable[[str], None]) -> Run:
+def play(
+    folder: Path, *, seed: int, seconds: float, tell: Callable[[str], None], behind: str | None = None
+) -> Run:
     """Kill a member or the leader every two seconds, in turns, and replace it. Then clocks jump."""
     draw, numbers, run = random.Random(seed), itertools.count(), Run(seed, Counter())
     members: dict[subprocess.Popen[bytes], str] = {}
@@ -87,7 +91,7 @@ def play(folder: Path, *, seed: int, seconds: float, tell: Callable[[str], None]
     def start(program: str, *, is_wrong: bool) -> None:
         number = str(next(numbers))
         clocks.add(number, program, is_wrong=is_wrong)
-        arguments = cluster.url, number, str(folder / number), str(seed)
+        arguments = url, number, str(folder / number), str(seed)
         env = os.environ | {OFFSET_VARIABLE: _LIMITS[program]}
         with (folder / "members.log").open("ab") as log:
             command = [sys.executable, "-m", f"chaos.models.{program}", *arguments]
@@ -100,7 +104,10 @@ def play(folder: Path, *, seed: int, seconds: float, tell: Callable[[str], None]
             last = (folder / "members.log").read_text(errors="replace").strip().splitlines()[-1:]
             run.errors.append(f"a member ended with exit code {member.returncode}: {''.join(last)}")
 
-    with LocalCluster(folder / "nodes", port=0) as cluster:
+    cluster = LocalCluster(folder / "nodes", port=0)
+    with balancer(behind, cluster) if behind else nullcontext(cluster.url) as url, cluster:
+        if behind:
+            wait_until_hidden(cluster, url)
         try:
             for count in range(MEMBERS):
                 start("member", is_wrong=count == 0)
@@ -128,6 +135,8 @@ def play(folder: Path, *, seed: int, seconds: float, tell: Callable[[str], None]
             clocks.turn(is_last=True)
             while members:
                 end(next(iter(members)), 0)
+        except raftstate.RaftstateError as error:
+            run.errors.append(f"the run broke off: {error!r}")
         finally:
             for member in members:
                 member.kill()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import runpy
+import sys
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,9 +14,11 @@ import pytest
 
 from chaos.live import command
 from chaos.live.command import figures
+from chaos.live.stage import FailedStartError, Stage
 from chaos.live.verdict import judge
 from chaos.recorded import replace
 from raftstate.errors import NoLeaderError
+from raftstate.supervisor import LocalCluster
 from tests.tools.chaos.test_freshness import read_run
 from tests.tools.chaos.test_verdict import good_run
 
@@ -60,6 +63,7 @@ def test_the_docs_show_the_readers_only_if_the_record_has_them(tmp_path: Path) -
     ("error", "code", "shown"),
     [
         (TimeoutError(), 1, "**not valid**: the nodes did not come back in time"),
+        (FailedStartError("n1 ended. It logged"), 1, "**not valid**: the nodes did not come back: n1 ended"),
         (NoLeaderError("nobody answers"), 2, "**unknown**: the run broke off: nobody answers"),
     ],
 )
@@ -107,3 +111,16 @@ def test_an_aborted_run_keeps_the_logs_and_says_where(
     assert f"its logs are in {logs}\n" in capsys.readouterr().err
     assert (logs / "n1.log").read_text() == "last words"
     assert (logs / "n4.log").read_text().startswith("this log could not be read: ")
+
+
+@pytest.mark.parametrize("fault", [Stage.restart, Stage.upgrade])
+async def test_a_node_that_ends_at_its_start_is_not_taken_for_a_skipped_fault(tmp_path: Path, fault) -> None:
+    nodes = LocalCluster(tmp_path, nodes=1, port=0, command=(sys.executable, "-c", "exit(3)"))
+    cluster = SimpleNamespace(
+        endpoints={"n1": nodes.endpoints[0]}, restart=nodes.restart, upgrade=nodes.restart
+    )
+    try:
+        with pytest.raises(FailedStartError, match="exit code 3"):
+            await fault(Stage(cluster, 1, print), "n1")
+    finally:
+        nodes.stop()

@@ -1,0 +1,1 @@
+"""Tests with real outside services: load balancers, buckets and grpcurl. `make test-real` runs them."""
