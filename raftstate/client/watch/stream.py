@@ -327,7 +327,7 @@ class Watcher:
             wait_s = QUIET_S if self._serving else self._tracker.latency.extend(FIRST_S)
             if self._hears_leader is not None and not has_heartbeats:
                 has_heartbeats = True
-                self._enqueue(watch_pb2.WatchRequest(progress=watch_pb2.WatchProgress(repeat=True)))
+                self._ask_for_heartbeat()
             index = self._applied_index if has_heartbeats and self._live else 0  # else the node doesn't tell
             is_stuck = progress.is_stuck(index, self._tracker.applied_index, self._heard_at)
             if is_stuck and self._can_leave(address):
@@ -349,9 +349,15 @@ class Watcher:
                 self._bad_streams += 1
                 self._note_failure(address, "hears no leader")
                 return
+            if leaderless_checks and has_heartbeats and self._tracker.balancers.may_be_balancer(address):
+                self._ask_for_heartbeat()  # decide sooner, because a move may take several attempts
+                wait_s = self._tracker.latency.extend(FIRST_S) if not self._bad_streams else wait_s
             if self._loop.time() - self._heard_at > SILENT_S:
                 self._note_failure(address, f"said nothing for {SILENT_S:g} s")
                 return
+
+    def _ask_for_heartbeat(self) -> None:
+        self._enqueue(watch_pb2.WatchRequest(progress=watch_pb2.WatchProgress(repeat=True)))
 
     def _can_leave(self, address: str) -> bool:
         return len(self._tracker.endpoints) > 1 or self._tracker.balancers.may_be_balancer(address)

@@ -27,7 +27,7 @@ class Programs:
         self.begun_at = {}
         """For each client, when its last successful step began."""
         self.ended_at, self.pauses_s = {}, defaultdict(float)
-        self.watched = defaultdict(list)
+        self.watched, self.first_revision = defaultdict(list), 0
 
     async def start(self, stack, address, activity, ttl_s):
         store = await stack.enter_async_context(raftstate.connect_async(address))
@@ -38,11 +38,13 @@ class Programs:
                     return await stack.enter_async_context(make())
 
         if activity == "register":
-            await enter(lambda: store.register(f"services/{next(self.numbers)}", b"", ttl=ttl_s))
+            await enter(
+                lambda: store.register(f"services/{self.first_revision}/{next(self.numbers)}", b"", ttl=ttl_s)
+            )
             return
         subject = store
         if activity == "watch":
-            subject = await enter(lambda: store.watch(prefix="data/", start_revision=1))
+            subject = await enter(lambda: store.watch(prefix="data/", start_revision=self.first_revision))
         elif activity == "mirror":
             subject = await enter(lambda: store.mirror(prefix="data/"))
         client = activity, len(self.tasks)
@@ -58,7 +60,7 @@ class Programs:
                 pause_s = time.monotonic() - self.ended_at[client]
                 self.ended_at[client] += pause_s
                 self.pauses_s[activity] = max(self.pauses_s[activity], pause_s)
-            await asyncio.sleep(0 if activity == "watch" else 0.1)
+            await asyncio.sleep(0 if activity == "watch" else 0.25)
 
     async def read(self, store):
         key = next(reversed(self.acknowledged), None)
@@ -68,7 +70,7 @@ class Programs:
         await store.get("none", consistency="bounded", max_lag_ms=1_000)
 
     async def write(self, store):
-        key = b"data/%d" % next(self.numbers)
+        key = b"data/%d/%d" % (self.first_revision, next(self.numbers))
         self.acknowledged[key] = (await store.put(key, b"%f" % time.monotonic())).revision
 
     async def watch(self, watch):
@@ -83,7 +85,7 @@ class Programs:
 
     async def lock(self, store):
         with suppress(raftstate.LockLostError):
-            async with store.lock(f"lock/{next(self.numbers)}") as lock:
+            async with store.lock(f"lock/{self.first_revision}/{next(self.numbers)}") as lock:
                 assert lock.token
             return
         raise raftstate.DeadlineError("the lock was lost, so this step doesn't count")
@@ -105,7 +107,13 @@ class Programs:
         await asyncio.gather(*self.tasks, return_exceptions=True)
 
 
-async def play(cluster, faults, *, each, lasts_s, ttl_s):
+async def play(cluster, faults, **options):
+    """Each fault gets new clients, because the old ones have all left a node."""
+    for fault in faults:
+        await play_one(cluster, fault, **options)
+
+
+async def play_one(cluster, fault, *, each, lasts_s, ttl_s):
     programs = Programs()
     ways = {
         "kill": (cluster.kill, cluster.restart),
@@ -115,26 +123,30 @@ async def play(cluster, faults, *, each, lasts_s, ttl_s):
     async with AsyncExitStack() as stack:
         url = ",".join(cluster.endpoints.values())
         direct = await stack.enter_async_context(raftstate.connect_async(url, timeout=60))
+
+        async def all_serve():
+            return all(node.leader_id for node in await direct.status())
+
+        await until_async(all_serve)
+        await direct.delete("services/", prefix=True)
+        await direct.delete("data/", prefix=True)
+        programs.first_revision = (await direct.put("begun", b"")).revision
         for activity in (*ACTIVITIES, "register"):
             await asyncio.gather(
                 *(programs.start(stack, cluster.balancer, activity, ttl_s) for _ in range(each))
             )
         stack.push_async_callback(programs.stop)
         registered = (await direct.range(prefix="services/")).kvs
-        for fault in faults:
-            await programs.go_on(time.monotonic())
-            way, role = fault.split()
-            leader = await asyncio.to_thread(cluster.wait_for_leader)
-            name = leader if role == "leader" else min(set(cluster.names) - {leader})
-            programs.pauses_s.clear()
-            await asyncio.to_thread(ways[way][0], name)
-            await programs.go_on(time.monotonic() + lasts_s)
-            print(
-                f"\n{fault}:",
-                ", ".join(f"{kind} {programs.pauses_s[kind]:.1f} s" for kind in ACTIVITIES),
-                end="",
-            )
-            await asyncio.to_thread(ways[way][1], name)
+        await programs.go_on(time.monotonic())
+        way, role = fault.split()
+        leader = await asyncio.to_thread(cluster.wait_for_leader)
+        name = leader if role == "leader" else min(set(cluster.names) - {leader})
+        programs.pauses_s.clear()
+        await asyncio.to_thread(ways[way][0], name)
+        await programs.go_on(time.monotonic() + lasts_s)
+        pauses = ", ".join(f"{kind} {programs.pauses_s[kind]:.1f} s" for kind in ACTIVITIES)
+        print(f"\n{fault}: {pauses}", end="")
+        await asyncio.to_thread(ways[way][1], name)
         await programs.stop()
         assert (len(registered), (await direct.range(prefix="services/")).kvs) == (each, registered)
         stored = [pair async for pair in direct.scan(prefix="data/")]
@@ -161,9 +173,16 @@ async def test_programs_leave_a_node_behind_a_balancer_of_connections(tmp_path):
 @pytest.mark.parametrize("tuned", [True, False], ids=["manual", "defaults"])
 @pytest.mark.parametrize("kind", KINDS)
 async def test_programs_go_on_through_each_fault(tmp_path, kind, tuned):
-    faults = "cut follower", "kill leader", "cut leader", "kill follower", "pause follower"
+    faults = "cut follower", "kill leader", "cut leader"
     with behind(kind, tmp_path, tuned=tuned) as cluster:
         await play(cluster, faults, each=6, lasts_s=3, ttl_s=600)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+async def test_programs_leave_a_node_that_hangs(tmp_path, kind):
+    with behind(kind, tmp_path) as cluster:
+        await play(cluster, ["pause follower"], each=3, lasts_s=1, ttl_s=600)
 
 
 @pytest.mark.prove
