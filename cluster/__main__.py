@@ -1,6 +1,7 @@
 """Runs a cluster of three for experiments: `python -m cluster COMMAND`.
 
     up [--docker]       start it, as local processes or in containers; returns once a leader serves
+       [--base NAME]    with --docker: as for `image`
     image [--base NAME] build the image for containers, by default on python:3.13-slim
     status              who leads, as each node sees it
     kill n2             SIGKILL; `restart n2` starts it again
@@ -46,7 +47,9 @@ def main(arguments: Sequence[str]) -> int:
         prog="python -m cluster", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    commands.add_parser("up").add_argument("--docker", action="store_true")
+    up = commands.add_parser("up")
+    up.add_argument("--docker", action="store_true")
+    up.add_argument("--base")
     commands.add_parser("image").add_argument("--base")
     for name in ("status", "heal"):
         commands.add_parser(name)
@@ -57,6 +60,8 @@ def main(arguments: Sequence[str]) -> int:
     cutting.add_argument("node")
     cutting.add_argument("others", nargs="*")
     options = parser.parse_args(arguments)
+    if options.command == "up" and options.base and not options.docker:
+        up.error("--base needs --docker")
     try:
         _run(options)
     except RaftstateError as error:
@@ -70,7 +75,7 @@ def main(arguments: Sequence[str]) -> int:
 def _run(options: argparse.Namespace) -> None:
     if options.command == "up":
         if options.docker:
-            image.build()
+            image.build(options.base)
         _show(keeper.start(FOLDER, "docker" if options.docker else "local"))
         return
     if options.command == "image":

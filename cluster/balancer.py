@@ -72,7 +72,7 @@ def balancer(kind: str, cluster: LocalCluster, *, tuned: bool = True) -> Iterato
     """Hide the nodes of a cluster that has not started, run a balancer, and yield its address.
 
     `tuned`: with False, leave out the manual's lines that have a comment. Then the balancer has its default
-    limits, and no health checks.
+    limits, and no health checks. Only HAProxy can stand before nodes with TLS.
     """
     program = find_program(kind)
     port, *probes = free_ports(1 + len(cluster.nodes))
@@ -85,6 +85,9 @@ def balancer(kind: str, cluster: LocalCluster, *, tuned: bool = True) -> Iterato
             nodes[node.endpoint] = probe
         for (name, template), block in zip(_FILES[kind].items(), _blocks(kind), strict=True):
             lines = block if tuned else re.sub(r".*#.*\n", "", block)
+            if cluster.tls is not None:
+                more = _blocks("tls")[0].replace("/etc/raftstate", str(cluster.tls))
+                lines = lines.replace("    server ", f"{more}    server ", 1)
             (folder / name).write_text(template % _with_addresses(lines, port, nodes))
         log = folder / "log"
         command, output = [program, *_ARGUMENTS[kind].split()], stack.enter_context(log.open("w"))
@@ -124,7 +127,7 @@ def _listens(port: int) -> bool:
 def wait_until_hidden(cluster: LocalCluster, address: str) -> None:
     """Wait until the balancer at this address serves, and no node tells clients a real address any more."""
     deadline = time.monotonic() + START_TIMEOUT_S
-    with connect(cluster.url) as client:
+    with connect(cluster.url, tls=cluster.tls) as client:
         while any(
             each.client_address in cluster.endpoints for node in client.status() for each in node.members
         ):
@@ -133,5 +136,5 @@ def wait_until_hidden(cluster: LocalCluster, address: str) -> None:
                     "the cluster did not record the addresses that its nodes advertise"
                 )
             time.sleep(0.05)
-    with connect(address, timeout=START_TIMEOUT_S) as client:
+    with connect(address, timeout=START_TIMEOUT_S, tls=cluster.tls) as client:
         client.members()

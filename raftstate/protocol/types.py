@@ -357,6 +357,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     `clients`: about how many are connected. `clients_max`: how many the node's limit of open files allows.
     `client_memory_used_bytes`: how much of the setting `client_memory_bytes` their streams hold.
 
+    `via`: the node gave no answer at `endpoint`, so a node at this address has passed its status on, as
+    behind a load balancer. `heartbeat_ms` and `election_timeout_ms` are its settings. `begins_alone`: it
+    would begin a new cluster if it lost its disk.
+
     `restricted`: your user may not see the details, so most numbers are 0. `user` and `rights`: who you are
     to this node, and what you may do. Both are empty while the cluster is open.
     """
@@ -415,6 +419,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     clients_max: int = 0
     client_memory_used_bytes: int = 0
     client_memory_bytes: int = 0
+    via: str = ""
+    heartbeat_ms: int = 0
+    election_timeout_ms: int = 0
+    begins_alone: bool = False
     restricted: bool = False
     user: str = ""
     rights: tuple[RightStatus, ...] = ()

@@ -36,7 +36,15 @@ def diagnose(
     members = {member.client_address for node in nodes for member in node.members}
     yield judge_users(is_open(url, timeout_s, tls), members, has_tls)
     if has_tls:
-        yield judge_plain([node.name for node in nodes if not node.error and accepts_plain(node.endpoint)])
+        plain = [node.name for node in nodes if not (node.error or node.via) and accepts_plain(node.endpoint)]
+        if not plain and any(node.via for node in nodes):
+            yield note(
+                "TLS",
+                "this address accepts no other connections",
+                "name the nodes' own addresses to check each",
+            )
+        else:
+            yield judge_plain(plain)
 
 
 def is_open(url: str | None, timeout_s: float, tls: Path | None) -> bool:

@@ -12,10 +12,12 @@ from typing import NamedTuple
 from raftstate._connect import connect
 from raftstate.admin.doctor import access, clients, clocks, jobs, postgres, progress, sqlite
 from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed, note, ok, warning
+from raftstate.admin.follower_lag import heard_by
 from raftstate.admin.looking import allow_making, missing_store
 from raftstate.client import AsyncClient, Client, KeyValue, NodeStatus
 from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.methods import GET
+from raftstate.client.connection.survey import own_address
 from raftstate.client.connection.url import StoreUrl, parse_url
 from raftstate.errors import NoLeaderError, PermissionDeniedError, RaftstateError, UnauthenticatedError
 from raftstate.pb.v1 import kv_pb2
@@ -105,13 +107,18 @@ async def check_reads(client: AsyncClient, nodes: Sequence[NodeStatus], timeout_
     well while no read succeeds.
     """
     loop = asyncio.get_running_loop()
+    via = max(node.via for node in nodes)
 
     async def read(node: NodeStatus) -> Finding:
-        began_s, request = loop.time(), kv_pb2.GetRequest(key=LAST_KEY)
+        name, began_s, request = node.name, loop.time(), kv_pb2.GetRequest(key=LAST_KEY)
         try:
-            await client._ask_once(node.endpoint, GET, request, began_s + timeout_s, write=False)
+            if node.endpoint == via:  # any node may get this read
+                name = f"through {via}"
+                await client.get(LAST_KEY, timeout=timeout_s)
+            else:
+                await client._ask_once(node.endpoint, GET, request, began_s + timeout_s, write=False)
         except (PermissionDeniedError, UnauthenticatedError) as error:
-            return note("reads", f"{node.name}: {error.message}", "ask as a user who may read that key")
+            return note("reads", f"{name}: {error.message}", "ask as a user who may read that key")
         except RaftstateError as error:
             # A read waits for this node and its leader. Without a leader, it waits for an election.
             needed = [each for each in nodes if each is node or node.leader_id in (0, each.node_id)]
@@ -122,10 +129,10 @@ async def check_reads(client: AsyncClient, nodes: Sequence[NodeStatus], timeout_
             if error.field == FILES_FIELD:
                 advice = clients.MORE_FILES
             make_finding = warning if node.role == "learner" else failed  # it may still be joining
-            return make_finding("reads", f"{node.name}: {error.message}", advice)
-        return ok("reads", f"{node.name} in {(loop.time() - began_s) * 1_000:,.0f} ms")
+            return make_finding("reads", f"{name}: {error.message}", advice)
+        return ok("reads", f"{name} in {(loop.time() - began_s) * 1_000:,.0f} ms")
 
-    findings = await asyncio.gather(*(read(node) for node in nodes if not node.error))
+    findings = await asyncio.gather(*(read(node) for node in nodes if not (node.error or node.via)))
     worst = max(findings, key=lambda finding: list(Verdict).index(finding.verdict))
     found = "; ".join(finding.found for finding in findings if finding.verdict is worst.verdict)
     return worst._replace(found=found)
@@ -163,7 +170,12 @@ def judge_backup(pair: KeyValue | None, notes: Sequence[KeyValue], cluster_ids: 
             )
     last = None if pair is None else decode(pair.value, LastBackup)
     if last is None:
-        return note("backup", "none yet", "take one (raftstate backup), and have a service repeat it")
+        return note(
+            "backup",
+            "none yet",
+            "take one (raftstate backup), and have a service repeat it. If one runs, check its URL:"
+            " no alert fires before the first backup",
+        )
     if last.cluster_id not in cluster_ids:
         return warning(
             "backup",
@@ -201,6 +213,7 @@ def judge(answers: Look) -> Iterator[Finding]:
     if any(node.restricted for node in nodes_up):
         yield note("health", "withheld: this user lacks the right status", "ask as a user who has it")
         return
+    yield from _judge_settings(nodes_up)
     yield from progress.judge_syncs(nodes_up)
     yield progress.judge_lag(nodes_up)
     yield _judge_alarms(nodes_up)
@@ -219,14 +232,19 @@ def _judge_members(nodes: Sequence[NodeStatus], nodes_up: Sequence[NodeStatus]) 
     members = max(nodes_up, key=lambda node: node.applied_index).members
     voters = [member for member in members if not member.learner]
     answered = {node.node_id for node in nodes_up}
-    missing = [member for member in members if member.id not in answered]
-    found = f"{len(members)} members ({len(voters)} voters), {len(nodes_up)} answer"
+    heard = heard_by(max(nodes_up, key=lambda node: (node.term, node.role == "leader"))) - answered
+    missing = [member for member in members if member.id not in answered | heard]
+    found = f"{len(members)} members ({len(voters)} voters), {len(answered)} answer"
+    if heard:
+        found += f", and the leader hears {len(heard)} more"
     spare = (len(voters) - 1) // 2 - sum(not member.learner for member in missing)
     names = ", ".join(f"{member.name} ({member.client_address})" for member in missing)
     hung = [node for node in nodes_up if node.disk == "hung" and node.role != "learner"]
     may_fail = spare - len(hung)
     if spare < 0:
         advice = f"start {names}; if their data are lost, see `raftstate recover --help`"
+        if any(node.endpoint != own_address(node) for node in nodes_up):
+            advice = f"check that at the nodes' own addresses. Then {advice}"
         yield failed("members", f"{found}; that is no majority", advice)
     elif may_fail < 0:
         advice = f"start {names}, or " if missing else ""
@@ -286,6 +304,23 @@ def _judge_versions(nodes_up: Sequence[NodeStatus]) -> Finding:
     if len(versions) > 1:
         return warning("node versions", found, "finish the upgrade: new rules wait for all nodes")
     return ok("node versions", found)
+
+
+def _judge_settings(nodes_up: Sequence[NodeStatus]) -> Iterator[Finding]:
+    for setting in ("election_timeout_ms", "heartbeat_ms"):
+        values = {node.name: getattr(node, setting) for node in nodes_up if getattr(node, setting)}
+        if len(set(values.values())) > 1:
+            found = ", ".join(f"{name} {value}" for name, value in sorted(values.items()))
+            advice = "give all nodes the same value under [cluster], and restart one at a time"
+            yield warning(setting, f"the nodes differ: {found}", advice)
+    unprotected = [node for node in nodes_up if node.begins_alone and len(node.members) > 1]
+    if unprotected:
+        yield warning(
+            "require_data",
+            f"a lost disk could make {_names(unprotected)} begin a second cluster",
+            "name all members in its settings, or start it with --require-data and its directory below the"
+            " mount point",
+        )
 
 
 def _judge_digests(nodes_up: Sequence[NodeStatus]) -> Finding:

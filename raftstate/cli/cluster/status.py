@@ -287,6 +287,8 @@ def _notes(nodes: list[NodeStatus]) -> Iterator[Text]:
     yield Text(f"cluster {next(node.cluster_id for node in nodes if not node.error):016x}")
     if any(node.restricted for node in nodes):
         yield Text("most numbers are withheld, and shown as 0: this user lacks the right status")
+    if passed_on := [node for node in nodes if node.via]:
+        yield Text(f"asked through {passed_on[0].via}: {', '.join(node.name for node in passed_on)}")
     for node in nodes:
         if node.error:
             yield Text(f"{node.endpoint}: {node.error}", style="red")

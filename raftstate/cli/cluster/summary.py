@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from raftstate.admin.follower_lag import heard_by
 from raftstate.client import NodeStatus
 
 _STALLED_MS = 5_000
@@ -68,8 +69,7 @@ def _with_leader(leader: NodeStatus, nodes_up: list[NodeStatus]) -> str:
     following = {
         node.node_id for node in nodes_up if (node.term, node.leader_id) == (leader.term, leader.node_id)
     }
-    # A known lag shows that the leader hears that peer. `recently_active` won't do: quorum checks reset it.
-    heard = {peer.id for peer in leader.progress if peer.visibility_lag_ms is not None} - answered
+    heard = heard_by(leader) - answered
     connected = voters.keys() & {leader.node_id, *following, *heard}
     stalled = {peer.id for peer in leader.progress if peer.lag_ms >= _STALLED_MS}
     stalled |= {node.node_id for node in nodes_up if node.disk == "hung" or _has_halted(node)}

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Iterable
 from typing import Literal
 
 from raftstate.client.api.base import STATUS_S_MAX, BaseClient
 from raftstate.client.connection.discovery import check_one_cluster
 from raftstate.client.connection.engine import engine_of, require_erasing, require_history
 from raftstate.client.connection.errors import RpcFailure
-from raftstate.client.connection.leader import LeaderTracker, other_cluster_text
 from raftstate.client.connection.methods import DEFRAGMENT, TRANSFER_LEADER
+from raftstate.client.connection.survey import Survey
 from raftstate.client.connection.url import endpoints_of
 from raftstate.errors import InvalidArgumentError, NoLeaderError
 from raftstate.pb.v1 import cluster_pb2
 from raftstate.protocol import limits
-from raftstate.protocol.results import node_status
 from raftstate.protocol.types import EraseResult, MemberErase, NodeStatus, Timeout
 
 
@@ -44,6 +41,8 @@ class NodeCalls(BaseClient):
 
     async def status(self, endpoint: str | None = None, *, timeout: Timeout = None) -> list[NodeStatus]:
         """Return the status of each node: first the nodes in the URL, then the others that they know.
+
+        Behind a load balancer or a forwarded port, one node passes on the status of the others.
 
         Args:
             endpoint: ask only this node (host:port); None: ask all.
@@ -73,24 +72,26 @@ class NodeCalls(BaseClient):
             )
         tracker = self._connected().tracker
         require_history(self.endpoints, "tell their status; use etcdctl")
-        found = await _ask_all(tracker, asked, timeout_s)
+        survey = self._survey(timeout)
+        # Three addresses or more reach a good node without that.
+        found = await survey.ask(asked, retries=tracker.is_cluster and endpoint is None and len(asked) < 3)
         tracker.raise_for(asked)
         clusters = {node.endpoint: node.cluster_id for node in found if not node.error}
         check_one_cluster(clusters)
         if endpoint is None:
-            answered = {node.node_id for node in found}
-            others = {
-                member.client_address
-                for node in found
-                for member in node.members
-                if member.client_address and member.id not in answered
-            }
-            named = await _ask_all(tracker, sorted(others.difference(asked)), timeout_s)
-            found += [_flag_other_cluster(node, next(iter(clusters.values()))) for node in named]
+            found += await survey.ask_others(found)
         if all(node.error for node in found):
             tracker.raise_refusal()
             raise _nobody_answered(found, min(timeout_s, STATUS_S_MAX))
         return found
+
+    def _survey(self, timeout: Timeout) -> Survey:
+        connections = self._connected()
+        return Survey(connections.tracker, connections.transport, min(self._timeout_s(timeout), STATUS_S_MAX))
+
+    async def _direct(self, node: NodeStatus, what: str, timeout: Timeout = None) -> NodeStatus:
+        """See `Survey.direct`."""
+        return await self._survey(timeout).direct(node, what)
 
     async def transfer_leader(self, target: int | str | None = None, *, timeout: Timeout = None) -> int:
         """Hand leadership to another voter.
@@ -132,7 +133,8 @@ class NodeCalls(BaseClient):
 
         Raises:
             InvalidArgumentError: no member has that id or name.
-            FailedPreconditionError: the member is already rewriting its files.
+            FailedPreconditionError: the member is already rewriting its files, or is in reach only through a
+                load balancer.
             ResourceExhaustedError: the member's disk has no room for a second copy.
             UnimplementedError: the store is a SQLite file, a PostgreSQL or an etcd.
             NoLeaderError: the member, or every node, did not answer.
@@ -148,6 +150,7 @@ class NodeCalls(BaseClient):
                 raise NoLeaderError(f"member {target!r} did not answer, so it was not defragmented")
             known = ", ".join(f"{name} ({id})" for id, name in members.items())
             raise InvalidArgumentError(f"no member is {target!r}; members are {known}", field="target")
+        found = await self._direct(found, "defragment", timeout)
         # This client may not have chosen its cluster yet. The status says that the node belongs to it.
         request, left_s = cluster_pb2.DefragmentRequest(), max(0.001, deadline - connections.loop.time())
         try:
@@ -190,25 +193,6 @@ def _erase_state(node: NodeStatus | None, index: int) -> Literal["done", "pendin
     # The index may belong to an entry after the erase. Then all erases before it must be done.
     done = node.erased_index >= min(index, node.last_erase_index)
     return "done" if done and node.applied_index >= index else "pending"
-
-
-async def _ask_all(tracker: LeaderTracker, endpoints: Iterable[str], timeout_s: float) -> list[NodeStatus]:
-    """Ask several nodes for their status at once."""
-
-    async def ask(endpoint: str) -> NodeStatus:
-        try:
-            return node_status(endpoint, await tracker.ask(endpoint, min(timeout_s, STATUS_S_MAX)))
-        except RpcFailure as failure:
-            return NodeStatus(endpoint=endpoint, error=failure.text)
-
-    return list(await asyncio.gather(*map(ask, endpoints)))
-
-
-def _flag_other_cluster(node: NodeStatus, cluster_id: int) -> NodeStatus:
-    """Return a node's status if it belongs to this cluster, otherwise an error for its address."""
-    if node.error or node.cluster_id == cluster_id:
-        return node
-    return NodeStatus(endpoint=node.endpoint, error=other_cluster_text(node.cluster_id, cluster_id))
 
 
 def _nobody_answered(nodes: list[NodeStatus], waited_s: float) -> NoLeaderError:

@@ -45,6 +45,7 @@ class Balancers:
         self._members: dict[int, str] = {}
         self._answered: defaultdict[str, set[int]] = defaultdict(set)
         """The ids of the nodes that have answered at each address."""
+        self._passed_bytes: dict[str, int] = {}
         self._left_at: dict[str, float] = {}
         self._paused_until: dict[str, float] = {}
         self._first_left_at = math.inf
@@ -110,11 +111,13 @@ class Balancers:
         It resets a stream without giving a reason, but it answers a single call. This one is a put without a
         key, which no node applies.
         """
-        if size_bytes >= _LIMIT_BYTES_MIN:
+        if size_bytes > self._passed_bytes.get(address, _LIMIT_BYTES_MIN):
             try:
                 await self._transport.unary(
                     address, PUT, kv_pb2.PutRequest(value=bytes(size_bytes)), SILENT_S
                 )
             except RpcFailure as failure:
+                if failure.error is not None:
+                    self._passed_bytes[address] = size_bytes
                 return isinstance(failure, TooLargeFailure)
         return False

@@ -304,14 +304,14 @@ class LeaderTracker:
         return address
 
     async def ask(
-        self, address: str, timeout_s: float, wait_for_leader_ms: int = 0
+        self, address: str, timeout_s: float, wait_for_leader_ms: int = 0, *, with_peers: bool = False
     ) -> cluster_pb2.StatusResponse:
         """Return the status of one node. Raises `RpcFailure`, also if the node belongs to another cluster, or
         leads without having everything that this client was told before. A real leader has all of that,
         unless it has lost its disk and started over.
         """
         seen_index = self.applied_index if self._checks_index else 0
-        request = cluster_pb2.StatusRequest(wait_for_leader_ms=wait_for_leader_ms)
+        request = cluster_pb2.StatusRequest(wait_for_leader_ms=wait_for_leader_ms, with_peers=with_peers)
         try:
             reply = await self._transport.unary(address, STATUS, request, timeout_s)
         except RpcFailure as failure:

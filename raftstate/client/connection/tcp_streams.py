@@ -106,7 +106,7 @@ class TcpStreams:
             response, cluster_pb2.StatusResponse
         ):
             self._learn(address, response)
-            if not request.wait_for_leader_ms:
+            if not request.wait_for_leader_ms and not request.with_peers:
                 self._note_latency(asked_at, loop.time())
         return response
 

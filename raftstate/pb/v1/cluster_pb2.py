@@ -16,53 +16,53 @@ from raftstate.pb.v1 import common_pb2 as raftstate_dot_v1_dot_common__pb2
 from raftstate.pb.v1 import users_pb2 as raftstate_dot_v1_dot_users__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1araftstate/v1/cluster.proto\x12\x0craftstate.v1\x1a\x19raftstate/v1/common.proto\x1a\x18raftstate/v1/users.proto\"+\n\rStatusRequest\x12\x1a\n\x12wait_for_leader_ms\x18\x01 \x01(\r\"\x87\x01\n\x06Member\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x14\n\x0cpeer_address\x18\x04 \x01(\t\x12\x16\n\x0e\x63lient_address\x18\x05 \x01(\t\x12\x0f\n\x07learner\x18\x06 \x01(\x08\x12\x0f\n\x07promote\x18\x07 \x01(\x08\"\xdd\x01\n\x0cPeerProgress\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x13\n\x0bmatch_index\x18\x02 \x01(\x04\x12\x12\n\nnext_index\x18\x03 \x01(\x04\x12\r\n\x05state\x18\x04 \x01(\t\x12\x17\n\x0frecently_active\x18\x05 \x01(\x08\x12\x13\n\x0blag_entries\x18\x14 \x01(\x04\x12\x0e\n\x06lag_ms\x18\x15 \x01(\x04\x12\x15\n\rround_trip_ms\x18\x16 \x01(\x01\x12\x1e\n\x11visibility_lag_ms\x18\x17 \x01(\x01H\x00\x88\x01\x01\x42\x14\n\x12_visibility_lag_ms\"\x9d\n\n\x0eStatusResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07version\x18\x03 \x01(\t\x12 \n\x04role\x18\x04 \x01(\x0e\x32\x12.raftstate.v1.Role\x12\x11\n\tleader_id\x18\x05 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\x06 \x01(\x04\x12\x16\n\x0elast_log_index\x18\x07 \x01(\x04\x12\x17\n\x0f\x66irst_log_index\x18\x08 \x01(\x04\x12\x1d\n\x15\x64urable_applied_index\x18\t \x01(\x04\x12\x0e\n\x06\x64igest\x18\n \x01(\x06\x12\x17\n\x0fmachine_version\x18\x0b \x01(\r\x12\x11\n\tlog_bytes\x18\x0c \x01(\x04\x12\x13\n\x0bstate_bytes\x18\r \x01(\x04\x12\x10\n\x08sessions\x18\x0e \x01(\x04\x12%\n\x07members\x18\x0f \x03(\x0b\x32\x14.raftstate.v1.Member\x12,\n\x08progress\x18\x10 \x03(\x0b\x32\x1a.raftstate.v1.PeerProgress\x12\x0e\n\x06\x61larms\x18\x11 \x03(\t\x12\x18\n\x10leader_silent_ms\x18\x12 \x01(\x04\x12\x0c\n\x04keys\x18\x13 \x01(\x04\x12\x1a\n\x12\x63ompacted_revision\x18\x14 \x01(\x04\x12\x0e\n\x06leases\x18\x15 \x01(\x04\x12\x0f\n\x07watches\x18\x16 \x01(\x04\x12\x13\n\x0bincarnation\x18< \x01(\x04\x12\x17\n\x0fmetrics_address\x18= \x01(\t\x12\x19\n\x11\x63heckpoint_age_ms\x18> \x01(\x04\x12\x17\n\x0f\x64isk_free_bytes\x18? \x01(\x04\x12\x15\n\rlog_map_bytes\x18@ \x01(\x04\x12\x17\n\x0fstate_map_bytes\x18\x41 \x01(\x04\x12\x15\n\rwall_clock_ms\x18\x42 \x01(\x04\x12\x0c\n\x04\x64isk\x18\x43 \x01(\t\x12\x14\n\x0c\x64isk_wait_ms\x18\x44 \x01(\x04\x12\x18\n\x10last_erase_index\x18( \x01(\x04\x12\x14\n\x0c\x65rased_index\x18) \x01(\x04\x12\x0f\n\x07rebuild\x18* \x01(\t\x12\x1a\n\x12rebuild_done_bytes\x18+ \x01(\x04\x12\x1b\n\x13rebuild_total_bytes\x18, \x01(\x04\x12\x18\n\x10state_free_bytes\x18- \x01(\x04\x12\x10\n\x08snapshot\x18. \x01(\t\x12\x1b\n\x13snapshot_done_bytes\x18/ \x01(\x04\x12\x1c\n\x14snapshot_total_bytes\x18\x30 \x01(\x04\x12\x14\n\x0cscrub_age_ms\x18\x32 \x01(\x04\x12\x17\n\x0fscrub_period_ms\x18\x33 \x01(\x04\x12\x13\n\x0bstream_port\x18\x46 \x01(\r\x12\x14\n\x0cstream_token\x18G \x01(\x06\x12\x14\n\x0cheartbeat_ms\x18H \x01(\r\x12\x1b\n\x13\x63\x61n_wait_for_leader\x18I \x01(\x08\x12\x0f\n\x07\x63lients\x18J \x01(\x04\x12\x13\n\x0b\x63lients_max\x18K \x01(\x04\x12 \n\x18\x63lient_memory_used_bytes\x18L \x01(\x04\x12\x1b\n\x13\x63lient_memory_bytes\x18M \x01(\x04\x12\x0f\n\x07no_room\x18N \x01(\x08\x12\x12\n\nrestricted\x18P \x01(\x08\x12\x0c\n\x04user\x18Z \x01(\t\x12#\n\x06rights\x18[ \x03(\x0b\x32\x13.raftstate.v1.Right\"\x13\n\x11\x44\x65\x66ragmentRequest\"W\n\x12\x44\x65\x66ragmentResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12\x13\n\x0bstate_bytes\x18\x02 \x01(\x04\"*\n\x15TransferLeaderRequest\x12\x11\n\ttarget_id\x18\x01 \x01(\x04\"Y\n\x16TransferLeaderResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12\x11\n\tleader_id\x18\x02 \x01(\x04\"^\n\x0c\x43lusterTimes\x12\x14\n\x0cheartbeat_ms\x18\x01 \x01(\x04\x12\x1b\n\x13\x65lection_timeout_ms\x18\x02 \x01(\x04\x12\x1b\n\x13history_retention_s\x18\x03 \x01(\x04\"\x13\n\x11MemberListRequest\"\xeb\x01\n\x12MemberListResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12%\n\x07members\x18\x02 \x03(\x0b\x32\x14.raftstate.v1.Member\x12\x11\n\tleader_id\x18\x03 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\x04 \x01(\x04\x12,\n\x08progress\x18\x05 \x03(\x0b\x32\x1a.raftstate.v1.PeerProgress\x12)\n\x05times\x18\x06 \x01(\x0b\x32\x1a.raftstate.v1.ClusterTimes\"_\n\x10MemberAddRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0cpeer_address\x18\x02 \x01(\t\x12\x16\n\x0e\x63lient_address\x18\x03 \x01(\t\x12\x0f\n\x07learner\x18\x04 \x01(\x08\"\xca\x01\n\x11MemberAddResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12$\n\x06member\x18\x02 \x01(\x0b\x32\x14.raftstate.v1.Member\x12%\n\x07members\x18\x03 \x03(\x0b\x32\x14.raftstate.v1.Member\x12)\n\x05times\x18\x04 \x01(\x0b\x32\x1a.raftstate.v1.ClusterTimes\x12\x0f\n\x07\x61lready\x18\x05 \x01(\x08\"$\n\x14MemberPromoteRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"l\n\x15MemberPromoteResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12%\n\x07members\x18\x02 \x03(\x0b\x32\x14.raftstate.v1.Member\"$\n\x13MemberRemoveRequest\x12\r\n\x05names\x18\x01 \x03(\t\"k\n\x14MemberRemoveResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12%\n\x07members\x18\x02 \x03(\x0b\x32\x14.raftstate.v1.Member\"R\n\x14MemberReplaceRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0cpeer_address\x18\x02 \x01(\t\x12\x16\n\x0e\x63lient_address\x18\x03 \x01(\t\"\xbd\x01\n\x15MemberReplaceResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12$\n\x06member\x18\x02 \x01(\x0b\x32\x14.raftstate.v1.Member\x12%\n\x07members\x18\x03 \x03(\x0b\x32\x14.raftstate.v1.Member\x12)\n\x05times\x18\x04 \x01(\x0b\x32\x1a.raftstate.v1.ClusterTimes*~\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\x11\n\rROLE_FOLLOWER\x10\x01\x12\x16\n\x12ROLE_PRE_CANDIDATE\x10\x02\x12\x12\n\x0eROLE_CANDIDATE\x10\x03\x12\x0f\n\x0bROLE_LEADER\x10\x04\x12\x10\n\x0cROLE_LEARNER\x10\x05\x32\xa6\x05\n\x07\x43luster\x12\x43\n\x06Status\x12\x1b.raftstate.v1.StatusRequest\x1a\x1c.raftstate.v1.StatusResponse\x12[\n\x0eTransferLeader\x12#.raftstate.v1.TransferLeaderRequest\x1a$.raftstate.v1.TransferLeaderResponse\x12O\n\nMemberList\x12\x1f.raftstate.v1.MemberListRequest\x1a .raftstate.v1.MemberListResponse\x12L\n\tMemberAdd\x12\x1e.raftstate.v1.MemberAddRequest\x1a\x1f.raftstate.v1.MemberAddResponse\x12X\n\rMemberPromote\x12\".raftstate.v1.MemberPromoteRequest\x1a#.raftstate.v1.MemberPromoteResponse\x12U\n\x0cMemberRemove\x12!.raftstate.v1.MemberRemoveRequest\x1a\".raftstate.v1.MemberRemoveResponse\x12X\n\rMemberReplace\x12\".raftstate.v1.MemberReplaceRequest\x1a#.raftstate.v1.MemberReplaceResponse\x12O\n\nDefragment\x12\x1f.raftstate.v1.DefragmentRequest\x1a .raftstate.v1.DefragmentResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1araftstate/v1/cluster.proto\x12\x0craftstate.v1\x1a\x19raftstate/v1/common.proto\x1a\x18raftstate/v1/users.proto\"?\n\rStatusRequest\x12\x1a\n\x12wait_for_leader_ms\x18\x01 \x01(\r\x12\x12\n\nwith_peers\x18\x02 \x01(\x08\"\x87\x01\n\x06Member\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x14\n\x0cpeer_address\x18\x04 \x01(\t\x12\x16\n\x0e\x63lient_address\x18\x05 \x01(\t\x12\x0f\n\x07learner\x18\x06 \x01(\x08\x12\x0f\n\x07promote\x18\x07 \x01(\x08\"\xdd\x01\n\x0cPeerProgress\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x13\n\x0bmatch_index\x18\x02 \x01(\x04\x12\x12\n\nnext_index\x18\x03 \x01(\x04\x12\r\n\x05state\x18\x04 \x01(\t\x12\x17\n\x0frecently_active\x18\x05 \x01(\x08\x12\x13\n\x0blag_entries\x18\x14 \x01(\x04\x12\x0e\n\x06lag_ms\x18\x15 \x01(\x04\x12\x15\n\rround_trip_ms\x18\x16 \x01(\x01\x12\x1e\n\x11visibility_lag_ms\x18\x17 \x01(\x01H\x00\x88\x01\x01\x42\x14\n\x12_visibility_lag_ms\"\xfd\n\n\x0eStatusResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07version\x18\x03 \x01(\t\x12 \n\x04role\x18\x04 \x01(\x0e\x32\x12.raftstate.v1.Role\x12\x11\n\tleader_id\x18\x05 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\x06 \x01(\x04\x12\x16\n\x0elast_log_index\x18\x07 \x01(\x04\x12\x17\n\x0f\x66irst_log_index\x18\x08 \x01(\x04\x12\x1d\n\x15\x64urable_applied_index\x18\t \x01(\x04\x12\x0e\n\x06\x64igest\x18\n \x01(\x06\x12\x17\n\x0fmachine_version\x18\x0b \x01(\r\x12\x11\n\tlog_bytes\x18\x0c \x01(\x04\x12\x13\n\x0bstate_bytes\x18\r \x01(\x04\x12\x10\n\x08sessions\x18\x0e \x01(\x04\x12%\n\x07members\x18\x0f \x03(\x0b\x32\x14.raftstate.v1.Member\x12,\n\x08progress\x18\x10 \x03(\x0b\x32\x1a.raftstate.v1.PeerProgress\x12\x0e\n\x06\x61larms\x18\x11 \x03(\t\x12\x18\n\x10leader_silent_ms\x18\x12 \x01(\x04\x12\x0c\n\x04keys\x18\x13 \x01(\x04\x12\x1a\n\x12\x63ompacted_revision\x18\x14 \x01(\x04\x12\x0e\n\x06leases\x18\x15 \x01(\x04\x12\x0f\n\x07watches\x18\x16 \x01(\x04\x12\x13\n\x0bincarnation\x18< \x01(\x04\x12\x17\n\x0fmetrics_address\x18= \x01(\t\x12\x19\n\x11\x63heckpoint_age_ms\x18> \x01(\x04\x12\x17\n\x0f\x64isk_free_bytes\x18? \x01(\x04\x12\x15\n\rlog_map_bytes\x18@ \x01(\x04\x12\x17\n\x0fstate_map_bytes\x18\x41 \x01(\x04\x12\x15\n\rwall_clock_ms\x18\x42 \x01(\x04\x12\x0c\n\x04\x64isk\x18\x43 \x01(\t\x12\x14\n\x0c\x64isk_wait_ms\x18\x44 \x01(\x04\x12\x18\n\x10last_erase_index\x18( \x01(\x04\x12\x14\n\x0c\x65rased_index\x18) \x01(\x04\x12\x0f\n\x07rebuild\x18* \x01(\t\x12\x1a\n\x12rebuild_done_bytes\x18+ \x01(\x04\x12\x1b\n\x13rebuild_total_bytes\x18, \x01(\x04\x12\x18\n\x10state_free_bytes\x18- \x01(\x04\x12\x10\n\x08snapshot\x18. \x01(\t\x12\x1b\n\x13snapshot_done_bytes\x18/ \x01(\x04\x12\x1c\n\x14snapshot_total_bytes\x18\x30 \x01(\x04\x12\x14\n\x0cscrub_age_ms\x18\x32 \x01(\x04\x12\x17\n\x0fscrub_period_ms\x18\x33 \x01(\x04\x12\x13\n\x0bstream_port\x18\x46 \x01(\r\x12\x14\n\x0cstream_token\x18G \x01(\x06\x12\x14\n\x0cheartbeat_ms\x18H \x01(\r\x12\x1b\n\x13\x63\x61n_wait_for_leader\x18I \x01(\x08\x12\x0f\n\x07\x63lients\x18J \x01(\x04\x12\x13\n\x0b\x63lients_max\x18K \x01(\x04\x12 \n\x18\x63lient_memory_used_bytes\x18L \x01(\x04\x12\x1b\n\x13\x63lient_memory_bytes\x18M \x01(\x04\x12\x0f\n\x07no_room\x18N \x01(\x08\x12\x12\n\nrestricted\x18P \x01(\x08\x12\x0c\n\x04user\x18Z \x01(\t\x12#\n\x06rights\x18[ \x03(\x0b\x32\x13.raftstate.v1.Right\x12+\n\x05peers\x18\\ \x03(\x0b\x32\x1c.raftstate.v1.StatusResponse\x12\x1b\n\x13\x65lection_timeout_ms\x18] \x01(\r\x12\x14\n\x0c\x62\x65gins_alone\x18^ \x01(\x08\"\x13\n\x11\x44\x65\x66ragmentRequest\"W\n\x12\x44\x65\x66ragmentResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12\x13\n\x0bstate_bytes\x18\x02 \x01(\x04\"*\n\x15TransferLeaderRequest\x12\x11\n\ttarget_id\x18\x01 \x01(\x04\"Y\n\x16TransferLeaderResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12\x11\n\tleader_id\x18\x02 \x01(\x04\"^\n\x0c\x43lusterTimes\x12\x14\n\x0cheartbeat_ms\x18\x01 \x01(\x04\x12\x1b\n\x13\x65lection_timeout_ms\x18\x02 \x01(\x04\x12\x1b\n\x13history_retention_s\x18\x03 \x01(\x04\"\x13\n\x11MemberListRequest\"\xeb\x01\n\x12MemberListResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12%\n\x07members\x18\x02 \x03(\x0b\x32\x14.raftstate.v1.Member\x12\x11\n\tleader_id\x18\x03 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\x04 \x01(\x04\x12,\n\x08progress\x18\x05 \x03(\x0b\x32\x1a.raftstate.v1.PeerProgress\x12)\n\x05times\x18\x06 \x01(\x0b\x32\x1a.raftstate.v1.ClusterTimes\"_\n\x10MemberAddRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0cpeer_address\x18\x02 \x01(\t\x12\x16\n\x0e\x63lient_address\x18\x03 \x01(\t\x12\x0f\n\x07learner\x18\x04 \x01(\x08\"\xca\x01\n\x11MemberAddResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12$\n\x06member\x18\x02 \x01(\x0b\x32\x14.raftstate.v1.Member\x12%\n\x07members\x18\x03 \x03(\x0b\x32\x14.raftstate.v1.Member\x12)\n\x05times\x18\x04 \x01(\x0b\x32\x1a.raftstate.v1.ClusterTimes\x12\x0f\n\x07\x61lready\x18\x05 \x01(\x08\"$\n\x14MemberPromoteRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"l\n\x15MemberPromoteResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12%\n\x07members\x18\x02 \x03(\x0b\x32\x14.raftstate.v1.Member\"$\n\x13MemberRemoveRequest\x12\r\n\x05names\x18\x01 \x03(\t\"k\n\x14MemberRemoveResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12%\n\x07members\x18\x02 \x03(\x0b\x32\x14.raftstate.v1.Member\"R\n\x14MemberReplaceRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0cpeer_address\x18\x02 \x01(\t\x12\x16\n\x0e\x63lient_address\x18\x03 \x01(\t\"\xbd\x01\n\x15MemberReplaceResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12$\n\x06member\x18\x02 \x01(\x0b\x32\x14.raftstate.v1.Member\x12%\n\x07members\x18\x03 \x03(\x0b\x32\x14.raftstate.v1.Member\x12)\n\x05times\x18\x04 \x01(\x0b\x32\x1a.raftstate.v1.ClusterTimes*~\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\x11\n\rROLE_FOLLOWER\x10\x01\x12\x16\n\x12ROLE_PRE_CANDIDATE\x10\x02\x12\x12\n\x0eROLE_CANDIDATE\x10\x03\x12\x0f\n\x0bROLE_LEADER\x10\x04\x12\x10\n\x0cROLE_LEARNER\x10\x05\x32\xa6\x05\n\x07\x43luster\x12\x43\n\x06Status\x12\x1b.raftstate.v1.StatusRequest\x1a\x1c.raftstate.v1.StatusResponse\x12[\n\x0eTransferLeader\x12#.raftstate.v1.TransferLeaderRequest\x1a$.raftstate.v1.TransferLeaderResponse\x12O\n\nMemberList\x12\x1f.raftstate.v1.MemberListRequest\x1a .raftstate.v1.MemberListResponse\x12L\n\tMemberAdd\x12\x1e.raftstate.v1.MemberAddRequest\x1a\x1f.raftstate.v1.MemberAddResponse\x12X\n\rMemberPromote\x12\".raftstate.v1.MemberPromoteRequest\x1a#.raftstate.v1.MemberPromoteResponse\x12U\n\x0cMemberRemove\x12!.raftstate.v1.MemberRemoveRequest\x1a\".raftstate.v1.MemberRemoveResponse\x12X\n\rMemberReplace\x12\".raftstate.v1.MemberReplaceRequest\x1a#.raftstate.v1.MemberReplaceResponse\x12O\n\nDefragment\x12\x1f.raftstate.v1.DefragmentRequest\x1a .raftstate.v1.DefragmentResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftstate.v1.cluster_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ROLE']._serialized_start=3289
-  _globals['_ROLE']._serialized_end=3415
+  _globals['_ROLE']._serialized_start=3405
+  _globals['_ROLE']._serialized_end=3531
   _globals['_STATUSREQUEST']._serialized_start=97
-  _globals['_STATUSREQUEST']._serialized_end=140
-  _globals['_MEMBER']._serialized_start=143
-  _globals['_MEMBER']._serialized_end=278
-  _globals['_PEERPROGRESS']._serialized_start=281
-  _globals['_PEERPROGRESS']._serialized_end=502
-  _globals['_STATUSRESPONSE']._serialized_start=505
-  _globals['_STATUSRESPONSE']._serialized_end=1814
-  _globals['_DEFRAGMENTREQUEST']._serialized_start=1816
-  _globals['_DEFRAGMENTREQUEST']._serialized_end=1835
-  _globals['_DEFRAGMENTRESPONSE']._serialized_start=1837
-  _globals['_DEFRAGMENTRESPONSE']._serialized_end=1924
-  _globals['_TRANSFERLEADERREQUEST']._serialized_start=1926
-  _globals['_TRANSFERLEADERREQUEST']._serialized_end=1968
-  _globals['_TRANSFERLEADERRESPONSE']._serialized_start=1970
-  _globals['_TRANSFERLEADERRESPONSE']._serialized_end=2059
-  _globals['_CLUSTERTIMES']._serialized_start=2061
-  _globals['_CLUSTERTIMES']._serialized_end=2155
-  _globals['_MEMBERLISTREQUEST']._serialized_start=2157
-  _globals['_MEMBERLISTREQUEST']._serialized_end=2176
-  _globals['_MEMBERLISTRESPONSE']._serialized_start=2179
-  _globals['_MEMBERLISTRESPONSE']._serialized_end=2414
-  _globals['_MEMBERADDREQUEST']._serialized_start=2416
-  _globals['_MEMBERADDREQUEST']._serialized_end=2511
-  _globals['_MEMBERADDRESPONSE']._serialized_start=2514
-  _globals['_MEMBERADDRESPONSE']._serialized_end=2716
-  _globals['_MEMBERPROMOTEREQUEST']._serialized_start=2718
-  _globals['_MEMBERPROMOTEREQUEST']._serialized_end=2754
-  _globals['_MEMBERPROMOTERESPONSE']._serialized_start=2756
-  _globals['_MEMBERPROMOTERESPONSE']._serialized_end=2864
-  _globals['_MEMBERREMOVEREQUEST']._serialized_start=2866
-  _globals['_MEMBERREMOVEREQUEST']._serialized_end=2902
-  _globals['_MEMBERREMOVERESPONSE']._serialized_start=2904
-  _globals['_MEMBERREMOVERESPONSE']._serialized_end=3011
-  _globals['_MEMBERREPLACEREQUEST']._serialized_start=3013
-  _globals['_MEMBERREPLACEREQUEST']._serialized_end=3095
-  _globals['_MEMBERREPLACERESPONSE']._serialized_start=3098
-  _globals['_MEMBERREPLACERESPONSE']._serialized_end=3287
-  _globals['_CLUSTER']._serialized_start=3418
-  _globals['_CLUSTER']._serialized_end=4096
+  _globals['_STATUSREQUEST']._serialized_end=160
+  _globals['_MEMBER']._serialized_start=163
+  _globals['_MEMBER']._serialized_end=298
+  _globals['_PEERPROGRESS']._serialized_start=301
+  _globals['_PEERPROGRESS']._serialized_end=522
+  _globals['_STATUSRESPONSE']._serialized_start=525
+  _globals['_STATUSRESPONSE']._serialized_end=1930
+  _globals['_DEFRAGMENTREQUEST']._serialized_start=1932
+  _globals['_DEFRAGMENTREQUEST']._serialized_end=1951
+  _globals['_DEFRAGMENTRESPONSE']._serialized_start=1953
+  _globals['_DEFRAGMENTRESPONSE']._serialized_end=2040
+  _globals['_TRANSFERLEADERREQUEST']._serialized_start=2042
+  _globals['_TRANSFERLEADERREQUEST']._serialized_end=2084
+  _globals['_TRANSFERLEADERRESPONSE']._serialized_start=2086
+  _globals['_TRANSFERLEADERRESPONSE']._serialized_end=2175
+  _globals['_CLUSTERTIMES']._serialized_start=2177
+  _globals['_CLUSTERTIMES']._serialized_end=2271
+  _globals['_MEMBERLISTREQUEST']._serialized_start=2273
+  _globals['_MEMBERLISTREQUEST']._serialized_end=2292
+  _globals['_MEMBERLISTRESPONSE']._serialized_start=2295
+  _globals['_MEMBERLISTRESPONSE']._serialized_end=2530
+  _globals['_MEMBERADDREQUEST']._serialized_start=2532
+  _globals['_MEMBERADDREQUEST']._serialized_end=2627
+  _globals['_MEMBERADDRESPONSE']._serialized_start=2630
+  _globals['_MEMBERADDRESPONSE']._serialized_end=2832
+  _globals['_MEMBERPROMOTEREQUEST']._serialized_start=2834
+  _globals['_MEMBERPROMOTEREQUEST']._serialized_end=2870
+  _globals['_MEMBERPROMOTERESPONSE']._serialized_start=2872
+  _globals['_MEMBERPROMOTERESPONSE']._serialized_end=2980
+  _globals['_MEMBERREMOVEREQUEST']._serialized_start=2982
+  _globals['_MEMBERREMOVEREQUEST']._serialized_end=3018
+  _globals['_MEMBERREMOVERESPONSE']._serialized_start=3020
+  _globals['_MEMBERREMOVERESPONSE']._serialized_end=3127
+  _globals['_MEMBERREPLACEREQUEST']._serialized_start=3129
+  _globals['_MEMBERREPLACEREQUEST']._serialized_end=3211
+  _globals['_MEMBERREPLACERESPONSE']._serialized_start=3214
+  _globals['_MEMBERREPLACERESPONSE']._serialized_end=3403
+  _globals['_CLUSTER']._serialized_start=3534
+  _globals['_CLUSTER']._serialized_end=4212
 # @@protoc_insertion_point(module_scope)

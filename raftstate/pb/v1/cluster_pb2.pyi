@@ -25,10 +25,12 @@ ROLE_LEADER: Role
 ROLE_LEARNER: Role
 
 class StatusRequest(_message.Message):
-    __slots__ = ("wait_for_leader_ms",)
+    __slots__ = ("wait_for_leader_ms", "with_peers")
     WAIT_FOR_LEADER_MS_FIELD_NUMBER: _ClassVar[int]
+    WITH_PEERS_FIELD_NUMBER: _ClassVar[int]
     wait_for_leader_ms: int
-    def __init__(self, wait_for_leader_ms: _Optional[int] = ...) -> None: ...
+    with_peers: bool
+    def __init__(self, wait_for_leader_ms: _Optional[int] = ..., with_peers: _Optional[bool] = ...) -> None: ...
 
 class Member(_message.Message):
     __slots__ = ("id", "incarnation", "name", "peer_address", "client_address", "learner", "promote")
@@ -71,7 +73,7 @@ class PeerProgress(_message.Message):
     def __init__(self, id: _Optional[int] = ..., match_index: _Optional[int] = ..., next_index: _Optional[int] = ..., state: _Optional[str] = ..., recently_active: _Optional[bool] = ..., lag_entries: _Optional[int] = ..., lag_ms: _Optional[int] = ..., round_trip_ms: _Optional[float] = ..., visibility_lag_ms: _Optional[float] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("header", "name", "version", "role", "leader_id", "commit_index", "last_log_index", "first_log_index", "durable_applied_index", "digest", "machine_version", "log_bytes", "state_bytes", "sessions", "members", "progress", "alarms", "leader_silent_ms", "keys", "compacted_revision", "leases", "watches", "incarnation", "metrics_address", "checkpoint_age_ms", "disk_free_bytes", "log_map_bytes", "state_map_bytes", "wall_clock_ms", "disk", "disk_wait_ms", "last_erase_index", "erased_index", "rebuild", "rebuild_done_bytes", "rebuild_total_bytes", "state_free_bytes", "snapshot", "snapshot_done_bytes", "snapshot_total_bytes", "scrub_age_ms", "scrub_period_ms", "stream_port", "stream_token", "heartbeat_ms", "can_wait_for_leader", "clients", "clients_max", "client_memory_used_bytes", "client_memory_bytes", "no_room", "restricted", "user", "rights")
+    __slots__ = ("header", "name", "version", "role", "leader_id", "commit_index", "last_log_index", "first_log_index", "durable_applied_index", "digest", "machine_version", "log_bytes", "state_bytes", "sessions", "members", "progress", "alarms", "leader_silent_ms", "keys", "compacted_revision", "leases", "watches", "incarnation", "metrics_address", "checkpoint_age_ms", "disk_free_bytes", "log_map_bytes", "state_map_bytes", "wall_clock_ms", "disk", "disk_wait_ms", "last_erase_index", "erased_index", "rebuild", "rebuild_done_bytes", "rebuild_total_bytes", "state_free_bytes", "snapshot", "snapshot_done_bytes", "snapshot_total_bytes", "scrub_age_ms", "scrub_period_ms", "stream_port", "stream_token", "heartbeat_ms", "can_wait_for_leader", "clients", "clients_max", "client_memory_used_bytes", "client_memory_bytes", "no_room", "restricted", "user", "rights", "peers", "election_timeout_ms", "begins_alone")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -126,6 +128,9 @@ class StatusResponse(_message.Message):
     RESTRICTED_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
     RIGHTS_FIELD_NUMBER: _ClassVar[int]
+    PEERS_FIELD_NUMBER: _ClassVar[int]
+    ELECTION_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    BEGINS_ALONE_FIELD_NUMBER: _ClassVar[int]
     header: _common_pb2.ResponseHeader
     name: str
     version: str
@@ -180,7 +185,10 @@ class StatusResponse(_message.Message):
     restricted: bool
     user: str
     rights: _containers.RepeatedCompositeFieldContainer[_users_pb2.Right]
-    def __init__(self, header: _Optional[_Union[_common_pb2.ResponseHeader, _Mapping]] = ..., name: _Optional[str] = ..., version: _Optional[str] = ..., role: _Optional[_Union[Role, str]] = ..., leader_id: _Optional[int] = ..., commit_index: _Optional[int] = ..., last_log_index: _Optional[int] = ..., first_log_index: _Optional[int] = ..., durable_applied_index: _Optional[int] = ..., digest: _Optional[int] = ..., machine_version: _Optional[int] = ..., log_bytes: _Optional[int] = ..., state_bytes: _Optional[int] = ..., sessions: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., progress: _Optional[_Iterable[_Union[PeerProgress, _Mapping]]] = ..., alarms: _Optional[_Iterable[str]] = ..., leader_silent_ms: _Optional[int] = ..., keys: _Optional[int] = ..., compacted_revision: _Optional[int] = ..., leases: _Optional[int] = ..., watches: _Optional[int] = ..., incarnation: _Optional[int] = ..., metrics_address: _Optional[str] = ..., checkpoint_age_ms: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., log_map_bytes: _Optional[int] = ..., state_map_bytes: _Optional[int] = ..., wall_clock_ms: _Optional[int] = ..., disk: _Optional[str] = ..., disk_wait_ms: _Optional[int] = ..., last_erase_index: _Optional[int] = ..., erased_index: _Optional[int] = ..., rebuild: _Optional[str] = ..., rebuild_done_bytes: _Optional[int] = ..., rebuild_total_bytes: _Optional[int] = ..., state_free_bytes: _Optional[int] = ..., snapshot: _Optional[str] = ..., snapshot_done_bytes: _Optional[int] = ..., snapshot_total_bytes: _Optional[int] = ..., scrub_age_ms: _Optional[int] = ..., scrub_period_ms: _Optional[int] = ..., stream_port: _Optional[int] = ..., stream_token: _Optional[int] = ..., heartbeat_ms: _Optional[int] = ..., can_wait_for_leader: _Optional[bool] = ..., clients: _Optional[int] = ..., clients_max: _Optional[int] = ..., client_memory_used_bytes: _Optional[int] = ..., client_memory_bytes: _Optional[int] = ..., no_room: _Optional[bool] = ..., restricted: _Optional[bool] = ..., user: _Optional[str] = ..., rights: _Optional[_Iterable[_Union[_users_pb2.Right, _Mapping]]] = ...) -> None: ...
+    peers: _containers.RepeatedCompositeFieldContainer[StatusResponse]
+    election_timeout_ms: int
+    begins_alone: bool
+    def __init__(self, header: _Optional[_Union[_common_pb2.ResponseHeader, _Mapping]] = ..., name: _Optional[str] = ..., version: _Optional[str] = ..., role: _Optional[_Union[Role, str]] = ..., leader_id: _Optional[int] = ..., commit_index: _Optional[int] = ..., last_log_index: _Optional[int] = ..., first_log_index: _Optional[int] = ..., durable_applied_index: _Optional[int] = ..., digest: _Optional[int] = ..., machine_version: _Optional[int] = ..., log_bytes: _Optional[int] = ..., state_bytes: _Optional[int] = ..., sessions: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., progress: _Optional[_Iterable[_Union[PeerProgress, _Mapping]]] = ..., alarms: _Optional[_Iterable[str]] = ..., leader_silent_ms: _Optional[int] = ..., keys: _Optional[int] = ..., compacted_revision: _Optional[int] = ..., leases: _Optional[int] = ..., watches: _Optional[int] = ..., incarnation: _Optional[int] = ..., metrics_address: _Optional[str] = ..., checkpoint_age_ms: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., log_map_bytes: _Optional[int] = ..., state_map_bytes: _Optional[int] = ..., wall_clock_ms: _Optional[int] = ..., disk: _Optional[str] = ..., disk_wait_ms: _Optional[int] = ..., last_erase_index: _Optional[int] = ..., erased_index: _Optional[int] = ..., rebuild: _Optional[str] = ..., rebuild_done_bytes: _Optional[int] = ..., rebuild_total_bytes: _Optional[int] = ..., state_free_bytes: _Optional[int] = ..., snapshot: _Optional[str] = ..., snapshot_done_bytes: _Optional[int] = ..., snapshot_total_bytes: _Optional[int] = ..., scrub_age_ms: _Optional[int] = ..., scrub_period_ms: _Optional[int] = ..., stream_port: _Optional[int] = ..., stream_token: _Optional[int] = ..., heartbeat_ms: _Optional[int] = ..., can_wait_for_leader: _Optional[bool] = ..., clients: _Optional[int] = ..., clients_max: _Optional[int] = ..., client_memory_used_bytes: _Optional[int] = ..., client_memory_bytes: _Optional[int] = ..., no_room: _Optional[bool] = ..., restricted: _Optional[bool] = ..., user: _Optional[str] = ..., rights: _Optional[_Iterable[_Union[_users_pb2.Right, _Mapping]]] = ..., peers: _Optional[_Iterable[_Union[StatusResponse, _Mapping]]] = ..., election_timeout_ms: _Optional[int] = ..., begins_alone: _Optional[bool] = ...) -> None: ...
 
 class DefragmentRequest(_message.Message):
     __slots__ = ()

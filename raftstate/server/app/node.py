@@ -325,6 +325,7 @@ class Node(DriverPart):
             eraser=self._eraser,
             snapshot_disk=self._snapshot_disk,
             sleep_s=self._pacer.sleep_s,
+            begins_alone=self._settings.begins_alone,
             name=self._settings.name,
             version=VERSION,
         )

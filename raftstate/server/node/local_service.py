@@ -40,6 +40,7 @@ from raftstate.server.node.consensus.freshness import Confirmed, Freshness
 from raftstate.server.node.consensus.handover import Handover
 from raftstate.server.node.consensus.status import consensus_status, peer_progress
 from raftstate.server.node.members.membership import Membership
+from raftstate.server.node.members.peer_status import PeerStatus
 from raftstate.server.node.peers.messages import (
     Executed,
     MemberRequest,
@@ -95,6 +96,7 @@ class LocalService(DriverPart):
     snapshot_disk: StateSnapshots
     name: str
     version: str
+    begins_alone: bool = False
     before_read: Callable[[], None] = lambda: None
     sleep_s: Callable[[float], float] = lambda _: 0.0
     """See `Pacer.sleep_s`."""
@@ -140,6 +142,7 @@ class LocalService(DriverPart):
         self._members: tuple[Member, ...] = ()
         self._members_checksum = 0
         self._handover = Handover(self.driver, self.name, self._error)
+        self.peer_status = PeerStatus(self.driver)
         self.driver.add(self)
         self.health_changed()  # the state may have been found wrong before
 
@@ -505,6 +508,8 @@ class LocalService(DriverPart):
             stream_port=self.stream_port,
             stream_token=self.stream_token,
             heartbeat_ms=self.timing.heartbeat_ms,
+            election_timeout_ms=self.timing.election_timeout_ms,
+            begins_alone=self.begins_alone,
         )
         status.MergeFrom(consensus_status(self.driver))
         status.MergeFrom(self.client_figures())

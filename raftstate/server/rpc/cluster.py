@@ -6,6 +6,7 @@ import asyncio
 
 from raftstate.pb.v1 import cluster_pb2, common_pb2
 from raftstate.server.machine.types import Member
+from raftstate.server.machine.users import Rights
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.members.change_rules import check_request
 from raftstate.server.node.peers.messages import (
@@ -26,16 +27,32 @@ _NEEDED_BY_CLIENTS = frozenset(
     {
         *("header", "name", "version", "role", "leader_id", "leader_silent_ms", "machine_version"),
         *("last_log_index", "compacted_revision", "members", "wall_clock_ms", "stream_port", "stream_token"),
-        *("heartbeat_ms", "can_wait_for_leader", "no_room"),
+        *("heartbeat_ms", "can_wait_for_leader", "no_room", "peers"),
     }
 )
 _OPERATOR_FIELDS = sorted(set(cluster_pb2.StatusResponse.DESCRIPTOR.fields_by_name) - _NEEDED_BY_CLIENTS)
 """Status fields for operators only. They show how much other users store, and how well the nodes work."""
 
+PEERS_S = 1.0
+"""How long a status waits for those of the other members."""
 LEADER_POLL_S = 0.01
 """How often one task looks for a leader, while status calls wait for one."""
 HELD_A_TURN = 32
 """A turn of the loop answers this many of those calls, so that a new leader's heartbeats get in between."""
+
+
+def _apply_rights(message: cluster_pb2.StatusResponse, rights: Rights) -> None:
+    """Name the caller's rights in a status, and leave out the fields that they don't allow."""
+    if not rights.operations:
+        for field in _OPERATOR_FIELDS:
+            message.ClearField(field)
+        message.restricted = True
+    message.user = rights.user
+    for action, keys in rights.keys.items():
+        for prefix in keys.prefixes:
+            message.rights.add(action=action, prefix=prefix)
+    for operation in sorted(rights.operations):
+        message.rights.add(action=operation)
 
 
 class ClusterHandlers:
@@ -47,6 +64,7 @@ class ClusterHandlers:
         self._held = 0
         self._shared: cluster_pb2.StatusResponse | None = None
         self._pace = Pace(HELD_A_TURN)
+        service.peer_status.own_status = lambda: self._shared_status().SerializeToString()
 
     async def status(
         self, request: cluster_pb2.StatusRequest, timeout_s: float
@@ -58,18 +76,12 @@ class ClusterHandlers:
         message = cluster_pb2.StatusResponse(can_wait_for_leader=True, no_room=not caller.is_admitted)
         message.MergeFrom(self._present_status() if caller.is_program else self._shared_status())
         rights = await caller.rights(max_age_ms=None)
-        if rights is None:
-            return message
-        if not rights.operations:
-            for field in _OPERATOR_FIELDS:
-                message.ClearField(field)
-            message.restricted = True
-        message.user = rights.user
-        for action, keys in rights.keys.items():
-            for prefix in keys.prefixes:
-                message.rights.add(action=action, prefix=prefix)
-        for operation in sorted(rights.operations):
-            message.rights.add(action=operation)
+        if request.with_peers:
+            answers = await self._service.peer_status.ask_all(min(PEERS_S, timeout_s / 2))
+            message.peers.extend(map(cluster_pb2.StatusResponse.FromString, answers))
+        if rights is not None:
+            for each in (message, *message.peers[:]):
+                _apply_rights(each, rights)
         return message
 
     def _present_status(self) -> cluster_pb2.StatusResponse:

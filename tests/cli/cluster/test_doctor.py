@@ -201,6 +201,30 @@ def test_one_node_is_told_how_to_grow_also_from_a_folder() -> None:
     assert "raftstate serve --data" in finding.advice
 
 
+def test_nodes_with_other_timings_or_without_protection_get_a_warning() -> None:
+    first = node(1, election_timeout_ms=400, begins_alone=True)
+    findings = judged(first, node(2, election_timeout_ms=900), node(3)).values()
+    assert [each.found for each in findings if each.verdict is not OK] == [
+        "the nodes differ: n1 400, n2 900",
+        "a lost disk could make n1 begin a second cluster",
+    ]
+    assert FAILED not in {each.verdict for each in findings}
+    assert "require_data" not in judged(node(1, members=MEMBERS[:1], begins_alone=True))
+
+
+@pytest.mark.parametrize(("lag_ms", "verdict"), [(0.0, OK), (None, FAILED)])
+def test_a_node_counts_as_up_if_the_leader_hears_it(lag_ms: float | None, verdict: Verdict) -> None:
+    peer = PeerProgress(
+        id=3,
+        match_index=100,
+        next_index=101,
+        state="replicate",
+        recently_active=True,
+        visibility_lag_ms=lag_ms,
+    )
+    assert judged(node(1, progress=(peer,)), node(2))["members"].verdict is verdict
+
+
 def test_a_healthy_cluster() -> None:
     findings = judged(node(1), node(2), node(3))
     assert {finding.verdict for finding in findings.values()} == {OK}

@@ -12,7 +12,7 @@ from raftstate import AsyncClient, DeadlineError, IndefiniteError, NoLeaderError
 from raftstate.client.batching.shared_reads import SharedReads
 from raftstate.client.connection import backoff
 from raftstate.client.connection.errors import RpcFailure, StatusCode, explain_proxy, not_applied
-from raftstate.client.connection.methods import READ, WATCH
+from raftstate.client.connection.methods import PUT, READ, WATCH
 from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
 from tests.client.connection.virtual import ADDRESSES, N1, N2, N3, Nodes, Stream, now_s, virtual_loop
 
@@ -29,10 +29,16 @@ class Balancer:
         self.nodes, self.by_call, self.connections, self.last_stream = Nodes(), by_call, 1, None
         draw = random.Random(seed)
         self.choices = iter(lambda: draw.choice(ADDRESSES), None) if seed else itertools.cycle((N2, N3, N1))
-        self.connected = next(self.choices)
+        self.connected, self.dead = next(self.choices), None
 
     def node(self):
+        while not self.by_call and self.connected == self.dead:  # gRPC connects again by itself
+            self.connected = next(self.choices)
         return next(self.choices) if self.by_call else self.connected
+
+    def require_alive(self, node):
+        if node == self.dead:
+            raise RpcFailure(BALANCER, StatusCode.UNAVAILABLE, "a proxy answered HTTP 502", None)
 
     def reconnect(self, address):
         self.connections += 1
@@ -43,15 +49,22 @@ class Balancer:
         if address != BALANCER:
             await asyncio.sleep(timeout_s)
             raise RpcFailure(address, StatusCode.DEADLINE_EXCEEDED, "no answer", None)
+        self.require_alive(node := self.node())
+        if method is PUT:
+            error = not_applied(common_pb2.ERROR_CODE_INVALID, "no key")
+            raise RpcFailure(address, StatusCode.INVALID_ARGUMENT, error.message, error)
         try:
-            return await self.nodes.unary(self.node(), method, request, timeout_s, silent_s)
+            return await self.nodes.unary(node, method, request, timeout_s, silent_s)
         except RpcFailure as failure:
             raise RpcFailure(address, failure.status, failure.text, None) from None
 
     def stream(self, address, method):
         node = self.last_stream = self.node()
         stream = self.nodes.stream(node, method)
-        return stream if method is WATCH else (Reads if method is READ else Writes)(self.nodes, node)
+        if method is not WATCH:
+            stream = (Reads if method is READ else Writes)(self.nodes, node)
+            stream.require_alive = self.require_alive
+        return stream
 
     async def close(self):
         pass
@@ -60,6 +73,7 @@ class Balancer:
 class Batches(Stream):
     async def read(self):
         batch = await self.requests.get()
+        self.require_alive(self.address)
         has_leader = self.nodes.leader_id(self.address)
         await asyncio.sleep(self.nodes.delay_s[self.address] + (0 if has_leader else 0.5))
         return self.reply(batch, self.nodes.header(self.address), {} if has_leader else {"error": NO_LEADER})
@@ -172,6 +186,19 @@ def test_slow_nodes_get_no_more_connections_and_streams_once_that_is_known(run, 
                 for _ in range(count):
                     await put(store, timeout=60)
             assert (balancer.connections, len(balancer.nodes.streams)) == before
+
+    run(scenario)
+
+
+@each_balancer
+@pytest.mark.parametrize("size_bytes", [1, 100_000])
+def test_attempts_do_not_keep_step_with_the_turns_of_a_dead_node(run, size_bytes):
+    async def scenario(balancer, store):
+        for dead in ADDRESSES * 2:
+            balancer.dead = dead
+            await store.put("k", bytes(size_bytes))
+            await get(store)
+        assert now_s() < 10
 
     run(scenario)
 

@@ -91,7 +91,8 @@ class Reason(IntEnum):
 class Welcome(msgspec.Struct, array_like=True, frozen=True):
     """The answer to a Hello. `refusal`: why the caller is refused, as readable text; empty: it is admitted.
     `machine_version`: as in Hello. `reason`: one of `Reason`, if refused. `incarnation`: the caller's, as
-    known to the sender; 0: unknown. `birth`: as in Hello.
+    known to the sender; 0: unknown. `birth`: as in Hello. `tells_status`: the sender knows `StatusRequest`.
+    Older releases close the connection if they get one.
     """
 
     refusal: str = ""
@@ -99,6 +100,7 @@ class Welcome(msgspec.Struct, array_like=True, frozen=True):
     reason: Uint = Reason.OTHER
     incarnation: Uint = 0
     birth: Birth | None = None
+    tells_status: bool = False
 
 
 _TYPES: dict[int, type] = {
@@ -126,6 +128,8 @@ _TYPES: dict[int, type] = {
     42: messages.RepairOffer,
     43: messages.RepairPull,
     44: messages.RepairChunk,
+    50: messages.StatusRequest,
+    51: messages.StatusReply,
 }
 """The type of a frame's body, by its kind. The kinds are on the wire, so never reuse one."""
 _KINDS = {type_: kind for kind, type_ in _TYPES.items()}

@@ -54,6 +54,8 @@ from raftstate.server.node.peers.messages import (
     SnapshotOffer,
     SnapshotPull,
     SnapshotWithdrawn,
+    StatusReply,
+    StatusRequest,
 )
 from raftstate.server.raft.types import Message, MessageType
 
@@ -93,6 +95,8 @@ _URGENT = (
     RepairRequest,
     RepairOffer,
     RepairPull,
+    StatusRequest,
+    StatusReply,
 )
 """Small messages besides the core's that somebody waits for."""
 
@@ -177,6 +181,7 @@ class PeerLinks:
         self._events = events
         self._random = random.Random(seed)
         self._outbound: dict[tuple[int, Channel], asyncio.Transport] = {}
+        self._tells_status: dict[tuple[int, Channel], bool] = {}
         self._inbound: set[_Inbound] = set()
         self._dialers: dict[tuple[int, Channel], asyncio.Task[None]] = {}
         self._server: asyncio.Server | Acceptor | None = None
@@ -252,6 +257,8 @@ class PeerLinks:
         """Send a message. False: it was certainly not sent."""
         urgent = body.type not in _BULK if isinstance(body, Message) else isinstance(body, _URGENT)
         channel = Channel.CONTROL if urgent else Channel.BULK
+        if type(body) is StatusRequest and not self._tells_status.get((to, channel)):
+            return False
         transport = self._outbound.get((to, channel))
         traffic = self.traffic[to]
         # After a connection is lost, its transport remains here until the connecting task runs. uvloop's
@@ -352,6 +359,7 @@ class PeerLinks:
             raise _RefusedError(welcome)
         _set_user_timeout(transport, int(UNACKNOWLEDGED_MS_MAX * local.stretch))
         self._outbound[peer, channel] = transport
+        self._tells_status[peer, channel] = welcome.tells_status
         try:
             self._events.met(peer, welcome.machine_version)
             await outbound.lost
@@ -546,7 +554,7 @@ class _Inbound(asyncio.Protocol):
         links = self._links
         welcome = links._events.admit(body)
         welcome = msgspec.structs.replace(
-            welcome, machine_version=links._local.machine_version, birth=links.birth
+            welcome, machine_version=links._local.machine_version, birth=links.birth, tells_status=True
         )
         self._transport.write(encode(welcome))
         if welcome.refusal:

@@ -389,6 +389,20 @@ class RepairChunk(msgspec.Struct, array_like=True, frozen=True, tag=44):
     data: bytes
 
 
+class StatusRequest(msgspec.Struct, array_like=True, frozen=True, tag=50):
+    """Asks for the receiver's status, on behalf of a client. `knows_users`: as in `TransferLeader`."""
+
+    id: Uint
+    knows_users: bool
+
+
+class StatusReply(msgspec.Struct, array_like=True, frozen=True, tag=51):
+    """The answer to the request with that id: a `StatusResponse` of the gRPC contract."""
+
+    id: Uint
+    status: bytes
+
+
 PeerBody = (
     Message
     | Forward
@@ -412,4 +426,6 @@ PeerBody = (
     | RepairOffer
     | RepairPull
     | RepairChunk
+    | StatusRequest
+    | StatusReply
 )

@@ -41,6 +41,8 @@ from raftstate.server.node.peers.messages import (
     RepairPull,
     RepairRequest,
     ReplaceMember,
+    StatusReply,
+    StatusRequest,
     TransferLeader,
     UpdateMember,
 )
@@ -72,6 +74,8 @@ BODIES = [
     ChangeMembersReply(1, changed=MembersChanged(9, [Member(4, 1, "n4", "h:2", "h:1")], [4], already=True)),
     ChangeMembersReply(2, rejected=Rejected(Fault(Code.NO_LEADER, "nobody"), applied_never=True)),
     Announce("h:2", "h:1"),
+    StatusRequest(7, knows_users=True),
+    StatusReply(7, b"status"),
     Digests(2**63 - 1, [(64, 2**64 - 1), (70, 0)]),
     RepairRequest(9, 100),
     RepairOffer(9),
@@ -173,5 +177,5 @@ def test_a_welcome_with_more_or_fewer_fields_can_be_decoded() -> None:
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(told), type=Earlier) == Earlier("it was replaced", 3)
     before = msgspec.msgpack.encode(Earlier("no", 2))
     assert msgspec.msgpack.decode(before, type=Welcome) == Welcome("no", 2, Reason.OTHER, 0)
-    later = msgspec.msgpack.encode(["no", 9, 77, 1, None, "more"])
+    later = msgspec.msgpack.encode(["no", 9, 77, 1, None, True, "more"])
     assert msgspec.msgpack.decode(later, type=Welcome).reason == 77

@@ -10,14 +10,16 @@ import contextlib
 import socket
 from collections.abc import AsyncIterator, Callable
 
+import msgspec
 import pytest
 import uvloop
 
 from raftstate.errors import ListenError
 from raftstate.server.node.peers import links
+from raftstate.server.node.peers import links as links_module
 from raftstate.server.node.peers.frames import Channel, FrameReader, Hello, Reason, Welcome, encode
 from raftstate.server.node.peers.links import LinkEvents, LocalPeer, PeerLinks
-from raftstate.server.node.peers.messages import LeaseStamp, PeerBody, TransferLeader
+from raftstate.server.node.peers.messages import LeaseStamp, PeerBody, StatusRequest, TransferLeader
 from raftstate.server.raft.types import Entry, Message, MessageType
 from raftstate.supervisor import free_ports
 from tests.support.waiting import until_async
@@ -126,7 +128,7 @@ async def refusal_of(port: int, hello: bytes) -> tuple[object, bytes]:
 
 async def test_a_peer_of_another_cluster_is_told_why_it_is_refused(pair: tuple[Links, Links, int]) -> None:
     answer, _ = await refusal_of(pair[2], encode(Hello(78, 1, 1, 2, Channel.BULK)))
-    assert answer == Welcome("this is cluster 77, not 78", machine_version=12)
+    assert answer == Welcome("this is cluster 77, not 78", machine_version=12, tells_status=True)
 
 
 @pytest.mark.parametrize(
@@ -156,7 +158,7 @@ async def test_garbage_after_a_good_hello_closes_that_connection_only(pair: tupl
     answer, _ = await refusal_of(
         port, encode(Hello(CLUSTER, 3, 1, 2, Channel.BULK)) + b"RS\x02" + b"\x00" * 13
     )
-    assert answer == Welcome(machine_version=12)
+    assert answer == Welcome(machine_version=12, tells_status=True)
     assert one.links.send(2, TransferLeader(2))
     await two.until(lambda: len(two.bodies) == 1)
 
@@ -225,7 +227,7 @@ async def test_a_peer_that_sends_no_machine_version_counts_as_version_1(
     before = encode(Hello(CLUSTER, 3, 1, 2, Channel.CONTROL))
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(before)
-    assert await reader.read(4096) == encode(Welcome("", 12))
+    assert await reader.read(4096) == encode(Welcome("", 12, tells_status=True))
     assert two.met[2:] == [(3, 1)]
     writer.close()
     await writer.wait_closed()
@@ -347,7 +349,9 @@ async def test_a_replaced_peer_is_disconnected_with_the_reason_and_its_messages_
     await one.until(lambda: len(one.refusals) > 0)
     assert one.refusals[0] == (
         2,
-        Welcome("it was replaced", machine_version=12, reason=Reason.REPLACED, incarnation=2),
+        Welcome(
+            "it was replaced", machine_version=12, reason=Reason.REPLACED, incarnation=2, tells_status=True
+        ),
     )
     assert two.bodies == []
     assert one.links.send(2, TransferLeader(2)) is False
@@ -411,3 +415,22 @@ def test_a_connection_that_arrives_while_the_links_close_is_closed(turns: int) -
                         pass  # the links may have sent a Welcome first
 
     uvloop.run(scenario())
+
+
+@pytest.fixture(params=[False, True])
+def is_old(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
+    def encode_as_released(body: object) -> bytes:
+        return encode(
+            msgspec.structs.replace(body, tells_status=False) if isinstance(body, Welcome) else body
+        )
+
+    if request.param:
+        monkeypatch.setattr(links_module, "encode", encode_as_released)
+    return request.param
+
+
+async def test_an_older_peer_is_not_asked_for_its_status(
+    is_old: bool, pair: tuple[Links, Links, int]
+) -> None:
+    await connected(pair[0], 2)
+    assert pair[0].links.send(2, StatusRequest(1, knows_users=False)) is not is_old
