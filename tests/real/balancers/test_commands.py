@@ -25,7 +25,7 @@ WITH_KEYS = (
     "keys init --move",
     "keys add eve",
     "keys list",
-    "keys rotate",
+    "keys rotate --to tests",
     "keys rewrite",
     "keys forget eve --yes --wait",
 )
