@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections.abc import Sequence
 from typing import Annotated
@@ -12,11 +13,13 @@ import typer
 from raftstate.cli._shared.common import megabytes, print_json, print_text, raw_argument
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client, MemberErase, NodeStatus
-from raftstate.client.connection.engine import POSTGRES, engine_of
+from raftstate.client.connection.engine import POSTGRES, engine_of, require_history
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 
 _POLL_S = 0.5
 """How often to ask the nodes for their progress."""
+_UNUSED_PREFIX = "raftstate/erase/"
+"""An erase needs a key. --history names a random one with this prefix, so that it deletes no data."""
 
 
 def erase(
@@ -25,6 +28,7 @@ def erase(
     wait: bool = False,
     keep_other_history: bool = False,
     progress: Annotated[int | None, typer.Option(min=1, metavar="INDEX", show_default=False)] = None,
+    history: bool = False,
 ) -> None:
     """Delete KEY and its history for good, from every file of every member.
 
@@ -47,9 +51,11 @@ def erase(
         wait: Wait until every member has rewritten its files.
         keep_other_history: Erase only the values of KEY. Its name stays until the history is compacted.
         progress: Show the progress of the erase with this index.
+        history: Instead of KEY: erase the old and deleted values of all keys, and keep the current ones. It
+            needs the rights `erase` and `rw raftstate/erase/`, and is not for etcd.
     """
-    if (key is None) == (progress is None):
-        raise InvalidArgumentError("give KEY or --progress INDEX", field="key")
+    if [key is not None, progress is not None, history].count(True) != 1:
+        raise InvalidArgumentError("give one of KEY, --history and --progress INDEX", field="key")
     if keep_other_history and key is None:
         raise InvalidArgumentError("--keep-other-history needs KEY", field="key")
     with options.client() as client:
@@ -58,6 +64,9 @@ def erase(
                 "PostgreSQL keeps erased values in its WAL, backups and free pages; leave out --wait",
                 field="wait",
             )
+        if history:
+            require_history(client.endpoints, "can erase their history; use `etcdctl compact` and `defrag`")
+            key = _UNUSED_PREFIX + secrets.token_hex(16)
         if key is None:
             assert progress is not None
             index, fields = progress, {"index": progress}
@@ -65,7 +74,7 @@ def erase(
             result = client.erase(raw_argument(key), keep_other_history=keep_other_history)
             index, fields = result.index, msgspec.to_builtins(result)
             if not options.json:
-                note = "" if result.deleted else " (the key did not exist)"
+                note = "" if result.deleted or history else " (the key did not exist)"
                 print_text(f"erased up to revision {result.revision}, index {index}{note}")
             if not wait:
                 if options.json:

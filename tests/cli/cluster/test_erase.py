@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
+from raftstate._connect import connect
 from raftstate.cli.cluster import erase
 from raftstate.client import MemberErase, MemberStatus, NodeStatus
 from raftstate.errors import FailedPreconditionError, RaftstateError
@@ -32,6 +34,31 @@ def test_an_erase_keeps_the_history_of_others_only_if_asked(run: Run, client: Fa
     assert (run("erase", "k")[0], client.kept_other_history) == (0, False)
     assert (run("erase", "k", "--keep-other-history")[0], client.kept_other_history) == (0, True)
     assert "needs KEY" in run("erase", "--progress", "5", "--keep-other-history")[2]
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("scheme", ["embedded:", pytest.param("sqlite:///", marks=pytest.mark.slow)])
+def test_history_leaves_the_files_and_current_values_stay(run: Run, tmp_path: Path, scheme: str) -> None:
+    def has_secret() -> bool:
+        return any(b"old secret" in path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+
+    with connect(url := f"{scheme}{tmp_path}/store") as store:
+        store.put_many([("changed", b"old secret"), ("deleted", b"old secret")])
+        store.put("changed", b"new")
+        store.delete("deleted")
+        before = list(store.scan())
+    assert has_secret()
+    erased = run("erase", "--history", "--wait", "--url", url)
+    assert (erased.code, erased.err, b"did not exist" in erased.out) == (0, "", False)
+    assert not has_secret()
+    with connect(url) as store:
+        assert list(store.scan()) == before
+
+
+def test_history_is_refused_on_an_etcd_which_would_keep_it(run: Run, client: FakeClient) -> None:
+    client.endpoints = ["etcd://127.0.0.1:1"]
+    refused = run("erase", "--history")
+    assert (refused.code, refused.out, "etcdctl compact" in refused.err) == (1, b"", True)
 
 
 def test_progress_prints_one_line_per_member_and_fails_until_all_are_done(
@@ -66,10 +93,12 @@ def test_wait_prints_changes_until_all_members_are_done(
     ]
 
 
-@pytest.mark.parametrize("arguments", [(), ("k", "--progress", "5")])
+@pytest.mark.parametrize(
+    "arguments", [(), ("k", "--progress", "5"), ("k", "--history"), ("--history", "--progress", "5")]
+)
 def test_either_a_key_or_an_index_is_needed(run: Run, client: FakeClient, arguments: tuple[str, ...]) -> None:
     code, _, err = run("erase", *arguments)
-    assert (code, err) == (2, "raftstate: give KEY or --progress INDEX\n")
+    assert (code, err) == (2, "raftstate: give one of KEY, --history and --progress INDEX\n")
 
 
 def nodes(*, down: int = 0) -> list[NodeStatus]:
