@@ -9,6 +9,8 @@ These commits brought new formats:
     80b79b49    2                   5                  1
     964cd558    3                   6                  2
 
+Only a backup with --with-users has backup format 3. The folder `backups` has one.
+
 Each release has a folder here, named after its commit. So have two commits between releases:
 
     folder      released    has the formats of

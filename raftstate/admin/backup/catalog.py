@@ -106,12 +106,14 @@ class Catalog:
     Attributes:
         skipped: why the last call of `chains` skipped a chain, by the chain's folder.
         doubts: that call's warnings about folders without a list. Each is an unfinished copy, or has lost it.
+        has_chain: whether that call found a chain, or one was saved since. None: there was no call yet.
     """
 
     def __init__(self, files: Files, warn: Callable[[str], None] | None = None) -> None:
         self.files = files
         self.skipped: dict[str, str] = {}
         self.doubts: list[str] = []
+        self.has_chain: bool | None = None
         self._warn = warn
         self._warned: set[str] = set()
 
@@ -284,6 +286,7 @@ class Catalog:
             if self._warn is not None and folder not in self._warned:
                 self._warned.add(folder)
                 self._warn(message)
+        self.has_chain = bool(found)
         return sorted(found, key=attrgetter("last"))
 
     def _judge_unlisted(self, listing: list[str], chains: list[Chain]) -> tuple[dict[str, str], list[str]]:
@@ -351,6 +354,7 @@ class Catalog:
     def save(self, chain: Chain) -> None:
         """Write the list of a chain's parts. From then on, the chain can be restored."""
         self.files.write(chain.file("chain"), seal(chain))
+        self.has_chain = True
 
     def save_begun(self, chain: Chain) -> None:
         """Write the list of the parts that an unfinished copy has so far."""

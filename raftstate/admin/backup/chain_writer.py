@@ -14,6 +14,7 @@ from raftstate.admin.backup.base_reader import BaseReader
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.key_file_writer import KeyFileWriter
 from raftstate.admin.backup.layout import (
+    FORMAT_WITH_USERS,
     Chain,
     Mark,
     Part,
@@ -26,6 +27,7 @@ from raftstate.admin.backup.part_writer import PartWriter
 from raftstate.admin.backup.pending import PendingChanges, memory_bytes
 from raftstate.admin.backup.proof import Marks, count_keys
 from raftstate.admin.backup.times import Times
+from raftstate.admin.backup.users import read_users
 from raftstate.client import AsyncClient, AsyncLock
 from raftstate.errors import (
     DataLossError,
@@ -69,6 +71,7 @@ class ChainWriter:
     _place: PlaceNote
     _warn: Callable[[str], None]
     _progress: Callable[[Progress], None]
+    saves_users: bool
     _is_provisional: bool = False
 
     def __post_init__(self) -> None:
@@ -88,13 +91,25 @@ class ChainWriter:
         await to_thread(self._catalog.confirm, self._place)
         await self.marks.confirm()
 
-    async def save(self, chain: Chain) -> None:
-        """Write a chain's list. Raises if the place or its lock is lost."""
+    async def _with_users(self, chain: Chain) -> Chain:
+        if not self.saves_users:
+            return chain
+        return replace(chain, format_version=FORMAT_WITH_USERS, users=await read_users(self._client))
+
+    async def update_users(self, chain: Chain) -> Chain:
+        """Call `save` if users or roles have changed since the chain was saved."""
+        return chain if await self._with_users(chain) == chain else await self.save(chain)
+
+    async def save(self, chain: Chain) -> Chain:
+        """Write a chain's list, and return it as written. Raises if the place or its lock is lost."""
+        chain = await self._with_users(chain)
         await self._confirm()
         await run_to_end(self._catalog.save_begun if self._is_provisional else self._catalog.save, chain)
+        return chain
 
     async def save_begun(self, chain: Chain) -> None:
         """Write the list of an unfinished copy. Raises as `save`."""
+        chain = await self._with_users(chain)
         await self._confirm()
         await run_to_end(self._catalog.save_begun, chain)
 
@@ -184,9 +199,7 @@ class ChainWriter:
                 f"the full copy had {copied:,} keys, and the store counts {chain.base_keys:,}, so the copy"
                 " was dropped. If that happens again, the store is damaged: restore the last backup"
             )
-        chain = replace(chain, base_keys=copied)
-        await self.save(chain)
-        return chain
+        return await self.save(replace(chain, base_keys=copied))
 
     # ---- changes
 
@@ -248,6 +261,6 @@ class ChainWriter:
         part = Part(records, ttls, moments)
         note = await self._parts.store(chain, changes_name(last, chain.writer), part, first, last, time_ms)
         stored = self.keys.stamp(replace(chain, changes=(*kept, note), mark=mark, added_keys=added_keys))
-        await self.save(stored)
+        stored = await self.save(stored)
         await self.remove([chain.path(part) for part in chain.changes[len(kept) :]])
         return stored

@@ -100,7 +100,8 @@ class KeyFileWriter:
         """Return a chain that needs the present file. Releases that know no key file refuse such a chain."""
         if not self._revision:
             return chain
-        return msgspec.structs.replace(chain, format_version=FORMAT_WITH_KEYS, keys_revision=self._revision)
+        version = max(chain.format_version, FORMAT_WITH_KEYS)
+        return msgspec.structs.replace(chain, format_version=version, keys_revision=self._revision)
 
     def are_in_parts_of(self, chain: Chain) -> bool:
         """Return whether a release that knows no key file has copied keys into a chain, like other rows."""

@@ -34,8 +34,10 @@ import msgspec
 from raftstate._util.compression import zstd
 from raftstate.errors import DataLossError, FailedPreconditionError
 
-FORMAT_VERSION = 2
+FORMAT_VERSION = 3
 """The newest format that this version of raftstate knows."""
+FORMAT_WITH_USERS = 3
+"""The format of a chain with users. Earlier releases would restore its data into an open cluster."""
 FORMAT_WITH_KEYS = 2
 """The format of a chain that needs the key file. Earlier releases would restore its data without the keys."""
 _FIRST_FORMAT = 1
@@ -126,6 +128,27 @@ class PartNote(msgspec.Struct, frozen=True, kw_only=True):
     last_key: str = ""
 
 
+class SavedRight(msgspec.Struct, frozen=True):
+    """One right of a role."""
+
+    action: str
+    prefix: bytes
+
+
+class SavedUser(msgspec.Struct, frozen=True):
+    """The names of a user's roles, and the SHA-256 of each valid token, newest first."""
+
+    roles: list[str]
+    token_hashes: list[bytes]
+
+
+class SavedUsers(msgspec.Struct, frozen=True):
+    """The users and roles of a closed cluster, by their names."""
+
+    users: dict[str, SavedUser]
+    roles: dict[str, list[SavedRight]]
+
+
 class Chain(msgspec.Struct, frozen=True, kw_only=True):
     """A full copy of the store, the base, and the changes after it.
 
@@ -142,6 +165,7 @@ class Chain(msgspec.Struct, frozen=True, kw_only=True):
             earlier release wrote this list, and dropped the fields that it doesn't know.
         base_keys: the store's own count of the keys that the base must have.
         added_keys: how many more keys the changes create than they delete.
+        users: the users and roles when this list was written; see `users`. None: the place keeps none.
     """
 
     format_version: int = _FIRST_FORMAT
@@ -156,6 +180,7 @@ class Chain(msgspec.Struct, frozen=True, kw_only=True):
     mark: Mark | None = None
     base_keys: int = 0
     added_keys: int = 0
+    users: SavedUsers | None = None
 
     @property
     def folder(self) -> str:

@@ -17,7 +17,8 @@ import msgspec
 
 from raftstate.admin.backup.catalog import PLACE_LOST, Catalog, MissingPartError
 from raftstate.admin.backup.key_file import KeyFile, check_key_file, read_key_file
-from raftstate.admin.backup.layout import BackupRecord, Chain, Moment, Part, PartNote
+from raftstate.admin.backup.layout import BackupRecord, Chain, Moment, Part, PartNote, SavedUsers
+from raftstate.admin.backup.users import newest_users
 from raftstate.errors import DataLossError, OutOfRangeError
 from raftstate.protocol.wrapped_keys import PREFIX
 
@@ -29,12 +30,14 @@ class Selection:
     `time_ms`: a time at which that revision existed. None: the user asked for a revision, not a time.
     `keys`: the place's key file, which has the current encryption keys. It is emptied if all of them were
     created after the revision. None: there is no key file.
+    `users`: the place's newest users and roles. None: it keeps none.
     """
 
     chain: Chain
     revision: int
     time_ms: int | None = None
     keys: KeyFile | None = None
+    users: SavedUsers | None = None
 
     @property
     def parts(self) -> tuple[PartNote, ...]:
@@ -66,7 +69,7 @@ def select(
     if keys is not None and all(record.create_revision > found.revision for record in keys.records):
         # The store was plain then. With keys, it would refuse its own values.
         keys = msgspec.structs.replace(keys, records=[])
-    return replace(found, keys=keys)
+    return replace(found, keys=keys, users=newest_users(chains))
 
 
 def _finished_chains(catalog: Catalog) -> list[Chain]:

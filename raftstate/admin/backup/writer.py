@@ -38,6 +38,7 @@ from raftstate.admin.backup.pending import PendingChanges
 from raftstate.admin.backup.proof import LOCKS_PREFIX, count_keys
 from raftstate.admin.backup.status_notes import note_success
 from raftstate.admin.backup.times import latest
+from raftstate.admin.backup.users import newest_users, read_users
 from raftstate.admin.loss import check_for_loss
 from raftstate.client import AsyncClient, AsyncLock
 from raftstate.client.connection.engine import require_history
@@ -87,13 +88,20 @@ class Backup:
     """Called with warnings for the user."""
     _progress: Callable[[Progress], None]
     """Called after each part of a full copy."""
+    _with_users: bool = False
+    """Whether to save users and roles, even if the place has none yet."""
 
     def __post_init__(self) -> None:
         self._chains = ChainWriter(
-            self._client, self._catalog, self._lock, self._place, self._warn, self._progress
+            self._client, self._catalog, self._lock, self._place, self._warn, self._progress, self._with_users
         )
         self._marks, self._keys = self._chains.marks, self._chains.keys
         self._has_taken_over = False
+
+    @property
+    def has_chain(self) -> bool | None:
+        """See `Catalog.has_chain`."""
+        return self._catalog.has_chain
 
     async def take(
         self, *, full: bool = False, store_s: float = STORE_S, base_age_s_max: float = inf
@@ -180,6 +188,7 @@ class Backup:
                     overdue_at = loop.time() + STORE_S
                 else:
                     await self._marks.confirm()  # the watch of a store that went back is silent
+                    chain = await self._chains.update_users(chain)
                 if is_last:
                     return chain
                 if loop.time() >= probe_at:
@@ -255,6 +264,8 @@ class Backup:
                 f" revision {max(chain.last, chain.writer):,}: the cluster went back to an old copy of its"
                 " data. Give another place, or bring the newer data back with `raftstate restore`"
             )
+        if newest_users(chains if begun is None else [*chains, begun]) is not None:
+            self._chains.saves_users = True
         if chain is not None and chain.writer != writer:
             chain = replace(chain, writer=writer)
             await self._chains.save(chain)
@@ -275,7 +286,7 @@ class Backup:
         """Add a restore point to the chain, and tell the cluster the time of its last backup."""
         point = Moment(chain.last, time.time_ns() // 1_000_000)
         chain = self._keys.stamp(replace(chain, points=(*chain.points, point)))
-        await self._chains.save(chain)
+        chain = await self._chains.save(chain)
         await note_success(self._client, point, self._catalog.files.name, self._place.cluster_id)
         return chain
 
@@ -338,6 +349,7 @@ async def begin_backup(
     *,
     warn: Callable[[str], None] = lambda what: None,
     progress: Callable[[Progress], None] = lambda done: None,
+    with_users: bool = False,
 ) -> AsyncIterator[Backup]:
     """Lock a place, and yield an object that takes backups of a cluster into it.
 
@@ -346,6 +358,7 @@ async def begin_backup(
         files: the files of the place.
         warn: called with warnings for the user.
         progress: called after each part of a full copy.
+        with_users: save users and roles, too. Then this also raises as `read_users`.
 
     Raises:
         WrongClusterError: the place holds backups of another cluster.
@@ -361,6 +374,8 @@ async def begin_backup(
     if followers:
         with suppress(InvalidArgumentError):  # the node has just been removed; then any other node will do
             client.read_from(max(followers, key=lambda node: node.applied_index).endpoint)
+    if with_users:
+        await read_users(client)  # if that is refused, fail before anything is written
     catalog = Catalog(files, warn)
     place = await run_to_end(catalog.claim, nodes[0].cluster_id)
     lock = client.lock(LOCKS_PREFIX + place.id.encode(), ttl=LOCK_TTL_S)
@@ -371,7 +386,7 @@ async def begin_backup(
             f"another backup into {files.name} is running, or the cluster does not answer"
         ) from error
     try:
-        yield Backup(client, catalog, lock, place, warn, progress)
+        yield Backup(client, catalog, lock, place, warn, progress, with_users)
     except BaseException:
         with suppress(RaftstateError):  # the first error matters more, and the lock expires by itself
             await lock.release()

@@ -25,6 +25,7 @@ import msgspec
 
 from raftstate._util.permissions import make_folder, require_access
 from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.backup.layout import SavedUsers
 from raftstate.admin.backup.reader import Selection, read_parts
 from raftstate.admin.offline.recover import LOG_MAP_BYTES, make_log
 from raftstate.admin.offline.row_sorter import RowSorter
@@ -44,6 +45,7 @@ from raftstate.server.machine.bulk_load import BulkLoad
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.new_cluster import REVISION_STEP
 from raftstate.server.machine.rows.tables import Table, WriteTables
+from raftstate.server.machine.rows.user_records import Directory, Right, Role, User
 from raftstate.server.storage.directory import FORMAT_VERSION, DataDirectory, Identity
 from raftstate.server.storage.files import disk_errors, fsync_directory, is_full
 from raftstate.server.storage.state.state import StateStore
@@ -234,11 +236,22 @@ def _make_state(
             if selection.keys is not None:
                 load.add(tables, selection.keys.records, {})
                 last = max(last, selection.keys.revision)
+            if selection.users is not None:
+                load.set_users(tables, _directory(selection.users))
             load.finish(tables, _last_given_out(last), [first, *learners])
         state.checkpoint(_FIRST_INDEX)
         clean = True
     finally:
         state.close(clean=clean)
+
+
+def _directory(saved: SavedUsers) -> Directory:
+    users = [User(name, user.roles, user.token_hashes) for name, user in sorted(saved.users.items())]
+    roles = [
+        Role(name, [Right(right.action, right.prefix) for right in rights])
+        for name, rights in sorted(saved.roles.items())
+    ]
+    return Directory(users, roles)
 
 
 @contextmanager

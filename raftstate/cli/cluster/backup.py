@@ -20,7 +20,7 @@ from raftstate.admin.backup.layout import Chain
 from raftstate.admin.backup.locations import Files, NoRoomError, open_place
 from raftstate.admin.backup.reader import select, time_text, verify
 from raftstate.admin.backup.status_notes import note_failure
-from raftstate.admin.backup.writer import STORE_S, PlaceInUseError, begin_backup
+from raftstate.admin.backup.writer import STORE_S, Backup, PlaceInUseError, begin_backup
 from raftstate.admin.looking import allow_making, require_store
 from raftstate.cli import EXIT_INTERRUPTED
 from raftstate.cli._shared.common import (
@@ -63,13 +63,14 @@ def backup(
     keep: Annotated[int | None, typer.Option(min=1, show_default="all")] = None,
     full: bool = False,
     full_every: Annotated[str | None, typer.Option(metavar="TIME", show_default="when needed")] = None,
+    with_users: bool = False,
     machine_identity: MachineIdentityOption = False,
 ) -> None:
     """Back up a store's data while it runs.
 
     The first backup copies everything, and later ones only what has changed. If one is interrupted, the next
     one continues it. `list` shows what can be restored. `verify` reads everything, and exits with code 1 if
-    something is damaged. A backup has no users or roles. For an etcd, use `etcdctl snapshot save`.
+    something is damaged. For an etcd, use `etcdctl snapshot save`.
 
     Each backup reads the first byte of each file that a restore needs. If one is missing or archived, it
     copies everything again. So after exit code 0, each needed file is there and can be read. --follow and
@@ -112,6 +113,9 @@ def backup(
         full: Copy everything again, not only what has changed.
         full_every: Copy everything again once the last full copy is this old, such as 7d. For a bucket, give
             less than the age at which it archives or deletes files.
+        with_users: Also save the users, their roles and the hashes of their tokens, so that a restored
+            cluster is closed. All later backups into this location then do so. Releases without this option
+            refuse the location.
     """
     if place is None:
         if to in ("list", "verify"):
@@ -137,6 +141,7 @@ def backup(
                 keep=keep,
                 full=full,
                 full_every_s=full_every_s,
+                with_users=with_users,
                 run_on_loop=runner.run,
             )
         return
@@ -144,9 +149,9 @@ def backup(
         raise InvalidArgumentError(
             f"give one place, or `list` or `verify` and a place, not {to!r} and {place!r}"
         )
-    if every or follow or keep or full or full_every:
+    if every or follow or keep or full or full_every or with_users:
         raise InvalidArgumentError(
-            f"`backup {to}` does not take --every, --follow, --keep, --full or --full-every"
+            f"`backup {to}` does not take --every, --follow, --keep, --full, --full-every or --with-users"
         )
     catalog = Catalog(open_place(place, machine_identity=machine_identity))
     if to == "list":
@@ -197,26 +202,31 @@ def _run_backups(
     keep: int | None,
     full: bool,
     full_every_s: float = inf,
+    with_users: bool = False,
     run_on_loop: Callable[[Coroutine[Any, Any, None]], None] = asyncio.run,
 ) -> None:
     store_s = FOLLOW_S if follow else min(STORE_S, every_s or STORE_S)
 
     print_progress = ProgressPrinter()
+    backup: Backup | None = None
+    has_finished_one = False
 
     def progress(done: Progress) -> None:
         print_progress(f"copied {done.keys:,} of {done.keys_total:,} keys, {megabytes(done.bytes)}")
 
     async def run() -> None:
+        nonlocal backup, has_finished_one
         task = asyncio.current_task()
         assert task is not None
         for each in _STOP_SIGNALS:
             asyncio.get_running_loop().add_signal_handler(each, task.cancel)
         async with (
             connect_async(options.url, timeout=options.timeout, keys=False) as client,
-            begin_backup(client, files, warn=_warn, progress=progress) as backup,
+            begin_backup(client, files, warn=_warn, progress=progress, with_users=with_users) as backup,
         ):
             removed = 0 if keep is None else len(await backup.prune(keep))  # make room first
             chain = await backup.take(full=full, store_s=store_s, base_age_s_max=full_every_s)
+            has_finished_one = True
             while True:
                 removed += 0 if keep is None else len(await backup.prune(keep))
                 _report(files, chain, removed, json=options.json)
@@ -235,6 +245,16 @@ def _run_backups(
     try:
         run_on_loop(run())
     except (asyncio.CancelledError, KeyboardInterrupt):
+        if backup is not None and backup.has_chain is False:
+            _warn(
+                f"stopped before the first full copy was complete, so nothing can be restored from {files.name}"
+                " yet; run the backup again"
+            )
+        elif every_s is not None and not has_finished_one:
+            _warn(
+                "stopped before this run had finished a backup. To see what can be restored: "
+                f" {program()} backup list {quoted(files.name)}"
+            )
         if every_s is None:
             raise typer.Exit(EXIT_INTERRUPTED) from None
 

@@ -81,6 +81,9 @@ def restore(
     far above all earlier ones, so that none is given out twice. In a running cluster, the copied keys are new
     writes. A job, a conversation or another thing comes back whole, and one that exists stays as it is.
 
+    If the backups were made with --with-users, a new cluster has their newest users, roles and tokens, also
+    with --time or --revision. Otherwise it is open. --into copies no users.
+
     It checks all the files that it needs before it writes anything. No node can start on an unfinished
     restore.
 
@@ -174,6 +177,12 @@ def restore(
                 restore_folder(catalog, selection, folder, config, is_beside=is_beside)
                 _report(folder, selection, config, json=json)
             elif target is not None:
+                if selection.users is not None and not target.prefix and choice == EVERYTHING:
+                    typer.echo(
+                        "raftstate: --into leaves out the backup's users and roles; only a restore into DIR"
+                        " has them",
+                        err=True,
+                    )
                 done = run_for(
                     target.url, _run_copy(partial(restore_into, catalog=catalog, selection=selection), target)
                 )
@@ -317,6 +326,7 @@ def _report(folder: Path, selection: Selection, config: ClusterConfig, *, json: 
     from raftstate.admin.offline.restore import node_folder
 
     folders = [node_folder(folder, config, member.name) for member in config.members]
+    user_count = 0 if selection.users is None else len(selection.users.users)
     # Only what differs from the defaults. The rest of the settings is the user's choice.
     settings = dump_toml({"cluster": config.model_dump(exclude_defaults=True)})
     if json:
@@ -331,6 +341,7 @@ def _report(folder: Path, selection: Selection, config: ClusterConfig, *, json: 
                     for member, each in zip(config.members, folders, strict=True)
                 ],
                 "settings": settings,
+                "users": user_count,
             }
         )
         return
@@ -341,7 +352,10 @@ def _report(folder: Path, selection: Selection, config: ClusterConfig, *, json: 
     )
     for member, each in zip(others, folders[1:], strict=True):
         typer.echo(f"{each} is for {member.name} at {member.client_address}, which gets the data from there")
-    typer.echo("It has no users, so anybody who can reach it may do everything")
+    if user_count:
+        typer.echo(f"It is closed, and has {counted(user_count, 'user')}, with the tokens of the last backup")
+    else:
+        typer.echo("It has no users, so anybody who can reach it may do everything")
     _warn_of_logouts()
     is_here = is_loopback(split_address(first.client_address)[0])
     # `dev` finds several nodes by these names alone.

@@ -8,6 +8,7 @@ from raftstate.pb.v1 import cluster_pb2, kv_pb2, lease_pb2, pipeline_pb2, sessio
 GET = Method("KV/Get", kv_pb2.GetRequest, kv_pb2.GetResponse)
 RANGE = Method("KV/Range", kv_pb2.RangeRequest, kv_pb2.RangeResponse)
 USER_LIST = Method("Users/List", users_pb2.UserListRequest, users_pb2.UserListResponse)
+USER_EXPORT = Method("Users/Export", users_pb2.UserExportRequest, users_pb2.UserExportResponse)
 USER_CHANGE = Method("Users/Change", users_pb2.UserChangeRequest, users_pb2.UserChangeResponse)
 REVISION_AT = Method("KV/RevisionAt", kv_pb2.RevisionAtRequest, kv_pb2.RevisionAtResponse)
 READ = Method("KV/Read", kv_pb2.ReadBatch, kv_pb2.ReadReply)

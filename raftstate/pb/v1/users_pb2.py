@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 from raftstate.pb.v1 import common_pb2 as raftstate_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18raftstate/v1/users.proto\x12\x0craftstate.v1\x1a\x19raftstate/v1/common.proto\"\'\n\x05Right\x12\x0e\n\x06\x61\x63tion\x18\x01 \x01(\t\x12\x0e\n\x06prefix\x18\x02 \x01(\x0c\"?\n\nRoleRights\x12\x0c\n\x04name\x18\x01 \x01(\t\x12#\n\x06rights\x18\x02 \x03(\x0b\x32\x13.raftstate.v1.Right\"3\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05roles\x18\x02 \x03(\t\x12\x0e\n\x06tokens\x18\x03 \x01(\r\"\x11\n\x0fUserListRequest\"\x9a\x01\n\x10UserListResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12!\n\x05users\x18\x02 \x03(\x0b\x32\x12.raftstate.v1.User\x12\'\n\x05roles\x18\x03 \x03(\x0b\x32\x18.raftstate.v1.RoleRights\x12\x0c\n\x04open\x18\x04 \x01(\x08\":\n\x07UserAdd\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05roles\x18\x02 \x03(\t\x12\x12\n\ntoken_hash\x18\x03 \x01(\x0c\"(\n\nUserRemove\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04last\x18\x02 \x01(\x08\"<\n\nUserRotate\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\ntoken_hash\x18\x02 \x01(\x0c\x12\x0c\n\x04keep\x18\x03 \x01(\x08\"(\n\tUserRoles\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05roles\x18\x02 \x03(\t\"\x1a\n\nRoleRemove\x12\x0c\n\x04name\x18\x01 \x01(\t\"\xbc\x02\n\x11UserChangeRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\x06\x12$\n\x03\x61\x64\x64\x18\x02 \x01(\x0b\x32\x15.raftstate.v1.UserAddH\x00\x12*\n\x06remove\x18\x03 \x01(\x0b\x32\x18.raftstate.v1.UserRemoveH\x00\x12*\n\x06rotate\x18\x04 \x01(\x0b\x32\x18.raftstate.v1.UserRotateH\x00\x12,\n\tset_roles\x18\x05 \x01(\x0b\x32\x17.raftstate.v1.UserRolesH\x00\x12,\n\x08set_role\x18\x06 \x01(\x0b\x32\x18.raftstate.v1.RoleRightsH\x00\x12/\n\x0bremove_role\x18\x07 \x01(\x0b\x32\x18.raftstate.v1.RoleRemoveH\x00\x42\x08\n\x06\x63hange\"B\n\x12UserChangeResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader2\x9b\x01\n\x05Users\x12\x45\n\x04List\x12\x1d.raftstate.v1.UserListRequest\x1a\x1e.raftstate.v1.UserListResponse\x12K\n\x06\x43hange\x12\x1f.raftstate.v1.UserChangeRequest\x1a .raftstate.v1.UserChangeResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18raftstate/v1/users.proto\x12\x0craftstate.v1\x1a\x19raftstate/v1/common.proto\"\'\n\x05Right\x12\x0e\n\x06\x61\x63tion\x18\x01 \x01(\t\x12\x0e\n\x06prefix\x18\x02 \x01(\x0c\"?\n\nRoleRights\x12\x0c\n\x04name\x18\x01 \x01(\t\x12#\n\x06rights\x18\x02 \x03(\x0b\x32\x13.raftstate.v1.Right\"3\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05roles\x18\x02 \x03(\t\x12\x0e\n\x06tokens\x18\x03 \x01(\r\"\x11\n\x0fUserListRequest\"\x9a\x01\n\x10UserListResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12!\n\x05users\x18\x02 \x03(\x0b\x32\x12.raftstate.v1.User\x12\'\n\x05roles\x18\x03 \x03(\x0b\x32\x18.raftstate.v1.RoleRights\x12\x0c\n\x04open\x18\x04 \x01(\x08\"\x13\n\x11UserExportRequest\"A\n\x0c\x45xportedUser\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05roles\x18\x02 \x03(\t\x12\x14\n\x0ctoken_hashes\x18\x03 \x03(\x0c\"\xa4\x01\n\x12UserExportResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12)\n\x05users\x18\x02 \x03(\x0b\x32\x1a.raftstate.v1.ExportedUser\x12\'\n\x05roles\x18\x03 \x03(\x0b\x32\x18.raftstate.v1.RoleRights\x12\x0c\n\x04open\x18\x04 \x01(\x08\":\n\x07UserAdd\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05roles\x18\x02 \x03(\t\x12\x12\n\ntoken_hash\x18\x03 \x01(\x0c\"(\n\nUserRemove\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04last\x18\x02 \x01(\x08\"<\n\nUserRotate\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\ntoken_hash\x18\x02 \x01(\x0c\x12\x0c\n\x04keep\x18\x03 \x01(\x08\"(\n\tUserRoles\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05roles\x18\x02 \x03(\t\"\x1a\n\nRoleRemove\x12\x0c\n\x04name\x18\x01 \x01(\t\"\xbc\x02\n\x11UserChangeRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\x06\x12$\n\x03\x61\x64\x64\x18\x02 \x01(\x0b\x32\x15.raftstate.v1.UserAddH\x00\x12*\n\x06remove\x18\x03 \x01(\x0b\x32\x18.raftstate.v1.UserRemoveH\x00\x12*\n\x06rotate\x18\x04 \x01(\x0b\x32\x18.raftstate.v1.UserRotateH\x00\x12,\n\tset_roles\x18\x05 \x01(\x0b\x32\x17.raftstate.v1.UserRolesH\x00\x12,\n\x08set_role\x18\x06 \x01(\x0b\x32\x18.raftstate.v1.RoleRightsH\x00\x12/\n\x0bremove_role\x18\x07 \x01(\x0b\x32\x18.raftstate.v1.RoleRemoveH\x00\x42\x08\n\x06\x63hange\"B\n\x12UserChangeResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader2\xe8\x01\n\x05Users\x12\x45\n\x04List\x12\x1d.raftstate.v1.UserListRequest\x1a\x1e.raftstate.v1.UserListResponse\x12K\n\x06\x43hange\x12\x1f.raftstate.v1.UserChangeRequest\x1a .raftstate.v1.UserChangeResponse\x12K\n\x06\x45xport\x12\x1f.raftstate.v1.UserExportRequest\x1a .raftstate.v1.UserExportResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,20 +32,26 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_USERLISTREQUEST']._serialized_end=245
   _globals['_USERLISTRESPONSE']._serialized_start=248
   _globals['_USERLISTRESPONSE']._serialized_end=402
-  _globals['_USERADD']._serialized_start=404
-  _globals['_USERADD']._serialized_end=462
-  _globals['_USERREMOVE']._serialized_start=464
-  _globals['_USERREMOVE']._serialized_end=504
-  _globals['_USERROTATE']._serialized_start=506
-  _globals['_USERROTATE']._serialized_end=566
-  _globals['_USERROLES']._serialized_start=568
-  _globals['_USERROLES']._serialized_end=608
-  _globals['_ROLEREMOVE']._serialized_start=610
-  _globals['_ROLEREMOVE']._serialized_end=636
-  _globals['_USERCHANGEREQUEST']._serialized_start=639
-  _globals['_USERCHANGEREQUEST']._serialized_end=955
-  _globals['_USERCHANGERESPONSE']._serialized_start=957
-  _globals['_USERCHANGERESPONSE']._serialized_end=1023
-  _globals['_USERS']._serialized_start=1026
-  _globals['_USERS']._serialized_end=1181
+  _globals['_USEREXPORTREQUEST']._serialized_start=404
+  _globals['_USEREXPORTREQUEST']._serialized_end=423
+  _globals['_EXPORTEDUSER']._serialized_start=425
+  _globals['_EXPORTEDUSER']._serialized_end=490
+  _globals['_USEREXPORTRESPONSE']._serialized_start=493
+  _globals['_USEREXPORTRESPONSE']._serialized_end=657
+  _globals['_USERADD']._serialized_start=659
+  _globals['_USERADD']._serialized_end=717
+  _globals['_USERREMOVE']._serialized_start=719
+  _globals['_USERREMOVE']._serialized_end=759
+  _globals['_USERROTATE']._serialized_start=761
+  _globals['_USERROTATE']._serialized_end=821
+  _globals['_USERROLES']._serialized_start=823
+  _globals['_USERROLES']._serialized_end=863
+  _globals['_ROLEREMOVE']._serialized_start=865
+  _globals['_ROLEREMOVE']._serialized_end=891
+  _globals['_USERCHANGEREQUEST']._serialized_start=894
+  _globals['_USERCHANGEREQUEST']._serialized_end=1210
+  _globals['_USERCHANGERESPONSE']._serialized_start=1212
+  _globals['_USERCHANGERESPONSE']._serialized_end=1278
+  _globals['_USERS']._serialized_start=1281
+  _globals['_USERS']._serialized_end=1513
 # @@protoc_insertion_point(module_scope)

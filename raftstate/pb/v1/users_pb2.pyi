@@ -49,6 +49,32 @@ class UserListResponse(_message.Message):
     open: bool
     def __init__(self, header: _Optional[_Union[_common_pb2.ResponseHeader, _Mapping]] = ..., users: _Optional[_Iterable[_Union[User, _Mapping]]] = ..., roles: _Optional[_Iterable[_Union[RoleRights, _Mapping]]] = ..., open: _Optional[bool] = ...) -> None: ...
 
+class UserExportRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ExportedUser(_message.Message):
+    __slots__ = ("name", "roles", "token_hashes")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ROLES_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_HASHES_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    roles: _containers.RepeatedScalarFieldContainer[str]
+    token_hashes: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, name: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., token_hashes: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class UserExportResponse(_message.Message):
+    __slots__ = ("header", "users", "roles", "open")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    USERS_FIELD_NUMBER: _ClassVar[int]
+    ROLES_FIELD_NUMBER: _ClassVar[int]
+    OPEN_FIELD_NUMBER: _ClassVar[int]
+    header: _common_pb2.ResponseHeader
+    users: _containers.RepeatedCompositeFieldContainer[ExportedUser]
+    roles: _containers.RepeatedCompositeFieldContainer[RoleRights]
+    open: bool
+    def __init__(self, header: _Optional[_Union[_common_pb2.ResponseHeader, _Mapping]] = ..., users: _Optional[_Iterable[_Union[ExportedUser, _Mapping]]] = ..., roles: _Optional[_Iterable[_Union[RoleRights, _Mapping]]] = ..., open: _Optional[bool] = ...) -> None: ...
+
 class UserAdd(_message.Message):
     __slots__ = ("name", "roles", "token_hash")
     NAME_FIELD_NUMBER: _ClassVar[int]

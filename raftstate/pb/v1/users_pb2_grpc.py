@@ -26,6 +26,11 @@ class UsersStub:
                 request_serializer=raftstate_dot_v1_dot_users__pb2.UserChangeRequest.SerializeToString,
                 response_deserializer=raftstate_dot_v1_dot_users__pb2.UserChangeResponse.FromString,
                 _registered_method=True)
+        self.Export = channel.unary_unary(
+                '/raftstate.v1.Users/Export',
+                request_serializer=raftstate_dot_v1_dot_users__pb2.UserExportRequest.SerializeToString,
+                response_deserializer=raftstate_dot_v1_dot_users__pb2.UserExportResponse.FromString,
+                _registered_method=True)
 
 
 class UsersServicer:
@@ -46,6 +51,14 @@ class UsersServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Export(self, request, context):
+        """Like List, but with the hashes of the tokens, for a backup. It needs the right "backup". No node accepts a hash in
+        place of its token.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_UsersServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -58,6 +71,11 @@ def add_UsersServicer_to_server(servicer, server):
                     servicer.Change,
                     request_deserializer=raftstate_dot_v1_dot_users__pb2.UserChangeRequest.FromString,
                     response_serializer=raftstate_dot_v1_dot_users__pb2.UserChangeResponse.SerializeToString,
+            ),
+            'Export': grpc.unary_unary_rpc_method_handler(
+                    servicer.Export,
+                    request_deserializer=raftstate_dot_v1_dot_users__pb2.UserExportRequest.FromString,
+                    response_serializer=raftstate_dot_v1_dot_users__pb2.UserExportResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -114,6 +132,33 @@ class Users:
             '/raftstate.v1.Users/Change',
             raftstate_dot_v1_dot_users__pb2.UserChangeRequest.SerializeToString,
             raftstate_dot_v1_dot_users__pb2.UserChangeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Export(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftstate.v1.Users/Export',
+            raftstate_dot_v1_dot_users__pb2.UserExportRequest.SerializeToString,
+            raftstate_dot_v1_dot_users__pb2.UserExportResponse.FromString,
             options,
             channel_credentials,
             insecure,

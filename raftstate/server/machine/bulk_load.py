@@ -23,11 +23,13 @@ from raftstate.server.machine.rows.hot_rows import (
     META_KEY,
     SUMS_KEY,
     SWEEP_KEY,
+    USERS_KEY,
     SweepProgress,
     meta_row,
     read_meta,
     sums_row,
     sweep_row,
+    users_row,
 )
 from raftstate.server.machine.rows.layout import (
     MILESTONE_VERSIONS,
@@ -41,6 +43,7 @@ from raftstate.server.machine.rows.layout import (
     read_index,
 )
 from raftstate.server.machine.rows.tables import ReadTables, Table, WriteTables
+from raftstate.server.machine.rows.user_records import Directory
 from raftstate.server.machine.types import Fault, Member
 
 LEASE_TTL_MS_UNKNOWN = 60_000
@@ -172,6 +175,11 @@ class BulkLoad:
     def _add_to_sum(self, key: bytes, change: int) -> None:
         bucket = checksum(key) & BUCKET_MASK
         self._sums[bucket] = (self._sums[bucket] + change) & SUM_MASK
+
+    def set_users(self, tables: WriteTables, directory: Directory) -> None:
+        """Give the state its users and roles, before `finish`."""
+        tables.put(Table.HOT, USERS_KEY, users_row(directory))
+        tables.put(Table.HOT, META_KEY, meta_row(msgspec.structs.replace(read_meta(tables), has_users=True)))
 
     def finish(self, tables: WriteTables, revision: int, members: Sequence[Member]) -> None:
         """Complete the state for a new cluster, at its first log entry.

@@ -99,6 +99,7 @@ def methods_of(service: LocalService) -> dict[str, Method]:
         ),
         UnaryMethod("Cluster/Defragment", cluster_pb2.DefragmentRequest, cluster.defragment, write=True),
         UnaryMethod("Users/List", users_pb2.UserListRequest, users.list, write=False),
+        UnaryMethod("Users/Export", users_pb2.UserExportRequest, users.export, write=False),
         UnaryMethod("Users/Change", users_pb2.UserChangeRequest, users.change, write=True),
     )
     return {method.name: method for method in methods}

@@ -126,4 +126,6 @@ METHODS: Mapping[str, Needs] = {
     "Cluster/Defragment": _operation("defragment"),
     "Users/List": _operation("users"),
     "Users/Change": _operation("users"),
+    # Not "users": with that right, a backup service could give itself all others.
+    "Users/Export": _operation("backup"),
 }

@@ -12,6 +12,7 @@ from raftstate.server.machine.rows.user_records import (
     RemoveRole,
     RemoveUser,
     Right,
+    Role,
     RotateToken,
     UserChange,
 )
@@ -39,9 +40,20 @@ class UserHandlers:
         response = users_pb2.UserListResponse(header=present_header(service), open=service.users.is_open)
         for user in directory.users:
             response.users.add(name=user.name, roles=user.roles, tokens=len(user.token_hashes))
-        for role in directory.roles:
-            rights = (users_pb2.Right(action=right.action, prefix=right.prefix) for right in role.rights)
-            response.roles.add(name=role.name, rights=rights)
+        response.roles.extend(map(_role_message, directory.roles))
+        return response
+
+    async def export(
+        self, _request: users_pb2.UserExportRequest, timeout_s: float
+    ) -> users_pb2.UserExportResponse:
+        """Return the same as `list`, but with the hashes of the tokens."""
+        service = self._service
+        await service.confirm_users(0, timeout_s=timeout_s)
+        users = service.users
+        response = users_pb2.UserExportResponse(header=present_header(service), open=users.is_open)
+        for user in users.directory.users:
+            response.users.add(name=user.name, roles=user.roles, token_hashes=user.token_hashes)
+        response.roles.extend(map(_role_message, users.directory.roles))
         return response
 
     async def change(
@@ -64,6 +76,11 @@ class UserHandlers:
         with suppress(RaftstateError):
             await service.confirm_users(0, timeout_s=CONFIRM_S)
         return users_pb2.UserChangeResponse(header=write_header(service, index=index, revision=revision))
+
+
+def _role_message(role: Role) -> users_pb2.RoleRights:
+    rights = (users_pb2.Right(action=right.action, prefix=right.prefix) for right in role.rights)
+    return users_pb2.RoleRights(name=role.name, rights=rights)
 
 
 def _change_of(request: users_pb2.UserChangeRequest) -> UserChange:

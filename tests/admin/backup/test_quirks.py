@@ -334,6 +334,22 @@ def test_a_service_renews_its_full_copy_although_its_next_backup_is_far_away(
     site.restore()
 
 
+@pytest.mark.gate
+def test_a_service_that_is_stopped_early_says_what_can_be_restored(site: Site, cloud: Cloud) -> None:
+    def stop_at_next_part() -> None:
+        cloud.before = lambda method, path: (
+            method == "PUT" and "/base-" in path and os.kill(os.getpid(), signal.SIGTERM)
+        )
+
+    stop_at_next_part()
+    assert "nothing can be restored" in site.back_up("--follow")
+    assert site.chains() == []
+    stop_when(cloud, (lambda: points(cloud) == [2], lambda: None))
+    assert "stopped" not in site.back_up("--every", "0.1s")
+    stop_at_next_part()
+    assert "stopped before this run had finished a backup" in site.back_up("--follow", "--full")
+
+
 # ---- keys that may only read
 
 

@@ -85,6 +85,7 @@ UNARY: dict[str, list[tuple[Message, frozenset[str]]]] = {
     "Cluster/MemberReplace": [(cluster_pb2.MemberReplaceRequest(name="n9"), frozenset({"members"}))],
     "Cluster/Defragment": [(cluster_pb2.DefragmentRequest(), frozenset({"defragment"}))],
     "Users/List": [(users_pb2.UserListRequest(), frozenset({"users"}))],
+    "Users/Export": [(users_pb2.UserExportRequest(), frozenset({"backup"}))],
     "Users/Change": [
         (users_pb2.UserChangeRequest(remove={"name": "nobody"}), frozenset({"users"})),
     ],
@@ -280,8 +281,9 @@ async def test_an_open_cluster_asks_for_no_token_but_only_the_owner_can_make_use
     for token in ("", "anything"):
         metadata = (("authorization", f"Bearer {token}"),)
         await served.kv.Put(kv_pb2.PutRequest(key=KEY), metadata=metadata)
-        with pytest.raises(grpc.aio.AioRpcError, match="only the owner of a node can see"):
-            await served.channel.unary_unary("/raftstate.v1.Users/List")(b"", metadata=metadata)
+        for method in ("List", "Export"):
+            with pytest.raises(grpc.aio.AioRpcError, match="only the owner of a node can see"):
+                await served.channel.unary_unary(f"/raftstate.v1.Users/{method}")(b"", metadata=metadata)
 
 
 @pytest.mark.parametrize("name", ["KV/Get", "KV/Range", "KV/Read"])
