@@ -1,4 +1,4 @@
-"""Backups with users have format 3. This code restores a stored one, and releases leave such backups alone."""
+"""Backups with users have format 3. This code restores a stored one, and releases leave them alone."""
 
 from __future__ import annotations
 

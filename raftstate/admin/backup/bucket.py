@@ -10,6 +10,7 @@ wants checksums, and whether it has conditional writes.
 
 from __future__ import annotations
 
+import html
 import random
 import re
 import time
@@ -21,7 +22,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
-from raftstate.admin.backup.locations import ArchivedError, RefusedError, pause_before_retry
+from raftstate.admin.backup.locations import ArchivedError, BucketFullError, RefusedError, pause_before_retry
 from raftstate.errors import ConfigError, DataLossError, StorageError
 
 if TYPE_CHECKING:
@@ -96,6 +97,9 @@ _THROTTLED = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
 _REFUSED = (HTTPStatus.FORBIDDEN, HTTPStatus.CONFLICT, HTTPStatus.PRECONDITION_FAILED)
 _ARCHIVED = re.compile("<Code>(InvalidObjectState|BlobArchived|BlobBeingRehydrated)</Code>")
 """The codes of S3 and Azure. Google's archive can be read at once."""
+_OVER_QUOTA = re.compile(r"<Code>\w*QuotaExceeded</Code>")
+_BAD_CERTIFICATE = re.compile(r"InvalidCertificate\(\s*(\w+)")
+_MAKE_ROOM = "give it more room, or a lower --keep. If it keeps old versions of files, let them expire"
 
 
 def open_bucket(url: str, environment: Mapping[str, str], *, machine_identity: bool) -> Bucket:
@@ -133,6 +137,9 @@ def open_bucket(url: str, environment: Mapping[str, str], *, machine_identity: b
         options["endpoint"] = endpoint
         if endpoint.startswith("http://"):
             options["allow_http"] = "true"
+    if parts.scheme == "s3":
+        # SeaweedFS refuses a bulk delete to a user who has the rights to only one folder.
+        options["disable_bulk_delete"] = True
     open_store = partial(
         getattr(store, kind.store),
         parts.netloc,
@@ -200,6 +207,8 @@ class Bucket:
             except FileNotFoundError:
                 return False
             except self._errors as error:
+                if _status(error) == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
+                    raise DataLossError(f"{self.name}/{path} is damaged: it is empty") from error
                 if "non-partial response" not in str(error):  # a service without ranges sends the whole file
                     raise
             return True
@@ -243,7 +252,7 @@ class Bucket:
         try:
             put(self._store)
         except self._errors as error:
-            if _status(error) != HTTPStatus.BAD_REQUEST or self._with_checksums is None:
+            if _status(error) != HTTPStatus.BAD_REQUEST or _is_full(error) or self._with_checksums is None:
                 raise
             store = self._with_checksums()
             put(store)
@@ -297,11 +306,22 @@ class Bucket:
         message, status = f"can't {action} {self.name}/{path}: {_message(error).rstrip('.')}", _status(error)
         if status in _THROTTLED:
             return StorageError(f"{message}. The bucket was busy for {_RETRY_S} s; try again later")
+        if action == "write" and _is_full(error):
+            return BucketFullError(f"{message}. The bucket is full: {_MAKE_ROOM}")
+        if action == "write" and "<Code>InternalError</Code>" in str(error):
+            # obstore has tried eleven times. If the cause is another, at worst an unfinished copy is dropped.
+            return BucketFullError(
+                f"{message}. SeaweedFS says that if the bucket is full; if so, {_MAKE_ROOM}"
+            )
         if status not in _REFUSED:
             return StorageError(message)
         if action in ("write", "remove"):
             message += ". The bucket must let a backup write, replace and delete its files"
         return RefusedError(message)
+
+
+def _is_full(error: BaseException) -> bool:
+    return _status(error) == HTTPStatus.INSUFFICIENT_STORAGE or _OVER_QUOTA.search(str(error)) is not None
 
 
 def _status(error: BaseException) -> int:
@@ -313,9 +333,21 @@ def _status(error: BaseException) -> int:
 
 
 def _message(error: BaseException) -> str:
-    """Return the service's own message, or else the first line of an error. The other lines are internals of
-    obstore.
-    """
+    """Return the service's own message, or else an error's first line and its cause."""
     text = str(error).strip() or type(error).__name__
     message = re.search("<Message>(.+?)</Message>", text)
-    return text.splitlines()[0] if message is None else message[1]
+    if message is not None:
+        return html.unescape(message[1])
+    first_line = text.splitlines()[0]
+    # The first line says only "error sending request" for all of these.
+    certificate = _BAD_CERTIFICATE.search(text)
+    if certificate is not None:
+        return (
+            f"{first_line}: the server's certificate was refused ({certificate[1]}). It must be valid now,"
+            " and for this host. If a private authority has signed it, set SSL_CERT_FILE to that authority's"
+            " certificate; AWS_CA_BUNDLE has no effect"
+        )
+    if "InvalidContentType" in text:
+        return f"{first_line}: the server doesn't speak TLS. Check its port, or whether its URL needs http://"
+    system_error = re.search(r'Os \{[^}]*message: "(.+?)"', text)
+    return first_line if system_error is None else f"{first_line}: {system_error[1]}"

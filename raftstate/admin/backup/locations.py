@@ -37,6 +37,10 @@ class NoRoomError(StorageError):
     """The disk or the quota is full."""
 
 
+class BucketFullError(NoRoomError):
+    """A bucket is full. It counts its size only now and then, so it may stay so after files are removed."""
+
+
 class RefusedError(StorageError):
     """The place works, but its rights or rules forbid a request."""
 
@@ -164,7 +168,8 @@ class Folder:
         """See `Files.probe`."""
         try:
             with open(self._path / path, "rb") as file:
-                file.read(1)
+                if not file.read(1):
+                    raise DataLossError(f"{self.name}/{path} is damaged: it is empty")
         except (FileNotFoundError, NotADirectoryError):
             return False
         except OSError as error:

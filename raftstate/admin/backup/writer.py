@@ -18,10 +18,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from math import inf
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -32,8 +34,9 @@ from raftstate.admin.backup.layout import (
     Chain,
     Moment,
     PlaceNote,
+    is_part,
 )
-from raftstate.admin.backup.locations import Files, NoRoomError, run_to_end
+from raftstate.admin.backup.locations import BucketFullError, Files, NoRoomError, run_to_end
 from raftstate.admin.backup.pending import PendingChanges
 from raftstate.admin.backup.proof import LOCKS_PREFIX, count_keys
 from raftstate.admin.backup.status_notes import note_success
@@ -51,6 +54,8 @@ from raftstate.errors import (
     RaftstateError,
 )
 
+T = TypeVar("T")
+
 CHAIN_BYTES_MIN = 64 << 20
 """A new base is copied when the changes are larger than the old base and larger than this."""
 STORE_S = 300.0
@@ -66,6 +71,9 @@ TIMEOUT_S = 30.0
 """Once a cluster has answered, a backup waits at least this long for each answer. Nobody waits for a backup,
 and a cluster that is overloaded needs it most.
 """
+RECOUNT_S = 300.0
+"""After a backup has removed data, a full bucket gets this long to notice."""
+_RECOUNT_POLL_S = 3.0
 _CAUGHT_UP_S = 10.0
 """A new base replaces the old chain once the missing changes can be stored in this time."""
 _KEEP_LONGER = "keep history longer (in a cluster, raise history_retention_s)"
@@ -97,6 +105,7 @@ class Backup:
         )
         self._marks, self._keys = self._chains.marks, self._chains.keys
         self._has_taken_over = False
+        self._freed_at = -inf
 
     @property
     def has_chain(self) -> bool | None:
@@ -131,16 +140,17 @@ class Backup:
         try:
             chain = await self._update_newest(target)
         except NoRoomError:
-            if not await self._make_room():
+            if not await self._make_room() and not self._expects_room():
                 raise
-            chain = await self._update_newest(target)
+            chain = await self._when_there_is_room(partial(self._update_newest, target))
         await check_for_loss(self._client, for_watch=True)
         # `abs`, because a base from a clock that was ahead would otherwise never grow old.
         full = full or (chain is not None and abs(time_ms - chain.base_time_ms) >= base_age_s_max * 1_000)
         probed = chain
         try:
             if chain is None:
-                chain = await self._chains.store_up_to(await self._chains.take_base(target), mark)
+                base = await self._when_there_is_room(partial(self._chains.take_base, target))
+                chain = await self._chains.store_up_to(base, mark)
             elif full or _needs_new_base(chain):
                 chain = await self._replace(chain, target, store_s)
         except (OutOfRangeError, NoRoomError) as error:
@@ -154,7 +164,7 @@ class Backup:
             chain = (await to_thread(self._catalog.chains))[-1]  # read again, because it has got more changes
         if chain is not probed:
             await self._probe(chain)
-        return await self._add_restore_point(chain)
+        return await self._when_there_is_room(partial(self._add_restore_point, chain))
 
     async def follow(self, chain: Chain, *, for_s: float, store_s: float) -> Chain:
         """Add changes to a chain as they are made.
@@ -199,6 +209,8 @@ class Backup:
         """See `Catalog.prune`. This also removes the files that an earlier reader has kept in place."""
         self._lock.check()
         removed = await run_to_end(self._catalog.prune, keep, self._warn)
+        if removed:
+            self._freed_at = time.monotonic()
         if self._has_taken_over:  # until then, the lock's previous holder might still list these files
             begun = await to_thread(self._catalog.begun)
             await self._chains.remove(await to_thread(self._catalog.unreferenced, begun))
@@ -304,7 +316,30 @@ class Backup:
         begun = None if await to_thread(self._catalog.chains) else await to_thread(self._catalog.begun)
         paths = await to_thread(self._catalog.unreferenced, begun)
         await self._chains.remove(paths)
+        left = await to_thread(self._catalog.files.list)  # while there are readers, all files stay
+        if set(filter(is_part, paths)).difference(left):
+            self._freed_at = time.monotonic()
         return bool(paths)
+
+    def _expects_room(self) -> bool:
+        return time.monotonic() < self._freed_at + RECOUNT_S
+
+    async def _when_there_is_room(self, step: Callable[[], Awaitable[T]]) -> T:
+        """Run a step. Repeat it while a bucket is full, but may not have counted the freed space yet."""
+        has_warned = False
+        while True:
+            try:
+                return await step()
+            except BucketFullError:
+                if not self._expects_room():
+                    raise
+            if not has_warned:
+                has_warned = True
+                self._warn(
+                    f"{self._catalog.files.name} takes no more data; waiting up to {RECOUNT_S:.0f} s for the"
+                    " bucket to notice that files were removed"
+                )
+            await asyncio.sleep(_RECOUNT_POLL_S)
 
     # ---- a new base beside the old chain
 

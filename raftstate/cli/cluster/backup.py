@@ -247,8 +247,8 @@ def _run_backups(
     except (asyncio.CancelledError, KeyboardInterrupt):
         if backup is not None and backup.has_chain is False:
             _warn(
-                f"stopped before the first full copy was complete, so nothing can be restored from {files.name}"
-                " yet; run the backup again"
+                "stopped before the first full copy was complete, so nothing can be restored from"
+                f" {files.name} yet; run the backup again"
             )
         elif every_s is not None and not has_finished_one:
             _warn(

@@ -2,13 +2,13 @@
 
 It has only put, get, list and delete. It follows the services' references, but can't prove that the real
 services behave the same. It keeps files in memory and does not check signatures.
+`tests/real/buckets` uses real servers, for the quirks that those have.
 """
 
 from __future__ import annotations
 
 import base64
 import hashlib
-import html
 import re
 import threading
 from collections.abc import Callable, Iterator
@@ -51,6 +51,7 @@ class Cloud:
         archived: files that are listed, but can't be read until they are written again.
         forbidden: files that nobody may read, as after their key was disabled.
         throttled: the statuses with which the next requests are answered, one each.
+        full: the status and the code with which every upload is refused, however small it is.
         needs_checksum: an upload without a right checksum is refused, as under S3's Object Lock.
         refuses_checksum: an upload with a checksum is refused.
         conditions: "kept", "refused" with 501, or "ignored" in silence.
@@ -66,6 +67,7 @@ class Cloud:
     archived: set[str] = field(default_factory=set)
     forbidden: set[str] = field(default_factory=set)
     throttled: list[int] = field(default_factory=list)
+    full: tuple[int, str] | None = None
     needs_checksum: bool = False
     refuses_checksum: bool = False
     conditions: str = "kept"
@@ -136,8 +138,10 @@ class _Handler(BaseHTTPRequestHandler):
             self._put()
         elif self.command == "DELETE":
             self._answer(204 if cloud.files.pop(self.file, None) is not None else 404)
-        else:
-            self._delete_in_azure() if self.bucket == "az" else self._delete_in_s3()
+        elif self.bucket == "az":
+            self._delete_in_azure()
+        else:  # a bulk delete, as SeaweedFS answers a user with the rights to one folder
+            self._refuse(403, "AccessDenied")
 
     do_GET = do_PUT = do_DELETE = do_POST = _handle  # noqa: N815 - the names are those of `http.server`
 
@@ -166,6 +170,8 @@ class _Handler(BaseHTTPRequestHandler):
             self._refuse(403, "AccessDenied")
         elif self.file in cloud.archived:
             self._refuse(*((409, "BlobArchived") if self.bucket == "az" else (403, "InvalidObjectState")))
+        elif asked and cloud.has_ranges and int(asked[1]) >= len(content):
+            self._refuse(416, "InvalidRange")
         elif asked and cloud.has_ranges:
             first, last = int(asked[1]), min(int(asked[2]), len(content) - 1)
             span = f"bytes {first}-{last}/{len(content)}"
@@ -190,7 +196,9 @@ class _Handler(BaseHTTPRequestHandler):
         exists = self.file in cloud.files
         only_new = self.headers["x-goog-if-generation-match"] == "0" or self.headers["If-None-Match"] == "*"
         has_checksum = checksum == base64.b64encode(hashlib.sha256(self.body).digest()).decode()
-        if (cloud.needs_checksum and not has_checksum) or (cloud.refuses_checksum and checksum):
+        if cloud.full is not None:
+            self._refuse(*cloud.full)
+        elif (cloud.needs_checksum and not has_checksum) or (cloud.refuses_checksum and checksum):
             self._refuse(400, "InvalidRequest")
         elif only_new and cloud.conditions == "refused":
             self._refuse(501, "NotImplemented")
@@ -204,13 +212,6 @@ class _Handler(BaseHTTPRequestHandler):
             cloud.files[self.file] = self.body
             cloud.archived.discard(self.file)
             self._answer_file(201, self.body, b"")
-
-    def _delete_in_s3(self) -> None:
-        keys = re.findall("<Key>(.*?)</Key>", self.body.decode())
-        for key in keys:
-            self.cloud.files.pop(f"/s3/{html.unescape(key)}", None)
-        rows = "".join(f"<Deleted><Key>{key}</Key></Deleted>" for key in keys)
-        self._answer(200, f"<DeleteResult>{rows}</DeleteResult>".encode())
 
     def _delete_in_azure(self) -> None:
         parts = []

@@ -17,10 +17,10 @@ import pytest
 from raftstate._connect import connect
 from raftstate.admin.backup import bucket, writer
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.locations import open_place
+from raftstate.admin.backup.locations import BucketFullError, open_place
 from raftstate.client import Client
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
-from raftstate.errors import StorageError
+from raftstate.errors import DataLossError, StorageError
 from tests.admin.backup.clouds import PLACES, READER, Cloud
 from tests.admin.backup.test_commands import done
 from tests.support.commands import Run
@@ -368,6 +368,68 @@ def test_keys_that_may_only_read_list_verify_and_restore(
     assert cloud.files == before
 
 
+# ---- full buckets
+
+MINIO_QUOTA = (400, "XMinioAdminBucketQuotaExceeded")
+
+
+@pytest.mark.parametrize(
+    "answer", [MINIO_QUOTA, (403, "QuotaExceeded"), (507, "XMinioStorageFull"), (500, "InternalError")]
+)
+def test_a_full_bucket_is_known_by_its_answer(
+    cloud: Cloud, monkeypatch: pytest.MonkeyPatch, answer: tuple[int, str]
+) -> None:
+    monkeypatch.setattr(bucket, "_RETRY_S", 0)
+    cloud.full = answer
+    with pytest.raises(BucketFullError, match="a lower --keep"):
+        open_place(PLACES["s3"]).write("a", b"1")
+    assert len(cloud.requests) == 1
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("is_asked_for", [True, False])
+def test_a_backup_drops_the_copy_that_has_filled_a_bucket_and_waits_for_the_room(
+    site: Site, cloud: Cloud, monkeypatch: pytest.MonkeyPatch, is_asked_for: bool
+) -> None:
+    def count_late(method: str, path: str) -> None:
+        if method == "PUT":
+            copies.append(len(cloud.paths("/base-")))
+            cloud.full = MINIO_QUOTA if max(copies[-4:]) > 1 else None
+
+    monkeypatch.setattr(writer, "_RECOUNT_POLL_S", 0)
+    site.back_up()
+    copies, cloud.before = [], count_late
+    if is_asked_for:
+        assert "The bucket is full" in site.back_up("--full", code=1)
+    else:
+        monkeypatch.setattr(writer, "_needs_new_base", lambda chain: True)
+    assert site.back_up().count("waiting up to 300 s") == 1
+    assert len(cloud.paths("/base-")) == 1
+    site.restore()
+
+
+@pytest.mark.gate
+def test_a_backup_fails_if_a_bucket_stays_full(
+    site: Site, cloud: Cloud, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.back_up()
+    site.back_up("--full")
+    cloud.full = MINIO_QUOTA
+    assert "waiting" not in site.back_up(code=1)  # it has removed no data
+    monkeypatch.setattr(writer, "RECOUNT_S", 0.1)
+    monkeypatch.setattr(writer, "_RECOUNT_POLL_S", 0)
+    assert "If it keeps old versions" in site.back_up("--keep", 1, code=1)
+    assert [chain["readable"] for chain in site.chains()] == [True]
+
+
+@pytest.mark.parametrize("kind", ["folder", *PLACES])
+def test_a_probe_calls_an_emptied_file_damaged(cloud: Cloud, tmp_path: Path, kind: str) -> None:
+    files = open_place(PLACES.get(kind, str(tmp_path)))
+    files.write("a", b"")
+    with pytest.raises(DataLossError, match="a is damaged: it is empty"):
+        files.probe("a")
+
+
 # ---- throttling
 
 OBSTORE_ATTEMPTS = 11
@@ -402,7 +464,7 @@ def test_a_backup_that_waits_for_a_throttled_request_can_be_stopped(
     stopped = threading.Event()
 
     def throttle_and_stop(method: str, path: str) -> None:
-        if ("/base-" in path if request_to == "write" else method == "POST") and not stopped.is_set():
+        if ("/base-" in path if request_to == "write" else method == "DELETE") and not stopped.is_set():
             stopped.set()
             cloud.throttled = [503] * (OBSTORE_ATTEMPTS + 1)
             os.kill(os.getpid(), signal.SIGTERM)
@@ -421,5 +483,21 @@ def test_a_refused_connection_is_not_waited_for(cloud: Cloud, monkeypatch: pytes
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{closed.getsockname()[1]}")
-        with pytest.raises(StorageError, match="error sending request"):
+        with pytest.raises(StorageError, match="error sending request: Connection refused"):
             Catalog(open_place(PLACES["s3"])).place()
+
+
+def test_an_error_says_that_the_server_has_no_tls(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
+    def answer() -> None:
+        with listener.accept()[0] as connection:
+            connection.recv(1 << 16)
+            connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+
+    monkeypatch.setattr(bucket, "_RETRY_S", 0)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"https://127.0.0.1:{listener.getsockname()[1]}")
+        server = threading.Thread(target=answer, daemon=True)
+        server.start()
+        with pytest.raises(StorageError, match="doesn't speak TLS"):
+            open_place(PLACES["s3"]).read("a")
+        server.join()
