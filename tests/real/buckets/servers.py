@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
+from tempfile import gettempdir
 from typing import Any, Self
 
 import boto3
@@ -188,7 +189,7 @@ class Seaweed(Server):
 
     def _clean_up(self) -> None:
         for part in _SEAWEED_PARTS:  # no option moves these sockets
-            Path(f"/tmp/seaweedfs-{part}-grpc-{self._ports[f'{part}.port.grpc']}.sock").unlink(
+            Path(gettempdir(), f"seaweedfs-{part}-grpc-{self._ports[f'{part}.port.grpc']}.sock").unlink(
                 missing_ok=True
             )
 
@@ -214,13 +215,14 @@ class Seaweed(Server):
             "policies": [{"name": name, "document": each} for name, each in POLICIES.items()],
         }
         (self.folder / "access.json").write_text(json.dumps(access))
+        self._environment["WEED_MASTER_VOLUME_GROWTH_COPY_1"] = "1"  # a vacuum takes long for each volume
         names = [f"{part}.{port}" for part in _SEAWEED_PARTS for port in ("port", "port.grpc")]
         self._ports = dict(zip(names, free_ports(len(names)), strict=True)) | {"s3.port": self.port}
         return [
             *("weed", "server", "-dir=data", f"-ip={HOST}", f"-ip.bind={HOST}", "-master.telemetry=false"),
             *("-volume.max=100", "-volume.minFreeSpace=0", "-filer.localSocket=filer.sock"),
             *("-s3", "-s3.config=users.json", "-s3.port.iceberg=0", "-s3.localSocket=s3.sock"),
-            "-master.peers=none",  # or the first upload waits some 20 s for an election
+            "-master.peers=none",
             "-s3.iam.config=access.json",
             f"-s3.cert.file={self._certificates / 'tls.crt'}",
             f"-s3.key.file={self._certificates / 'tls.key'}",
@@ -235,7 +237,7 @@ class Seaweed(Server):
 
     def check_quota(self) -> None:
         with closing(HTTPConnection(HOST, self._ports["master.port"])) as master:
-            master.request("GET", "/vol/vacuum?garbageThreshold=0.1")  # until then, removed files count
+            master.request("GET", "/vol/vacuum?garbageThreshold=0.3")  # until then, removed files count
             assert master.getresponse().status == 200
         self._shell("s3.bucket.quota.enforce -apply")
 

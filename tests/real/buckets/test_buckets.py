@@ -15,7 +15,7 @@ from raftstate.admin.backup.layout import Chain
 from raftstate.admin.backup.locations import RefusedError, open_place
 from raftstate.errors import StorageError
 from tests.admin.backup.test_quirks import Site
-from tests.real.buckets.servers import ACTIONS, BUCKET, LIFECYCLE, Minio, Server
+from tests.real.buckets.servers import ACTIONS, BUCKET, LIFECYCLE, Minio, Seaweed, Server
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.processes
@@ -41,7 +41,12 @@ def back_up_and_prune(site: Site, server: Server) -> None:
     assert set(server.sizes()) == {f"app/{path}" for path in needed}
 
 
-@pytest.mark.gate
+@pytest.mark.parametrize(
+    "server",
+    [pytest.param(Minio, marks=pytest.mark.gate), pytest.param(Seaweed, marks=pytest.mark.slow)],
+    ids=["minio", "weed"],
+    indirect=True,
+)
 def test_the_manuals_policy_is_enough_and_ends_at_its_folder(
     site: Site, server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
