@@ -18,10 +18,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from math import inf
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -32,12 +34,14 @@ from raftstate.admin.backup.layout import (
     Chain,
     Moment,
     PlaceNote,
+    is_part,
 )
-from raftstate.admin.backup.locations import Files, NoRoomError, run_to_end
+from raftstate.admin.backup.locations import BucketFullError, Files, NoRoomError, run_to_end
 from raftstate.admin.backup.pending import PendingChanges
 from raftstate.admin.backup.proof import LOCKS_PREFIX, count_keys
 from raftstate.admin.backup.status_notes import note_success
 from raftstate.admin.backup.times import latest
+from raftstate.admin.backup.users import newest_users, read_users
 from raftstate.admin.loss import check_for_loss
 from raftstate.client import AsyncClient, AsyncLock
 from raftstate.client.connection.engine import require_history
@@ -49,6 +53,8 @@ from raftstate.errors import (
     OutOfRangeError,
     RaftstateError,
 )
+
+T = TypeVar("T")
 
 CHAIN_BYTES_MIN = 64 << 20
 """A new base is copied when the changes are larger than the old base and larger than this."""
@@ -65,6 +71,9 @@ TIMEOUT_S = 30.0
 """Once a cluster has answered, a backup waits at least this long for each answer. Nobody waits for a backup,
 and a cluster that is overloaded needs it most.
 """
+RECOUNT_S = 300.0
+"""After a backup has removed data, a full bucket gets this long to notice."""
+_RECOUNT_POLL_S = 3.0
 _CAUGHT_UP_S = 10.0
 """A new base replaces the old chain once the missing changes can be stored in this time."""
 _KEEP_LONGER = "keep history longer (in a cluster, raise history_retention_s)"
@@ -87,13 +96,21 @@ class Backup:
     """Called with warnings for the user."""
     _progress: Callable[[Progress], None]
     """Called after each part of a full copy."""
+    _with_users: bool = False
+    """Whether to save users and roles, even if the place has none yet."""
 
     def __post_init__(self) -> None:
         self._chains = ChainWriter(
-            self._client, self._catalog, self._lock, self._place, self._warn, self._progress
+            self._client, self._catalog, self._lock, self._place, self._warn, self._progress, self._with_users
         )
         self._marks, self._keys = self._chains.marks, self._chains.keys
         self._has_taken_over = False
+        self._freed_at = -inf
+
+    @property
+    def has_chain(self) -> bool | None:
+        """See `Catalog.has_chain`."""
+        return self._catalog.has_chain
 
     async def take(
         self, *, full: bool = False, store_s: float = STORE_S, base_age_s_max: float = inf
@@ -123,16 +140,17 @@ class Backup:
         try:
             chain = await self._update_newest(target)
         except NoRoomError:
-            if not await self._make_room():
+            if not await self._make_room() and not self._expects_room():
                 raise
-            chain = await self._update_newest(target)
+            chain = await self._when_there_is_room(partial(self._update_newest, target))
         await check_for_loss(self._client, for_watch=True)
         # `abs`, because a base from a clock that was ahead would otherwise never grow old.
         full = full or (chain is not None and abs(time_ms - chain.base_time_ms) >= base_age_s_max * 1_000)
         probed = chain
         try:
             if chain is None:
-                chain = await self._chains.store_up_to(await self._chains.take_base(target), mark)
+                base = await self._when_there_is_room(partial(self._chains.take_base, target))
+                chain = await self._chains.store_up_to(base, mark)
             elif full or _needs_new_base(chain):
                 chain = await self._replace(chain, target, store_s)
         except (OutOfRangeError, NoRoomError) as error:
@@ -146,7 +164,7 @@ class Backup:
             chain = (await to_thread(self._catalog.chains))[-1]  # read again, because it has got more changes
         if chain is not probed:
             await self._probe(chain)
-        return await self._add_restore_point(chain)
+        return await self._when_there_is_room(partial(self._add_restore_point, chain))
 
     async def follow(self, chain: Chain, *, for_s: float, store_s: float) -> Chain:
         """Add changes to a chain as they are made.
@@ -180,6 +198,7 @@ class Backup:
                     overdue_at = loop.time() + STORE_S
                 else:
                     await self._marks.confirm()  # the watch of a store that went back is silent
+                    chain = await self._chains.update_users(chain)
                 if is_last:
                     return chain
                 if loop.time() >= probe_at:
@@ -190,6 +209,8 @@ class Backup:
         """See `Catalog.prune`. This also removes the files that an earlier reader has kept in place."""
         self._lock.check()
         removed = await run_to_end(self._catalog.prune, keep, self._warn)
+        if removed:
+            self._freed_at = time.monotonic()
         if self._has_taken_over:  # until then, the lock's previous holder might still list these files
             begun = await to_thread(self._catalog.begun)
             await self._chains.remove(await to_thread(self._catalog.unreferenced, begun))
@@ -255,6 +276,8 @@ class Backup:
                 f" revision {max(chain.last, chain.writer):,}: the cluster went back to an old copy of its"
                 " data. Give another place, or bring the newer data back with `raftstate restore`"
             )
+        if newest_users(chains if begun is None else [*chains, begun]) is not None:
+            self._chains.saves_users = True
         if chain is not None and chain.writer != writer:
             chain = replace(chain, writer=writer)
             await self._chains.save(chain)
@@ -275,7 +298,7 @@ class Backup:
         """Add a restore point to the chain, and tell the cluster the time of its last backup."""
         point = Moment(chain.last, time.time_ns() // 1_000_000)
         chain = self._keys.stamp(replace(chain, points=(*chain.points, point)))
-        await self._chains.save(chain)
+        chain = await self._chains.save(chain)
         await note_success(self._client, point, self._catalog.files.name, self._place.cluster_id)
         return chain
 
@@ -293,7 +316,30 @@ class Backup:
         begun = None if await to_thread(self._catalog.chains) else await to_thread(self._catalog.begun)
         paths = await to_thread(self._catalog.unreferenced, begun)
         await self._chains.remove(paths)
+        left = await to_thread(self._catalog.files.list)  # while there are readers, all files stay
+        if set(filter(is_part, paths)).difference(left):
+            self._freed_at = time.monotonic()
         return bool(paths)
+
+    def _expects_room(self) -> bool:
+        return time.monotonic() < self._freed_at + RECOUNT_S
+
+    async def _when_there_is_room(self, step: Callable[[], Awaitable[T]]) -> T:
+        """Run a step. Repeat it while a bucket is full, but may not have counted the freed space yet."""
+        has_warned = False
+        while True:
+            try:
+                return await step()
+            except BucketFullError:
+                if not self._expects_room():
+                    raise
+            if not has_warned:
+                has_warned = True
+                self._warn(
+                    f"{self._catalog.files.name} takes no more data; waiting up to {RECOUNT_S:.0f} s for the"
+                    " bucket to notice that files were removed"
+                )
+            await asyncio.sleep(_RECOUNT_POLL_S)
 
     # ---- a new base beside the old chain
 
@@ -338,6 +384,7 @@ async def begin_backup(
     *,
     warn: Callable[[str], None] = lambda what: None,
     progress: Callable[[Progress], None] = lambda done: None,
+    with_users: bool = False,
 ) -> AsyncIterator[Backup]:
     """Lock a place, and yield an object that takes backups of a cluster into it.
 
@@ -346,6 +393,7 @@ async def begin_backup(
         files: the files of the place.
         warn: called with warnings for the user.
         progress: called after each part of a full copy.
+        with_users: save users and roles, too. Then this also raises as `read_users`.
 
     Raises:
         WrongClusterError: the place holds backups of another cluster.
@@ -361,6 +409,8 @@ async def begin_backup(
     if followers:
         with suppress(InvalidArgumentError):  # the node has just been removed; then any other node will do
             client.read_from(max(followers, key=lambda node: node.applied_index).endpoint)
+    if with_users:
+        await read_users(client)  # if that is refused, fail before anything is written
     catalog = Catalog(files, warn)
     place = await run_to_end(catalog.claim, nodes[0].cluster_id)
     lock = client.lock(LOCKS_PREFIX + place.id.encode(), ttl=LOCK_TTL_S)
@@ -371,7 +421,7 @@ async def begin_backup(
             f"another backup into {files.name} is running, or the cluster does not answer"
         ) from error
     try:
-        yield Backup(client, catalog, lock, place, warn, progress)
+        yield Backup(client, catalog, lock, place, warn, progress, with_users)
     except BaseException:
         with suppress(RaftstateError):  # the first error matters more, and the lock expires by itself
             await lock.release()
