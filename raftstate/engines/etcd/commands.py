@@ -8,10 +8,11 @@ from raftstate.client.connection.errors import RpcFailure, StatusCode, not_appli
 from raftstate.engines.etcd import marks
 from raftstate.engines.etcd.calls import GRANT, RANGE, REVOKE, TIME_TO_LIVE, TXN
 from raftstate.engines.etcd.members import Members
-from raftstate.engines.etcd.messages import FULL, KEYS_END, NUMBER_MAX, number
+from raftstate.engines.etcd.messages import FULL, KEYS_END, NUMBER_MAX, end_of, number
 from raftstate.engines.etcd.sessions import Session
 from raftstate.pb.etcd import rpc_pb2 as etcd
 from raftstate.pb.v1 import common_pb2, pipeline_pb2, txn_pb2
+from raftstate.protocol import wrapped_keys
 
 LEASE_S_MIN = 2
 """An etcd's shortest lease is one and a half election timeouts."""
@@ -91,9 +92,10 @@ async def _run_once(
     txn: txn_pb2.TxnCommand, mark: marks.Mark, members: Members, address: str, timeout_s: float
 ) -> tuple[txn_pb2.TxnResult, int, etcd.Header]:
     """Run a transaction, unless it was done before. Return its result, its revision, and etcd's header."""
+    barred = await _barred_branches(txn, members, address, timeout_s)
     try:
-        reply = await members.unary(address, TXN, marks.once_request(txn, mark), timeout_s)
-        result = marks.result(txn, reply)
+        reply = await members.unary(address, TXN, marks.once_request(txn, mark, barred), timeout_s)
+        result = marks.result(txn, reply, barred)
         if result is not None:
             if marks.sets_mark(txn):
                 members.history.note(reply.header, mark.key, reply.header.revision)
@@ -110,10 +112,32 @@ async def _run_once(
     done = marks.read_mark(mark, found)
     if done is None:
         raise refusal
+    if done.was_barred:
+        code = common_pb2.ERROR_CODE_FAILED_PRECONDITION
+        raise _failure(address, code, wrapped_keys.RANGE_REFUSAL, "range_end")
     if done.lacked_key:
         text = "a put needs a key that does not exist; nothing was written"
         raise _failure(address, common_pb2.ERROR_CODE_NEEDED_KEY_MISSING, text, "needs")
     return await _rebuild_result(txn, done, members, address, timeout_s), done.revision, found.header
+
+
+async def _barred_branches(
+    txn: txn_pb2.TxnCommand, members: Members, address: str, timeout_s: float
+) -> set[bool]:
+    """Return the branches that would delete a range with encryption keys, by their value of `succeeded`.
+
+    A compare within the transaction would need another level of nesting, and so leave less room for the
+    user's operations.
+    """
+    barred = set()
+    for succeeded, branch in ((True, txn.success), (False, txn.failure)):
+        for delete in (each.delete for each in branch if each.delete.range_end):
+            start, end = max(delete.key, wrapped_keys.PREFIX), min(end_of(delete.range_end), wrapped_keys.END)
+            if start < end:
+                request = etcd.RangeRequest(key=start, range_end=end, limit=1, keys_only=True)
+                if (await members.unary(address, RANGE, request, timeout_s)).kvs:
+                    barred.add(succeeded)
+    return barred
 
 
 def _as_txn(command: pipeline_pb2.Command) -> txn_pb2.TxnCommand:

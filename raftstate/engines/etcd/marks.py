@@ -19,6 +19,8 @@ for each put under a lease, etcd checks the user's right to all keys of that lea
 If puts need keys, the transaction is nested in one more that compares these. If one is missing, the mark says
 so, and no late copy runs when the key exists again.
 
+A branch that would delete a range with encryption keys is *barred*: it only sets the mark, which says so.
+
 An etcd's space quota counts only puts at the top of a transaction (before 3.5.33, 3.6.14 and 3.7.1). Noting
 the repetition is such a put, and it counts even if it does not run. Without it, raftstate could fill the disk
 while the etcd refuses the writes of others. Deletes do without it, because they must work on a full etcd.
@@ -31,7 +33,7 @@ that granted the lease.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import NamedTuple
 
 from raftstate.client.connection.engine import ETCD
@@ -49,8 +51,10 @@ from raftstate.pb.v1 import txn_pb2
 
 MARKS_PREFIX = KEYS_END + b"raftstate/"
 
-_ELSE, _THEN, _GIVEN_UP, _REFUSED = range(4)
-"""The state of a write in its mark: which branch ran, that it was given up, or that it lacked a key."""
+_ELSE, _THEN, _GIVEN_UP, _REFUSED, _BARRED = range(5)
+"""The state of a write in its mark: which branch ran, that it was given up, that it lacked a key, or that its
+compares chose a barred branch.
+"""
 _VALUE = struct.Struct(">QB")
 
 
@@ -77,10 +81,11 @@ class Done(NamedTuple):
     revision: int
     succeeded: bool
     lacked_key: bool
+    was_barred: bool
 
 
-def once_request(txn: txn_pb2.TxnCommand, mark: Mark) -> etcd.TxnRequest:
-    """Return a transaction in the form that runs only once."""
+def once_request(txn: txn_pb2.TxnCommand, mark: Mark, barred: Container[bool]) -> etcd.TxnRequest:
+    """Return a transaction in the form that runs only once. `barred`: the branches, by `succeeded`."""
     request, inner = _unless_marked(mark)
     needs = _needs(txn)
     if needs:
@@ -95,6 +100,9 @@ def once_request(txn: txn_pb2.TxnCommand, mark: Mark) -> etcd.TxnRequest:
         counted = request.success.add().put
         counted.key, counted.lease = mark.repeated_key, mark.lease_id
     for branch, operations, ran in ((inner.success, txn.success, _THEN), (inner.failure, txn.failure, _ELSE)):
+        if (ran == _THEN) in barred:
+            _put_mark(branch.add(), mark, _BARRED)
+            continue
         if is_write and (txn.compares or ran == _THEN):  # etcd also checks puts that can't run
             _put_mark(branch.add(), mark, ran)
         for operation in operations:
@@ -114,7 +122,9 @@ def give_up_request(mark: Mark) -> etcd.TxnRequest:
     return request
 
 
-def result(txn: txn_pb2.TxnCommand, reply: etcd.TxnResponse) -> txn_pb2.TxnResult | None:
+def result(
+    txn: txn_pb2.TxnCommand, reply: etcd.TxnResponse, barred: Container[bool]
+) -> txn_pb2.TxnResult | None:
     """Return the result of a transaction; None: it did not run, and its mark says why."""
     if reply.succeeded:
         return None
@@ -123,6 +133,8 @@ def result(txn: txn_pb2.TxnCommand, reply: etcd.TxnResponse) -> txn_pb2.TxnResul
         if not found.txn.succeeded:
             return None
         [found] = found.txn.responses
+    if found.txn.succeeded in barred:
+        return None
     branch = txn.success if found.txn.succeeded else txn.failure
     answers = found.txn.responses[len(found.txn.responses) - len(branch) :]  # without the mark's answer
     return txn_pb2.TxnResult(succeeded=found.txn.succeeded, responses=map(response, answers))
@@ -138,7 +150,7 @@ def read_mark(mark: Mark, found: etcd.RangeResponse) -> Done | None:
     serial, ran = _VALUE.unpack(row.value)
     if serial != mark.serial or ran == _GIVEN_UP:
         return None
-    return Done(row.mod_revision, ran == _THEN, ran == _REFUSED)
+    return Done(row.mod_revision, ran == _THEN, ran == _REFUSED, ran == _BARRED)
 
 
 def _needs(txn: txn_pb2.TxnCommand) -> list[bytes]:

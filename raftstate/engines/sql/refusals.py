@@ -5,6 +5,7 @@ from __future__ import annotations
 from raftstate.client.connection.errors import not_applied
 from raftstate.errors import OutOfRangeError
 from raftstate.pb.v1 import common_pb2 as pb
+from raftstate.protocol.wrapped_keys import RANGE_REFUSAL
 from raftstate.server.machine import limits
 
 _EXHAUSTED = pb.ERROR_CODE_RESOURCE_EXHAUSTED
@@ -44,8 +45,7 @@ _REFUSALS: dict[str, tuple[pb.ErrorCode, str, str]] = {
     "wrapped keys": (
         pb.ERROR_CODE_FAILED_PRECONDITION,
         "range_end",
-        "this range holds encryption keys, and without them no encrypted value or backup can be read; nothing"
-        " was deleted; delete the ranges before and after them",
+        RANGE_REFUSAL,
     ),
     "too many to delete": (
         _EXHAUSTED,
