@@ -232,3 +232,14 @@ async def test_a_session_read_never_shows_an_older_state_than_another_node_has_s
     await store.get("k", consistency="local")
     local = common_pb2.CONSISTENCY_LOCAL
     assert asked == [(local, 0), (local, index), (local, index), (local, 0)]
+
+
+async def test_a_bounded_scan_sends_its_bound(
+    filled: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    page, bounds = filled._page, []
+    monkeypatch.setattr(
+        filled, "_page", lambda it, *more: bounds.append(it.max_staleness_ms) or page(it, *more)
+    )
+    scan = filled.scan(consistency="bounded", max_lag_ms=700, page_size=4)
+    assert ([pair.key async for pair in scan], bounds[0]) == (KEYS, 700)

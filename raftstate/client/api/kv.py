@@ -421,6 +421,7 @@ class KvCalls(ValueCalls):
         keys_only: bool = False,
         page_size: int = limits.PAGE_PAIRS_MAX,
         consistency: Consistency = "linearizable",
+        max_lag_ms: int = requests.MAX_LAG_MS_OMITTED,
         timeout: Timeout = None,
     ) -> AsyncScan:
         """Return an iterator over all pairs of an interval or a prefix, however many, at one revision.
@@ -436,6 +437,7 @@ class KvCalls(ValueCalls):
             keys_only: leave the values empty.
             page_size: the number of pairs fetched at once, 1 to 10,000. A page also ends at 3 MiB.
             consistency: for the first page, as in `get`. It decides the revision of all pages.
+            max_lag_ms: for the first page, as in `get`.
             timeout: in seconds, for each page; None: the client's.
 
         Returns:
@@ -450,7 +452,7 @@ class KvCalls(ValueCalls):
         query = Range(start, end, prefix=prefix, limit=limit, revision=revision, keys_only=keys_only).query
         request = kv_pb2.RangeRequest(skip_count=True)
         query.fill(request)
-        requests.set_freshness(request, consistency, requests.MAX_LAG_MS_OMITTED, "forward")
+        requests.set_freshness(request, consistency, max_lag_ms, "forward")
         if timeout is not None:
             limits.check_timeout(timeout)
         return AsyncScan(self, request, consistency, timeout)
