@@ -113,6 +113,14 @@ def warn_once(logger: logging.Logger, cause: Hashable, message: str, *arguments:
     logger.warning(message, *arguments, stacklevel=2)
 
 
+def calling_line() -> str:
+    """Return the file and line from which the program has called raftstate."""
+    frame = sys._getframe(1)
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("raftstate."):
+        frame = frame.f_back
+    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
+
+
 def reset_warnings() -> None:
     """Let `warn_once` log each cause again. This keeps tests independent of each other."""
     _causes.clear()

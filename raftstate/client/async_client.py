@@ -36,6 +36,7 @@ from raftstate.protocol.limits import BytesLike, Key
 from raftstate.protocol.results import lease_status
 from raftstate.protocol.sealed import NO_KEYS
 from raftstate.protocol.types import ForgetResult, LeaseStatus, Timeout
+from raftstate.protocol.unawaited import AwaitCheck
 
 T = TypeVar("T")
 
@@ -289,6 +290,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         function: Callable[[AsyncTogether], Awaitable[T]],
         *,
         connection: object = None,
+        guard_lists: bool = False,
         timeout: Timeout = None,
     ) -> T:
         """Call a function, and commit all that it has written in one step, or nothing.
@@ -327,6 +329,9 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
                 transaction, which needs READ COMMITTED. If something that the function has read changes
                 before, that commit fails with a serialization failure, even if the function has written
                 nothing. A READ ONLY transaction is not guarded. None: commit now.
+            guard_lists: with `connection`, your commit also fails if somebody deletes a key that the function
+                has seen only in a range or a list. Without `connection`, such a delete makes the function run
+                again. But if these keys don't fit into the commit, they are checked just before it.
             timeout: in seconds, for the requests that begin and commit; None: the client's.
 
         Returns:
@@ -342,17 +347,18 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         attempts, loan = count(), Loan(self)
         transaction = None if connection is None else joinable(self).join(connection, loan, None)
         while True:
-            attempt = AsyncTogether(self, timeout)
+            attempt = AsyncTogether(self, timeout, guard_lists)
             try:
                 with nullcontext() if transaction is None else loan.in_context():
                     await attempt.begin(next(attempts), transaction)
-                    running = function(attempt)
-                    if not inspect.isawaitable(running):
-                        raise InvalidArgumentError(
-                            "together() needs a coroutine function (async def) here; nothing was written",
-                            field="function",
-                        )
-                    result = await running
+                    with AwaitCheck("together() leaves it out of its commit") as check:
+                        running = function(check.watch(attempt))
+                        if not inspect.isawaitable(running):
+                            raise InvalidArgumentError(
+                                "together() needs a coroutine function (async def) here; nothing was written",
+                                field="function",
+                            )
+                        result = await running
                     if await attempt.commit():
                         return result
             except Exception:

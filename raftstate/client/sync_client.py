@@ -177,7 +177,12 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
     upkeep = blocking(AsyncClient.upkeep)
 
     def together(
-        self, function: Callable[[Together], T], *, connection: object = None, timeout: Timeout = None
+        self,
+        function: Callable[[Together], T],
+        *,
+        connection: object = None,
+        guard_lists: bool = False,
+        timeout: Timeout = None,
     ) -> T:
         """Call a function, and commit all that it has written in one step; see `AsyncClient.together`. The
         function is a plain one, and runs on the calling thread.
@@ -194,7 +199,7 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
             )
             run = self._run if transaction is None else caller.run
             while True:
-                attempt = AsyncTogether(self._async, timeout)
+                attempt = AsyncTogether(self._async, timeout, guard_lists)
                 try:
                     run(attempt.begin(next(attempts), transaction))
                     result = function(Together(attempt, run))

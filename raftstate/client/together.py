@@ -23,6 +23,8 @@ import itertools
 import os
 import random
 from collections import ChainMap
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from secrets import token_bytes
 from typing import Any, NamedTuple, NoReturn, Protocol, runtime_checkable
@@ -32,6 +34,7 @@ import raftstate
 from raftstate._util.logs import get_logger
 from raftstate._util.sync_wrapper import blocking
 from raftstate.client.api.models.models import ModelCalls, SyncModelCalls
+from raftstate.client.listed import Listed, Span
 from raftstate.client.runtime.borrowing import Blocking, Loan
 from raftstate.client.txn import AsyncTxn, Txn, TxnCommand, TxnOperation
 from raftstate.errors import (
@@ -45,7 +48,7 @@ from raftstate.errors import (
 )
 from raftstate.models.base import records
 from raftstate.pb.v1 import txn_pb2
-from raftstate.protocol import limits
+from raftstate.protocol import limits, wrapped_keys
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.limits import BytesLike, HasId, Key
 from raftstate.protocol.operations import Delete, Get, Put, Range
@@ -59,6 +62,7 @@ from raftstate.protocol.types import (
     Timeout,
     TxnResult,
 )
+from raftstate.protocol.waiting import limiting_requests
 
 log = get_logger("raftstate.client")
 
@@ -72,7 +76,7 @@ _UNCOMMITTED = 1 << 62
 _next_step = itertools.count(1).__next__
 """Numbers the placeholders. So those of a call are above those of earlier calls in the same transaction."""
 _GUARDS_AT_ONCE = 500
-"""How many compares go into one command, for a function that only reads. Such a function has no limit."""
+"""How many compares go into one command, if it only guards an application's commit."""
 _MARKS = b"\x07together\x00"
 _DAY_MS, _DAYS_KEPT = 86_400_000, 3
 
@@ -147,8 +151,9 @@ class AsyncTogether(ModelCalls):
     returns stay usable.
     """
 
-    def __init__(self, client: raftstate.AsyncClient, timeout: Timeout) -> None:
+    def __init__(self, client: raftstate.AsyncClient, timeout: Timeout, guard_lists: bool = False) -> None:
         self._client = client
+        self._guard_lists = limits.check_flag(guard_lists, "guard_lists")
         self._transaction: Transaction | None = None
         self.encryption = client.encryption
         self.timeout_s = client.timeout_s
@@ -158,7 +163,8 @@ class AsyncTogether(ModelCalls):
         """The number of the latest transaction in this attempt. Each gets its own placeholder revision."""
         self._reads: dict[bytes, KeyValue | None] = {}
         """The rows that the function has read. The commit compares them, and the ranges that it has read."""
-        self._ranges: set[tuple[bytes, bytes]] = set()
+        self._ranges: set[Span] = set()
+        self._listed = Listed(client, timeout)
         self._written: ChainMap[bytes, KeyValue | None] = ChainMap()
         """This attempt's writes. Below them lies what earlier calls have added to the same transaction."""
         self._if_missing: dict[bytes, Put] = {}
@@ -187,11 +193,8 @@ class AsyncTogether(ModelCalls):
             return await self._client.get(key, revision=_real_revision(revision), timeout=timeout)
         key = limits.encode_key(key)
         if key not in self._written and key not in self._reads:
-            try:
+            with self._reading():
                 self._reads[key] = await self._client.get(key, revision=self._revision, timeout=timeout)
-            except OutOfRangeError as error:
-                self.is_outdated = True
-                raise OutdatedError from error
         return self._written[key] if key in self._written else self._reads[key]
 
     async def range(
@@ -208,8 +211,8 @@ class AsyncTogether(ModelCalls):
     ) -> RangeResult:
         """Return the pairs of an interval or a prefix; see `AsyncClient.range`.
 
-        The function runs again if somebody puts a key among these meanwhile, but not if somebody deletes one.
-        If that matters, `get` the key. Without `skip_count`, the keys behind `limit` count as read, too.
+        The function runs again if somebody puts or deletes a key among these meanwhile; see
+        `AsyncClient.together`. Without `skip_count`, the keys behind `limit` count as read, too.
         """
         query = Range(start, end, prefix=prefix, limit=limit).query
         first, last = query.key, None if query.range_end == limits.ALL_KEYS else query.range_end
@@ -219,14 +222,11 @@ class AsyncTogether(ModelCalls):
             return await self._client.range(first, last, limit=limit, revision=past, **options)
         written = (each for layer in reversed(self._written.maps) for each in layer.items())
         buffered = {key: row for key, row in written if first <= key and (not last or key < last)}
-        try:
+        with self._reading():
             # Buffered deletes may hide some rows, so read that many more.
             fetch = limit + len(buffered) if limit else limit
             page = await self._client.range(first, last, limit=fetch, revision=self._revision, **options)
-            count = 0 if skip_count else page.count + await self._count_added(buffered)
-        except OutOfRangeError as error:
-            self.is_outdated = True
-            raise OutdatedError from error
+            count = 0 if skip_count else page.count + await self._count_added(buffered, timeout)
         rows: dict[bytes, KeyValue | None] = {row.key: row for row in page.kvs}
         rows |= {key: row for key, row in buffered.items() if not page.more or key <= page.kvs[-1].key}
         found = [row for _, row in sorted(rows.items()) if row is not None]
@@ -235,6 +235,9 @@ class AsyncTogether(ModelCalls):
             return await self.range(page.kvs[-1].key + b"\x00", last, limit=limit, **options)
         if not last or first < last:
             self._ranges.add((first, kvs[-1].key + b"\x00" if more and skip_count else query.range_end))
+        self._listed.keys |= {row.key for row in kvs if not row.key.startswith(_MARKS)} - buffered.keys()
+        if more and not skip_count:
+            self._listed.counted.update(_without_marks(first, query.range_end))
         if keys_only:
             kvs = tuple(
                 KeyValue(row.key, b"", row.create_revision, row.mod_revision, row.version, row.lease)
@@ -242,9 +245,19 @@ class AsyncTogether(ModelCalls):
             )
         return RangeResult(kvs, more, count, _UNCOMMITTED + self._steps)
 
-    async def _count_added(self, buffered: dict[bytes, KeyValue | None]) -> int:
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        """Return the block around reads at the attempt's revision."""
+        try:
+            yield
+        except OutOfRangeError as error:
+            self.is_outdated = True
+            raise OutdatedError from error
+
+    async def _count_added(self, buffered: Written, timeout: Timeout) -> int:
         """Return how many more keys there are because of these writes."""
-        before = await asyncio.gather(*(self._client.get(key, revision=self._revision) for key in buffered))
+        reads = (self._client.get(key, revision=self._revision, timeout=timeout) for key in buffered)
+        before = await asyncio.gather(*reads)
         return sum(row is not None for row in buffered.values()) - sum(row is not None for row in before)
 
     async def put(
@@ -323,6 +336,10 @@ class AsyncTogether(ModelCalls):
     async def _apply(self, command: TxnCommand, timeout: Timeout) -> TxnResult:
         if self._delegates(None):
             return await self._client._write(command, timeout)
+        with limiting_requests(timeout):
+            return await self._run_txn(command)
+
+    async def _run_txn(self, command: TxnCommand) -> TxnResult:
         async with self._txn_lock:
             await self._check_needs(command)
             holds = all(await asyncio.gather(*map(self._holds, command.compares)))
@@ -375,6 +392,9 @@ class AsyncTogether(ModelCalls):
             return PutResult(revision, old if operation.prev_kv else None)
         if isinstance(operation, Delete):
             deleted_rows = await self._read_covered(operation.key, operation.range_end)
+            # The commit deletes them one by one, so the store's own guard would not see a range.
+            if operation.range_end and any(row.key.startswith(wrapped_keys.PREFIX) for row in deleted_rows):
+                raise FailedPreconditionError(wrapped_keys.RANGE_REFUSAL, field="range_end")
             self._written |= dict.fromkeys(row.key for row in deleted_rows)
             return DeleteResult(revision, len(deleted_rows), tuple(deleted_rows) if operation.prev_kv else ())
         if isinstance(operation, Get):
@@ -436,34 +456,66 @@ class AsyncTogether(ModelCalls):
         that was read has changed.
         """
         self._is_open = False
-        transaction = self._transaction
-        if transaction is None:
-            self._is_committed = not self.is_outdated and (not self._written or await self._commit())
-        elif (addition := await self.as_command()) is not None:
+        if self._transaction is None:
+            self._is_committed = not self.is_outdated and (
+                not self._written or await self._guard_and_commit()
+            )
+        else:
+            await self._add_to(self._transaction)
+        return self._is_committed
+
+    async def _add_to(self, transaction: Transaction) -> None:
+        guards: list[Compare] = []
+        if self._guard_lists:
+            _, earlier = self._written.maps
+            with self._reading():
+                guards = await self._listed.guards(self._revision, {*self._reads, *earlier}) or []
+        addition = await self.as_command()
+        if addition is None:
+            guards += self._compares()
+        # Guards go first, and in commands of their own. So they take no room from the writes.
+        if guards and (addition is not None or await transaction.can_guard()):
+            for at in range(0, len(guards), _GUARDS_AT_ONCE):
+                await transaction.add(await self._as_sent(guards[at : at + _GUARDS_AT_ONCE]), {})
+        if addition is not None:
             options = [await self._as_sent([where(k).missing()], put) for k, put in self._if_missing.items()]
             await transaction.add(*addition, *options)
-        elif (compares := self._compares()) and await transaction.can_guard():
-            for at in range(0, len(compares), _GUARDS_AT_ONCE):
-                await transaction.add(await self._as_sent(compares[at : at + _GUARDS_AT_ONCE]), {})
-        return self._is_committed
 
     async def _as_sent(self, compares: list[Compare], *writes: Put | Delete) -> TxnCommand:
         return await self._client._as_sent(TxnCommand(tuple(compares), writes, ()), self._timeout)
 
-    async def _commit(self) -> bool:
+    async def _guard_and_commit(self) -> bool:
+        """Commit with a compare for each listed key. If these don't fit, count the keys just before."""
+        with self._reading():
+            guards = await self._listed.guards(self._revision, self._reads, limits.TXN_OPERATIONS_MAX)
+        if guards == []:
+            return await self._commit()
+        if guards is not None:
+            # Only trying shows what fits: an etcd's limits are its own settings, and encryption adds bytes.
+            # A refusal for another reason comes again below.
+            with suppress(InvalidArgumentError):
+                return await self._commit(*guards)
+        with self._reading():
+            has_shrunk = await self._listed.has_shrunk(self._spans(), self._revision)
+        return not has_shrunk and await self._commit()
+
+    async def _commit(self, *guards: Compare) -> bool:
         # Deleting a mark that is in use could make its commit run twice, so both clocks must agree to that.
         today, oldest = (ms(self._client) // _DAY_MS for ms in (records.later_ms, records.earlier_ms))
         free, origin = _free_marks.setdefault(self._client, []), (os.getpid(), today)
         free[:] = [mark for mark in free if mark.origin == origin]
         mark = free.pop() if free else _Mark(_day_prefix(today) + token_bytes(12), 0, origin)
         token, unchanged = token_bytes(8), where(mark.key).mod_revision == mark.revision
-        txn = self._client.txn().when(unchanged, *self._compares())
+        txn = self._client.txn().when(unchanged, *self._compares()).when(*guards)
         txn.then(Put(mark.key, token), *self._writes())
         if not mark.revision:
             txn.then(Delete(_MARKS, range_end=_day_prefix(oldest - _DAYS_KEPT)))
         try:
             done = await txn.otherwise(Get(mark.key)).commit(timeout=self._timeout)
             is_committed = done.succeeded
+        except InvalidArgumentError:
+            free.append(mark)  # or each commit whose guards don't fit would leave a row behind
+            raise
         except IndefiniteError as error:
             done = await self._find_outcome(mark.key, unchanged, error)
             is_committed = any(isinstance(row, KeyValue) and row.value == token for row in done.responses)
@@ -478,10 +530,12 @@ class AsyncTogether(ModelCalls):
         seen = [
             where(key).mod_revision == (row.mod_revision if row else 0) for key, row in self._reads.items()
         ]
-        # Marks change with every commit, so no range may cover them.
-        parts = [part for span in self._ranges for part in _without_marks(*span)]
-        newer = self._revision + 1
+        parts, newer = self._spans(), self._revision + 1
         return seen + [Compare(*part, "mod_revision", txn_pb2.Compare.RESULT_LESS, newer) for part in parts]
+
+    def _spans(self) -> list[Span]:
+        # Marks change with every commit, so no range may cover them.
+        return [part for span in self._ranges for part in _without_marks(*span)]
 
     def _writes(self) -> list[Put | Delete]:
         rows = self._written.maps[0].items()
@@ -524,7 +578,7 @@ def _day_prefix(day: int) -> bytes:
     return _MARKS + b"%08d" % day
 
 
-def _without_marks(start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
+def _without_marks(start: bytes, end: bytes) -> list[Span]:
     """Return the parts of an interval before and after the marks."""
     after, is_open = _MARKS + b"\xff", end == limits.ALL_KEYS
     parts = [(start, _MARKS if is_open else min(end, _MARKS))] if start < _MARKS else []

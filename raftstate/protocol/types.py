@@ -8,8 +8,11 @@ from typing import Literal
 
 import msgspec
 
+from raftstate._util.logs import calling_line, hiding_logger, warn_once
 from raftstate.errors import InvalidArgumentError
 from raftstate.protocol.escapes import escaped
+
+log = hiding_logger("raftstate.client")
 
 Timeout = float | timedelta | None
 """How long a request may take: seconds, or a `timedelta`. None: the client's timeout."""
@@ -244,6 +247,15 @@ class TxnResult(msgspec.Struct, frozen=True):
 
     def __len__(self) -> int:
         return len(self.responses)
+
+    def __bool__(self) -> bool:
+        is_true = bool(self.responses)
+        if is_true != self.succeeded:
+            line = calling_line()
+            message = "%s: the result of a transaction counts as %s. Write `if result.succeeded:`"
+            truth = "true, although it has failed" if is_true else "false, although it has succeeded"
+            warn_once(log, line, message, line, truth)
+        return is_true
 
     def __getitem__(self, position: int) -> Response:
         return self.responses[position]

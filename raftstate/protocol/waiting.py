@@ -7,13 +7,47 @@ more, and raises `WaitTimeoutError` only after an answer.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
 
 from raftstate.errors import DeadlineError, NoLeaderError, ResourceExhaustedError, WaitTimeoutError
+from raftstate.protocol.limits import as_seconds
+from raftstate.protocol.types import Timeout
 
 CONFIRM_S = 0.5
 """How long the store may take for that answer. A wait can outlast its timeout by this much."""
+
+_limits_s: ContextVar[Sequence[float]] = ContextVar("raftstate_request_limits", default=())
+
+
+def look_s(timeout_s: float) -> float:
+    """Return how long a wait's request may take. Even a short wait must get its look at a slow store."""
+    return max(timeout_s, 2 * CONFIRM_S)
+
+
+@contextmanager
+def limiting_requests(timeout: Timeout) -> Iterator[None]:
+    """Return a block in which a call's timeout replaces a longer one of the client; None or 0: no change.
+
+    So during an outage each request ends in time. Unlike after a cancel, it raises its own error.
+    """
+    if not timeout:
+        yield
+        return
+    before, limits_s = _limits_s.get(), [as_seconds(timeout)]
+    _limits_s.set(limits_s)
+    try:
+        yield
+    finally:
+        limits_s.clear()  # tasks that the block has started keep its context
+        _limits_s.set(before)  # `reset` would raise if the garbage collector closes the call
+
+
+def request_timeout_s(client_timeout_s: float) -> float:
+    """Return the timeout for a request that has none of its own."""
+    limits_s = _limits_s.get()
+    return min([client_timeout_s, *limits_s]) if limits_s else client_timeout_s
 
 
 @asynccontextmanager

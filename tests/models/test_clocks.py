@@ -297,7 +297,8 @@ def test_a_visitor_can_read_a_session_and_log_out(call, monkeypatch):
     assert call(0, visit, id, len)[0] is None
 
 
-def test_a_step_of_a_workflow_that_has_run_is_stored(url, wrong_clock, monkeypatch):
+@pytest.mark.parametrize("when", ["at once", "at the end", "with a checkpoint"])
+def test_a_step_of_a_workflow_that_has_run_is_stored(url, wrong_clock, monkeypatch, when):
     def charge():
         charges.append(1)
         wrong_clock.ahead_s = YEAR_S if len(charges) == 1 else 0
@@ -308,7 +309,9 @@ def test_a_step_of_a_workflow_that_has_run_is_stored(url, wrong_clock, monkeypat
         for _ in range(2):
             wrong_clock.ahead_s = 0
             with suppress(ClockOffsetError), store.workflow("w").claim() as run:
-                run.step("charge", charge)
+                run.with_options(with_checkpoint=when != "at once").step("charge", charge)
+                if when == "with a checkpoint":
+                    run.checkpoint("charged")
     assert charges == [1]
 
 

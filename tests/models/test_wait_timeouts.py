@@ -134,3 +134,37 @@ def test_a_watch_for_threads_gives_a_wait_timeout(url: str) -> None:
 def test_the_pages_call_a_wait_timeout_a_deadline_error() -> None:
     failures = pytest.importorskip("raftstate.ui.failures")
     assert failures.failure_of(WaitTimeoutError("late")) == failures.failure_of(DeadlineError("late"))
+
+
+@pytest.mark.gate
+@pytest.mark.usefixtures("slow_machine")
+@pytest.mark.parametrize("url", ["embedded"], indirect=True)
+@pytest.mark.parametrize("timeout", [1e-9, 0])
+async def test_a_short_timeout_gets_its_look(
+    store: raftstate.AsyncClient, timeout: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def noting(timeout: float | None) -> float:
+        allowed_s.add(timeout_s(timeout))
+        return timeout_s(timeout)
+
+    job = await store.queue("q").add()
+    await store.queue("q").work(lambda job: asyncio.sleep(0, 7), until_empty=True)
+    timeout_s, allowed_s = store._timeout_s, set[float]()
+    monkeypatch.setattr(store, "_timeout_s", noting)
+    async with (
+        store.workflow("w").claim(ttl=3_600, timeout=timeout),
+        store.lock("l", ttl=3_600, timeout=timeout),
+    ):
+        assert await job.result(timeout) == 7
+    assert allowed_s == {60}
+
+
+async def test_the_limit_for_requests_ends_with_its_block_also_in_tasks() -> None:
+    async def later() -> float:
+        return waiting.request_timeout_s(5)
+
+    with waiting.limiting_requests(3):
+        with waiting.limiting_requests(2):
+            inner, task = waiting.request_timeout_s(5), asyncio.create_task(later())
+        outer, shorter = waiting.request_timeout_s(5), waiting.request_timeout_s(1)
+    assert (inner, outer, shorter, await task, await later()) == (2, 3, 1, 5, 5)

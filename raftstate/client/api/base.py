@@ -28,6 +28,7 @@ from raftstate.protocol.clocks import Clocks, booted_at_s, offset_limit_s
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
 from raftstate.protocol.operations import Operation
 from raftstate.protocol.types import Consistency, IfStale, Timeout
+from raftstate.protocol.waiting import request_timeout_s
 
 T = TypeVar("T")
 SessionRequest = TypeVar("SessionRequest", kv_pb2.GetRequest, kv_pb2.RangeRequest)
@@ -235,7 +236,7 @@ class BaseClient(HoldsClient):
             raise
 
     def _timeout_s(self, timeout: Timeout) -> float:
-        return self.timeout_s if timeout is None else limits.check_timeout(timeout)
+        return request_timeout_s(self.timeout_s) if timeout is None else limits.check_timeout(timeout)
 
     def _connected(self) -> Connections:
         """Return this client's connections on the running loop.

@@ -42,7 +42,7 @@ from raftstate.protocol import limits
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Put
 from raftstate.protocol.types import KeyValue, Timeout
-from raftstate.protocol.waiting import confirming
+from raftstate.protocol.waiting import confirming, look_s
 
 if TYPE_CHECKING:
     from raftstate.client.async_client import AsyncClient
@@ -441,4 +441,4 @@ class Deadline:
         if self.at is None:
             return None
         left_s = self.at - asyncio.get_running_loop().time()
-        return max(0.001, min(client.timeout_s, left_s))
+        return min(client.timeout_s, look_s(left_s))

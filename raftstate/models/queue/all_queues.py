@@ -13,6 +13,7 @@ from raftstate.models.base.tuples import pack, prefix_range, unpack
 from raftstate.models.queue.cancelling import finish_cancels
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.protocol.operations import Delete
+from raftstate.protocol.waiting import limiting_requests
 
 
 async def queues(store: Store, timeout: Timeout = None) -> AsyncIterator[str]:
@@ -30,8 +31,9 @@ async def clear_queues(store: Store, timeout: Timeout) -> int:
     async for name in queues(store, timeout):
         rows = JobRows(store, name)
         await finish_cancels(rows, timeout)
-        count += await rows.clear(timeout)
-        await _delete_stale_rows(rows, timeout)
+        with limiting_requests(timeout):  # for repairs
+            count += await rows.clear(timeout)
+            await _delete_stale_rows(rows, timeout)
     return count
 
 

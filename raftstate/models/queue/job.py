@@ -46,7 +46,7 @@ from raftstate.models.queue.stored.wait_record import NEVER_MS, JobLink, Wait
 from raftstate.models.queue.stream.follow import StreamEvent, events
 from raftstate.models.queue.timeline.events import JobEvent, timeline
 from raftstate.protocol.limits import check_flag
-from raftstate.protocol.waiting import CONFIRM_S, confirming
+from raftstate.protocol.waiting import CONFIRM_S, confirming, limiting_requests, look_s
 
 T = TypeVar("T")
 
@@ -245,10 +245,11 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         end = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         key = self._rows.key_of(self.id)
         while True:
-            row, revision = await get_with_revision(self._rows.store, key)
-            record = None if row is None else self._rows.decode(row.value, row.mod_revision)
-            if record is None or record.is_expired(self._rows.store):
-                record = await self._read(None)
+            with limiting_requests(look_s(timeout_s) if timeout_s else None):
+                row, revision = await get_with_revision(self._rows.store, key)
+                record = None if row is None else self._rows.decode(row.value, row.mod_revision)
+                if record is None or record.is_expired(self._rows.store):
+                    record = await self._read(None)
             self._record = record
             if record.status == "scheduled":
                 raise FailedPreconditionError(f"{self._what} is a schedule; only the jobs that it adds end")

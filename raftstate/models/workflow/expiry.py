@@ -39,6 +39,7 @@ from raftstate.models.workflow.runs import Run, decode_run, read_runs
 from raftstate.models.workflow.steps import last_done_at
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Put
+from raftstate.protocol.waiting import limiting_requests
 
 T = TypeVar("T")
 
@@ -213,7 +214,8 @@ class WorkflowExpiry(Indexed):
             self.refresh(timeout),
         )
         run = None if runs is None else runs.last
-        at = await active_at(rows, run)
+        with limiting_requests(timeout):
+            at = await active_at(rows, run)
         self._stored_owner = owner = plain_owner(owner)
         at_us = 0 if at is None else microseconds(at)
         outcome = None if run is None else run.outcome

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import copy
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from datetime import timedelta
 from types import TracebackType
 from typing import Any, Self
@@ -26,7 +27,7 @@ from raftstate.models.base.claim import Claim, FencedStore
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.sigterm import Sigterm
 from raftstate.models.base.steps.kept import StepResult
-from raftstate.models.base.steps.options import ErrorClasses, Options, RetryOn, RetryWait
+from raftstate.models.base.steps.options import ErrorClasses, Options, RetryOn, RetryWait, warning_of_resets
 from raftstate.models.base.steps.runner import StepRunner, last_step
 from raftstate.models.base.steps.running import RunningSteps
 from raftstate.models.base.steps.stored import StoredRows
@@ -51,6 +52,7 @@ from raftstate.models.workflow.workflow import AsyncWorkflow
 from raftstate.protocol.clocks import without_deadlines
 from raftstate.protocol.limits import as_seconds
 from raftstate.protocol.operations import Put
+from raftstate.protocol.waiting import limiting_requests, look_s
 
 
 class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
@@ -115,6 +117,12 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
         return self._claim.token
 
     async def __aenter__(self) -> Self:
+        with limiting_requests(look_s(self._timeout_s) if self._timeout_s else None):
+            await self._begin_run()
+        last_step.set("")
+        return self
+
+    async def _begin_run(self) -> None:
         self.task = asyncio.current_task()
         self._sigterm.begin(self.task)
         try:
@@ -133,8 +141,6 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
             async with self._sigterm.closing_task():
                 await self._claim.release()
                 raise
-        last_step.set("")
-        return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -145,7 +151,8 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
                     await self._running.finish(self._has_claim)
                 await self._running.flush()
                 if error is None and self._pending_results:
-                    await commit(self._rows.store, self._prepare_pending)
+                    with without_deadlines():
+                        await commit(self._rows.store, self._prepare_pending)
             except BaseException as exit_error:
                 error = exit_error
                 raise
@@ -174,7 +181,8 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
             results = await self._prepare_pending()
             return results + await extra()
 
-        loaded = await super()._save(encoded, metadata, tag, timeout, with_results)
+        with without_deadlines() if self._pending_results else nullcontext():  # or the steps would run again
+            loaded = await super()._save(encoded, metadata, tag, timeout, with_results)
         for put in results.operations:
             self._pending_results.pop(put.key, None)
         return loaded
@@ -193,6 +201,7 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
     def _open(self, name: str, store: Store | None = None, owner: str | None = None) -> AsyncWorkflow:
         return super()._open(name, store or self._unfenced, owner)
 
+    @warning_of_resets(lambda run: run.options)
     def with_options(
         self,
         *,
@@ -207,6 +216,8 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
 
             retrying = run.with_options(retries=5, timeout=30)
             await retrying.step("fetch", fetch, url)
+
+        Options that you don't name get their defaults. The log warns if that undoes an earlier call.
 
         Args:
             retries: how often to repeat a step that raised.

@@ -439,3 +439,25 @@ def test_djangos_tasks_commit_with_its_database(postgres: PostgresServer, tmp_pa
     command = [sys.executable, "-m", "django", "test", "--settings=shop", "--noinput"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, env=os.environ, check=False)
     assert (done.returncode, "Ran 3 tests" in done.stderr) == (0, True), done.stderr
+
+
+@pytest.mark.parametrize(("keys", "limit", "writes"), [(2, None, True), (2, 1, False), (1_100, None, True)])
+def test_with_guard_lists_the_delete_of_a_listed_key_fails_the_commit(
+    client: raftstate.Client, app: Any, keys: int, limit: int | None, writes: bool
+) -> None:
+    def resign(t: Any) -> None:
+        t.range(prefix="admins/", limit=limit)
+        if writes:
+            t.delete("admins/0")
+
+    def commit(deleted: str, **options: bool) -> None:
+        client.put_many([(f"admins/{number}", b"") for number in range(keys)])
+        with app.transaction():
+            client.together(resign, connection=app, **options)
+            client.delete(deleted)
+
+    commit("admins/1")
+    commit("another", guard_lists=True)
+    with pytest.raises(psycopg.errors.SerializationFailure):
+        commit("admins/1", guard_lists=True)
+    assert client.get("admins/0") is not None

@@ -20,7 +20,7 @@ from tests.system.public.test_signatures import parameters_with
 
 pytestmark = pytest.mark.slow  # finding the calls imports all frameworks
 
-MINUTE = timedelta(minutes=1)
+MINUTE, HOUR = timedelta(minutes=1), timedelta(hours=1)
 STATES = {"idle": {"go": "idle", "hand_over": "idle"}}
 
 
@@ -69,29 +69,27 @@ OBJECTS: dict[str, Callable[[Client, str], Any]] = {
     "Events": lambda store, name: workflow(store, name).events,
     "Follower": lambda store, name: workflow(store, name).follow(),
     "Job": cancelled_job,
-    "Leadership": lambda store, name: store.election(name).campaign(b"me").__enter__(),
-    "Lease": lambda store, name: store.lease(60).grant(),
+    "Leadership": lambda store, name: store.election(name, ttl=HOUR).campaign(b"me").__enter__(),
+    "Lease": lambda store, name: store.lease(HOUR).grant(),
     "Lock": lambda store, name: store.lock(name),
     "Mirror": lambda store, name: store.mirror(name).__enter__(),
     "Queue": lambda store, name: store.queue(name),
-    "Registration": lambda store, name: store.register(name, b"").__enter__(),
+    "Registration": lambda store, name: store.register(name, b"", ttl=HOUR).__enter__(),
     "Txn": lambda store, name: store.txn().then(raftstate.Put(name, b"")),
     "Watch": watch,
     "Workflow": workflow,
-    "WorkflowRun": lambda store, name: workflow(store, name).claim().__enter__(),
+    "WorkflowRun": lambda store, name: workflow(store, name).claim(ttl=HOUR).__enter__(),
 }
 """How to make an object of each class, ready for its calls."""
 OBJECTS_FOR_ONE_CALL: dict[str, Callable[[Client, str], Any]] = {
     "Job.failed_step": dead_job,
     "Lease.grant": lambda store, name: store.lease(60),
-    "Lock.release": lambda store, name: store.lock(name).__enter__(),
-    "Lock.wait_lost": lambda store, name: store.lock(name).__enter__(),
+    "Lock.release": lambda store, name: store.lock(name, ttl=HOUR).__enter__(),
+    "Lock.wait_lost": lambda store, name: store.lock(name, ttl=HOUR).__enter__(),
 }
 NEVER_NEED_IT = {
     "Client.forget",  # without keys; see the test below
     "Job.join",  # outside its worker; the same
-    "Together.delete",  # it only notes the write
-    "Together.put",
     "WorkflowRun.claim",  # it is always refused
 }
 
@@ -146,23 +144,29 @@ class Noticed(timedelta):
         return super().total_seconds()
 
 
+BLOCKS = "answer", "autosave", "campaign", "claim", "file", "lock"
+
+
+def use(call: str, result: Any) -> None:
+    """Use the result of a call, so that it sends its requests."""
+    if call in BLOCKS:
+        with result as entered:
+            if call == "autosave":
+                entered.set({"a": 2})
+    elif call == "session":
+        with result:
+            result["a"] = 1
+    elif call == "memory":
+        result.add("likes tea")
+    elif isinstance(result, Iterator):
+        next(result, None)
+
+
 def converts_timeout(store: Client, thing: Any, call: str, name: str) -> bool:
-    """Make a call, and use its result so that it sends its requests."""
     runs_out = call in ("wait_changed", "wait_ended", "wait_lost")  # nothing happens meanwhile
     method, timeout = getattr(thing, call), Noticed(seconds=0.1 if runs_out else 60)
     try:
-        result = method(**arguments(store, call, method, name), timeout=timeout)
-        if call in ("answer", "autosave", "campaign", "claim", "file", "lock"):
-            with result as entered:
-                if call == "autosave":
-                    entered.set({"a": 2})
-        elif call == "session":
-            with result:
-                result["a"] = 1
-        elif call == "memory":
-            result.add("likes tea")
-        elif isinstance(result, Iterator):
-            next(result, None)
+        use(call, method(**arguments(store, call, method, name), timeout=timeout))
     except raftstate.RaftstateError as error:
         return timeout.was_converted and "timeout" not in str(error)
     return timeout.was_converted

@@ -107,6 +107,7 @@ class AgentRun:
             retry_on=is_passing,
             wait=retry_after_s,
             timeout=steps.options.timeout_s,
+            keep_errors=(),
             suspend_after=_SUSPEND_AFTER_S,
         )
         self._approval_timeout = approval_timeout

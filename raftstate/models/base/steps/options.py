@@ -4,11 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, NamedTuple
+from functools import wraps
+from typing import Any, NamedTuple, TypeVar, cast
 
+from raftstate._util.logs import calling_line, hiding_logger, warn_once
 from raftstate.errors import InvalidArgumentError, StepTimeoutError
 from raftstate.models.base.arguments import check_whole, duration_s
 from raftstate.models.base.steps.kept import is_final
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+log = hiding_logger("raftstate.models")
 
 ErrorClasses = type[Exception] | tuple[type[Exception], ...]
 RetryOn = ErrorClasses | Callable[[Any], object]
@@ -91,6 +97,35 @@ class Options(NamedTuple):
     def overdue(self, name: str) -> StepTimeoutError:
         """Return the error for a step that took too long."""
         return StepTimeoutError(f"step {name!r} took longer than {self.timeout_s:g} s")
+
+
+def warning_of_resets(options_of: Callable[[Any], Options]) -> Callable[[F], F]:
+    """Return a decorator for `with_options`, which logs if a call resets options that it doesn't name.
+
+    The method itself can't tell `timeout=None` from no argument. A call without arguments means to reset all.
+    """
+
+    def decorate(method: F) -> F:
+        @wraps(method)
+        def with_options(self: object, /, *args: Any, **named: Any) -> object:
+            changed = method(self, *args, **named)
+            reset = [name for name in _changes(options_of(self), options_of(changed)) if name not in named]
+            if named and reset:
+                line, names = calling_line(), ", ".join(f"{name}=" for name in reset)
+                message = "%s: with_options() resets %s of an earlier call. Give all options in one call"
+                warn_once(log, (line, names), message, line, names)
+            return changed
+
+        return cast(F, with_options)
+
+    return decorate
+
+
+def _changes(old: Options, new: Options) -> list[str]:
+    """Return the arguments of `with_options` that differ in a way that matters."""
+    unused = () if new.retries else ("wait", "retry_on", "suspend_after_s")
+    fields = zip(Options._fields, old, new, strict=True)
+    return [name.removesuffix("_s") for name, was, now in fields if was != now and name not in unused]
 
 
 def _are_classes(value: object) -> bool:

@@ -24,6 +24,8 @@ from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import JobLink
 from raftstate.models.queue.timeline.history import NAMES_SHOWN, NEVER, Call, History, Moment, format_names
 
+MAYBE_UNDONE = "its function got a tidy cancel, and may have undone the work of steps that stay"
+
 
 class RetryPlan(msgspec.Struct, frozen=True):
     """What a retry will do; see `AsyncJob.retry_plan`. Names are in the order in which the calls began.
@@ -170,7 +172,7 @@ async def plan_for(
     if cancelled := [call.name for call in kept if child_statuses.get(call.part) == "cancelled"]:
         obstacles.append(f"these children were cancelled, and stay so: {format_names(cancelled)}")
     if job.status == "cancelled" and kept and any(call.last("cancel") for call in history.calls.values()):
-        obstacles.append("its function got a tidy cancel, and may have undone the work of steps that stay")
+        obstacles.append(MAYBE_UNDONE)
     if unsure := _maybe_nested(history, from_step, kept):
         obstacles.append(
             f"an earlier release has run {format_names(unsure)} at the same time as {from_step!r:.80}. They"

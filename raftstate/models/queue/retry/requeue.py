@@ -14,10 +14,11 @@ from raftstate.models.base.merging import Commit
 from raftstate.models.base.store import Timeout
 from raftstate.models.codec import codec
 from raftstate.models.queue.retry import dropping
-from raftstate.models.queue.retry.plan import Drop, RetryPlan, drop_from, plan_for
+from raftstate.models.queue.retry.plan import MAYBE_UNDONE, Drop, RetryPlan, drop_from, plan_for
 from raftstate.models.queue.retry.remedy import handled_by_parent, remedy_for
 from raftstate.models.queue.stored.record import ENDED, JobRecord, queued_us
 from raftstate.models.queue.stored.rows import JobRows, log
+from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.queue.stored.wait_record import JobLink, LastRetry
 from raftstate.models.queue.stream.rows import stream_of
 from raftstate.models.queue.timeline.history import NEVER, History
@@ -66,9 +67,11 @@ class Retry(NamedTuple):
         """Retry the job, and return it as it is then. None: `should_retry` was false, or another caller was
         first.
         """
-        has_dropped = False
+        has_dropped = may_be_undone = False
         while should_retry(job := await read()):
             self.require_ended(job)
+            if not has_dropped:
+                may_be_undone = await self._may_be_undone(job, from_step)
             last = await dropping.last_retry(self.rows, job, self.timeout)
             if last.is_open_for(job.ended_ms):
                 has_dropped = True
@@ -83,8 +86,18 @@ class Retry(NamedTuple):
                 has_dropped = await dropping.begin(self.rows, job, last.number + 1, from_step, self.timeout)
                 continue
             if requeued is not None:
+                if may_be_undone:
+                    advice = "To repeat them, use retry(from_step=) or add a new job"
+                    log.warning("%s runs again, but %s. %s", self._what, MAYBE_UNDONE, advice)
                 return requeued
         return None
+
+    async def _may_be_undone(self, job: JobRecord, from_step: str | None) -> bool:
+        """Return whether the retry keeps results whose work the handler of a tidy cancel may have undone."""
+        key = self.rows.keys_of(job).of_run(StepRow.CANCELLED)
+        if job.status != "cancelled" or await self.rows.store.get(key, timeout=self.timeout) is None:
+            return False  # a plan reads the whole history
+        return MAYBE_UNDONE in (await self.plan(job, from_step)).obstacles
 
     async def _finish(self, job: JobRecord, last: LastRetry, from_step: str | None) -> JobRecord | None:
         """Finish a drop, and requeue the job. None: read it again."""

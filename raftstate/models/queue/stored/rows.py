@@ -85,6 +85,7 @@ from raftstate.models.queue.stored.wait_record import HELD, NEVER_MS
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.operations import Delete, Put
 from raftstate.protocol.types import RangeResult
+from raftstate.protocol.waiting import limiting_requests
 
 log = hiding_logger("raftstate.queue")
 
@@ -370,7 +371,8 @@ class JobRows(Records[JobRecord]):
                 return Change((unmoved(key, row),), (Delete(key),))
             for job in await self.of(next_in_line.kvs, timeout=timeout):
                 return self.change(job, replace(job, turn=0))
-            await self.repair([next_in_line.kvs[0].key])
+            with limiting_requests(timeout):
+                await self.repair([next_in_line.kvs[0].key])
 
     async def move(
         self,

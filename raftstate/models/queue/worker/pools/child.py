@@ -37,7 +37,7 @@ from raftstate.models.queue.stored.failures import encode_error, encode_result
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.sync import Job
 from raftstate.models.queue.worker.pools.forks import ForksEnd, flush
-from raftstate.models.queue.worker.pools.pool import Calls, TryEnd, observe_call
+from raftstate.models.queue.worker.pools.pool import Calls, TryEnd, check_awaits, observe_call
 from raftstate.models.queue.worker.pools.processes import (
     LENGTH,
     Answer,
@@ -275,7 +275,8 @@ async def _finish(job: AsyncJob, result: bytes | Failure) -> TryEnd | Last:
 
 async def _as_task_of(job: AsyncJob, function: Coroutine[Any, Any, T]) -> T:
     job._run.begin_task()
-    return await function
+    with check_awaits(job):
+        return await function
 
 
 def _run_on_job_loop(coroutine: Coroutine[Any, Any, T], /) -> T:

@@ -20,6 +20,7 @@ from raftstate.models.base.steps.blocks import block
 from raftstate.models.queue.definition import Definition
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.run import ending
+from raftstate.models.queue.run.calls import WorkerCalls
 from raftstate.models.queue.run.kept_rows import KeptRows
 from raftstate.models.queue.stored.failures import encode_error, encode_result
 from raftstate.models.queue.stored.rows import log
@@ -27,6 +28,7 @@ from raftstate.models.queue.stored.wait_record import Ending
 from raftstate.models.queue.worker.pools.forks import ForksEnd
 from raftstate.protocol.clocks import on_refusal
 from raftstate.protocol.sealed import acting_for
+from raftstate.protocol.unawaited import AwaitCheck
 
 STOP_S = 5.0
 """How long a worker that ends waits for `on_stop`."""
@@ -183,6 +185,14 @@ def observe_call(job: AsyncJob, has_ended: bool) -> Generator[None]:
         on_refusal.reset(before)
 
 
+def check_awaits(job: AsyncJob) -> AwaitCheck:
+    """Return the block that logs a missing `await` in a plain job. A typed job fails its try instead."""
+    check = AwaitCheck("it did nothing, and `if` takes it for true", only=WorkerCalls)
+    if job._rules.types is None:
+        check.watch(job)
+    return check
+
+
 def cannot_start(what: str, failure: Failure) -> FailedPreconditionError:
     """Return the error for a thread or a process that has failed before its first job."""
     error = FailedPreconditionError(f"{what} can't start: {failure.text}")
@@ -216,7 +226,7 @@ class TaskPool(Pool):
         acting_for.set(job._record.sealed_for)
         job._run.begin_task()
         try:
-            with ForksEnd(), observe_call(job, has_ended):
+            with ForksEnd(), observe_call(job, has_ended), check_awaits(job):
                 return encode_result(await _await_if_needed(self._calls.for_job(job, has_ended)))
         except (KeyboardInterrupt, GeneratorExit):
             raise

@@ -1,0 +1,131 @@
+"""Logs the calls that a user's coroutine function makes without `await`.
+
+Python's own warning doesn't reach the log, and doesn't say what was lost. The methods are replaced only on
+the objects that the function gets, and only while it runs. So other calls cost nothing more.
+"""
+
+from __future__ import annotations
+
+import inspect
+import weakref
+from collections.abc import Callable, Coroutine
+from functools import cache, partial
+from typing import Any, Self, TypeVar
+
+from raftstate._util.logs import calling_line, hiding_logger, warn_once
+
+T = TypeVar("T")
+
+log = hiding_logger("raftstate.models")
+
+
+class _Method(partial[Any]):
+    """A bound method that reports its calls. `inspect` sees the coroutine function through a `partial`."""
+
+    __slots__ = ("check",)
+    check: AwaitCheck
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self.check.call(self.func, args, kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.func, name)
+
+
+def _opens(method: Callable[..., object]) -> bool:
+    """Return whether a method's result has calls to await, too."""
+    return str(getattr(method, "__annotations__", {}).get("return")).startswith(("Async", "models.Async"))
+
+
+@cache
+def _method_names(kind: type) -> list[str]:
+    """Return the public methods of a class that must be awaited, or that may return an object with such."""
+    return [
+        name
+        for name, method in inspect.getmembers(kind, inspect.isfunction)
+        if not name.startswith("_")
+        and (inspect.iscoroutinefunction(method) or _opens(method) or name == "with_options")
+        and name != "result"  # a function may return this wait to its caller
+    ]
+
+
+class AwaitCheck:
+    """The block around a user's function.
+
+    Args:
+        harm: what a missing `await` leads to, for the log.
+        only: check only the methods of this base class; None: all.
+    """
+
+    def __init__(self, harm: str, only: type | None = None) -> None:
+        self._harm = harm
+        self._only = only
+        self._watched: list[weakref.ref[object]] = []
+        self._calls: list[tuple[Coroutine[Any, Any, Any], str]] = []
+        """The calls that may not have begun, each with its line."""
+        self._is_open = True
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._is_open = False
+        for thing in (reference() for reference in self._watched):
+            if thing is not None:
+                for name in _method_names(self._only or type(thing)):
+                    vars(thing).pop(name, None)
+        calls, self._calls = self._calls, []
+        if kind is None:  # after an error or a wait, correct code leaves calls behind, too
+            for call, line in calls:
+                if inspect.getcoroutinestate(call) == inspect.CORO_CREATED:
+                    self._warn(call.__name__, line)
+
+    def watch(self, thing: T) -> T:
+        """Check the calls of an object, and of the objects that they return. Return the object."""
+        kind = type(thing)
+        if self._is_open and kind.__name__.startswith("Async") and kind.__module__.startswith("raftstate."):
+            self._watched.append(weakref.ref(thing))
+            attributes = vars(thing)
+            for name in _method_names(self._only or kind):
+                attributes.pop(name, None)  # a copy has the methods of its original
+                method = attributes[name] = _Method(getattr(thing, name))
+                method.check = self
+            self.watch(attributes.get("events"))  # of a workflow
+        return thing
+
+    def call(self, method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Call a method of a watched object."""
+        if not inspect.iscoroutinefunction(method):
+            return self.watch(method(*args, **kwargs))
+        if _opens(method):
+            call = self._watch_result(partial(method, *args, **kwargs))
+            call.__name__, call.__qualname__ = method.__name__, method.__qualname__
+        else:
+            call = method(*args, **kwargs)
+        if self._is_open:
+            self._warn_of_dropped()
+            self._calls.append((call, calling_line()))
+        return call
+
+    async def _watch_result(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        return self.watch(await call())
+
+    def _warn_of_dropped(self) -> None:
+        """Look at the latest calls now, because a job may wait for months before its function returns."""
+        while True:
+            try:
+                call, line = self._calls.pop()
+            except IndexError:  # a step's thread may make calls, too, so a check before would not do
+                return
+            if inspect.getcoroutinestate(call) == inspect.CORO_CREATED:
+                name, reference = call.__name__, weakref.ref(call)
+                del call
+                kept = reference()
+                if kept is not None:  # the function can still await it
+                    self._calls.append((kept, line))
+                    return
+                self._warn(name, line)
+
+    def _warn(self, name: str, line: str) -> None:
+        message = "%s: %s() was not awaited, so %s. Write `await` before it"
+        warn_once(log, (line, name), message, line, name, self._harm)

@@ -1,0 +1,127 @@
+"""A common mistake gets one line in the log, and keeps its result. Correct code gets no line."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import re
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+import raftstate
+from raftstate import AsyncClient, AsyncTogether, Client, Get, Put, where
+from raftstate.models import AsyncJob
+
+Logged = Callable[[str], list[str]]
+without_await = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+
+
+@pytest.fixture
+def logged(caplog: pytest.LogCaptureFixture) -> Logged:
+    return lambda pattern: re.findall(pattern, "\n".join(caplog.messages))
+
+
+def test_a_transaction_whose_truth_misleads(store: Client, logged: Logged) -> None:
+    take = store.txn().when(where("a").missing()).then(Put("a", b""))
+    assert ([bool(take.commit()) for _ in range(2)], logged("succeeded")) == ([True, False], [])
+    take.otherwise(Get("a"))
+    assert [bool(take.commit()) for _ in range(2)] == [True, True]
+    assert not store.txn().when(where("a").exists()).commit()
+    assert logged(r"test_mistakes.py:\d+: .* counts as (\w+).*result.succeeded") == ["true", "false"]
+
+
+def set_options(steps: Any) -> None:
+    careful = steps.with_options(timeout=9, retries=1, retry_on=OSError)
+    careful.with_options()
+    careful.with_options(timeout=None, retries=0)
+    careful.with_options(timeout=9, retries=2, retry_on=Exception)
+    for _ in range(2):
+        careful.with_options(retries=2)
+
+
+@raftstate.job
+def typed(job: raftstate.JobContext) -> None:
+    set_options(job)
+
+
+@pytest.mark.parametrize("kind", ["workflow", "job"])
+def test_options_that_a_second_call_resets(store: Client, logged: Logged, kind: str) -> None:
+    if kind == "workflow":
+        set_options(store.workflow("w").claim())
+    else:
+        store.queue(typed).add()
+        store.work(typed, until_empty=True)
+    assert logged(r"test_mistakes.py:\d+: with_options\(\) resets (.*) of") == ["timeout=, retry_on="]
+
+
+@raftstate.job(cancel_scope="job")
+def order(job: raftstate.JobContext) -> None:
+    job.step("charge", int)
+    try:
+        job.receive(raftstate.Topic("pack", bool))
+    except raftstate.JobCancelled:
+        job.step("refund", int)
+        raise
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(
+    ("tidy", "from_step", "lines"),
+    [(True, None, 1), (True, "pack", 1), (True, "charge", 0), (False, None, 0)],
+)
+def test_a_retry_that_keeps_undone_steps(
+    store: Client, logged: Logged, tidy: bool, from_step: str | None, lines: int
+) -> None:
+    job = store.queue(order).add()
+    store.work(order, until_empty=True)
+    job.cancel(tidy=tidy)
+    store.work(order, until_empty=True)
+    job.retry(from_step=from_step)
+    assert (job.status, len(logged("runs again, but .* undone"))) == ("waiting", lines)
+
+
+@without_await
+async def test_calls_that_together_leaves_out(store: AsyncClient, logged: Logged) -> None:
+    async def change(t: Any) -> object:
+        t.put("a", b"")
+        t.txn().then(Put("a", b"")).commit()
+        t.workflow("w").events.append("begun")
+        job = await t.queue("q").add()
+        job.cancel()
+        return t.queue("q").add()
+
+    for _ in range(2):
+        await store.together(change)
+    assert (await store.get("a"), (await store.queue("q").stats()).waiting) == (None, 2)
+    names = logged(r"test_mistakes.py:\d+: (\w+)\(\) was not awaited, so together")
+    assert names == ["put", "commit", "append", "cancel", "add"]
+
+
+async def test_together_may_await_its_calls_later_or_cancel_them(store: AsyncClient, logged: Logged) -> None:
+    async def change(t: AsyncTogether) -> Any:
+        assert (inspect.iscoroutinefunction(t.put), t.put.__name__) == (True, "put")
+        later = t.put("a", b"")
+        t.get("a").close()
+        asyncio.ensure_future(t.queue("q").add()).cancel()
+        await asyncio.gather(t.put("b", b""), t.put("c", b""))
+        await later
+        return await t.queue("q").add()
+
+    job = await store.together(change)
+    assert (logged("not awaited"), inspect.ismethod(job.cancel)) == ([], True)
+
+
+@without_await
+async def test_a_plain_job_that_approves_itself(store: AsyncClient, logged: Logged) -> None:
+    async def pay(job: AsyncJob) -> None:
+        if job.with_options(retries=1).receive("approval"):
+            await job.step("pay", paid.append, job.data)
+        for wait in [job.receive("first"), job.receive("second")]:  # this is correct
+            await wait
+
+    paid, queue = list[int](), store.queue("q")
+    await asyncio.gather(queue.add(1), queue.add(1))
+    await queue.work(pay, until_empty=True)
+    assert (paid, logged(r"test_mistakes.py:\d+: (\w+)\(\) was not awaited")) == ([1, 1], ["receive"])
