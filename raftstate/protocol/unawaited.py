@@ -61,8 +61,8 @@ class AwaitCheck:
         self._harm = harm
         self._only = only
         self._watched: list[weakref.ref[object]] = []
-        self._calls: list[tuple[Coroutine[Any, Any, Any], str]] = []
-        """The calls that may not have begun, each with its line."""
+        self._calls: list[tuple[Any, str]] = []
+        """The coroutines that may not have begun, each with its line."""
         self._is_open = True
 
     def __enter__(self) -> Self:
@@ -98,7 +98,7 @@ class AwaitCheck:
         if not inspect.iscoroutinefunction(method):
             return self.watch(method(*args, **kwargs))
         if _opens(method):
-            call = self._watch_result(partial(method, *args, **kwargs))
+            call: Any = self._watch_result(partial(method, *args, **kwargs))
             call.__name__, call.__qualname__ = method.__name__, method.__qualname__
         else:
             call = method(*args, **kwargs)
