@@ -63,7 +63,7 @@ _TURN_S_MAX = 1.0
 
 class _TurnLock(asyncio.Lock):
     ended = 0
-    """How often the lock has been released. Waiting tasks use this to see progress."""
+    """How many turns have ended without an error. Waiting tasks use this to see progress."""
 
 
 class KeyCache:
@@ -156,7 +156,8 @@ class Keys:
     async def turn(self, name: Hashable) -> AsyncIterator[bool]:
         """Let tasks that do the same work run one at a time. Yield whether this task holds the lock.
 
-        The lock only saves work, so a task stops waiting if no turn ends for `_TURN_S_MAX`.
+        The lock only saves work, so a task stops waiting if no turn succeeds for `_TURN_S_MAX`. Failed turns
+        don't count, or during an outage each task would wait out the timeouts of all before it.
         """
         lock = self._turns.setdefault((asyncio.get_running_loop(), name), _TurnLock())
         is_held = not lock.locked() and await lock.acquire()
@@ -168,9 +169,10 @@ class Keys:
                     is_held = await lock.acquire()
         try:
             yield is_held
-        finally:
             if is_held:
                 lock.ended += 1
+        finally:
+            if is_held:
                 lock.release()
 
     # ---- the root row

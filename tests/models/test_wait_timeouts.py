@@ -168,3 +168,23 @@ async def test_the_limit_for_requests_ends_with_its_block_also_in_tasks() -> Non
             inner, task = waiting.request_timeout_s(5), asyncio.create_task(later())
         outer, shorter = waiting.request_timeout_s(5), waiting.request_timeout_s(1)
     assert (inner, outer, shorter, await task, await later()) == (2, 3, 1, 5, 5)
+
+
+@pytest.mark.gate
+async def test_calls_do_not_wait_out_each_others_timeouts_for_the_encryption_keys(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail_slowly(timeout: float) -> None:
+        began_after.append(len(failed))
+        await asyncio.sleep(timeout)
+        failed.append(timeout)
+        raise raftstate.NoLeaderError("down")
+
+    began_after, failed = list[int](), list[float]()
+    async with raftstate.connect_async(url, keys=raftstate.Keyring(lambda name: bytes(32), "k")) as store:
+        monkeypatch.setattr("raftstate.encryption.keys._TURN_S_MAX", 0.05)
+        monkeypatch.setattr(store.encryption, "refresh", fail_slowly)
+        calls = (store.put("a", b"", timeout=0.01) for _ in range(30))
+        errors = await asyncio.gather(*calls, return_exceptions=True)
+    assert set(map(type, errors)) == {raftstate.NoLeaderError}
+    assert max(began_after) < 10  # five fit into the wait for a turn, and fewer on a slow machine

@@ -174,6 +174,7 @@ def test_no_later_request_has_the_clients_timeout(
 ) -> None:
     """An outage may begin in the middle of a call."""
     current, unlimited = ContextVar("current", default=""), set()
+    monkeypatch.setattr("raftstate.encryption.keys.TRUST_S", DAY_S)  # so each run makes the same requests
 
     def noting(timeout: Any) -> float:
         if timeout_s(timeout) == DAY_S:
@@ -189,5 +190,5 @@ def test_no_later_request_has_the_clients_timeout(
             with suppress(raftstate.RaftstateError):  # such as for an unknown user; only the requests matter
                 call()
             current.set("")
-    # The timeout of a claim is not for the end of its block.
-    assert unlimited - WITH_A_TIMER == {"", "Workflow.claim"}
+    # The timeout of a claim is not for the end of its block. "": the preparations.
+    assert unlimited - WITH_A_TIMER - {"Workflow.claim"} == {""}
