@@ -144,7 +144,7 @@ class OwnedStore(MiddlewareStore):
         row = await self.inner.get(key, **named)
         if named.get("revision") is None and self._covers(key):
             if row is not None or not self._end:
-                await self._note_read(row)
+                await self._note_read(row, named.get("timeout"))
             elif self._anchor is not None and self._anchor[0] == key:
                 self._is_loaded = False
         return row
@@ -153,16 +153,16 @@ class OwnedStore(MiddlewareStore):
         """See `Store.range`."""
         page = await self.inner.range(start, end, **named)
         if page.kvs and not named.get("keys_only") and self._covers(page.kvs[0].key):
-            await self._note_read(page.kvs[0])
+            await self._note_read(page.kvs[0], named.get("timeout"))
         return page
 
     def _covers(self, key: bytes) -> bool:
         return self._start <= key < self._end if self._end else key == self._start
 
-    async def _note_read(self, row: Row | None) -> None:
+    async def _note_read(self, row: Row | None, timeout: Timeout) -> None:
         """Learn the owner from a row that was read anyway."""
         if self._end and row is not None:
-            if self._rules.named and not row.owner and await self.encryption.phase(None) != "encrypted":
+            if self._rules.named and not row.owner and await self.encryption.phase(timeout) != "encrypted":
                 return  # of the rows in clear, only the first names the owner
             if self._is_loaded and self._exists and row.owner == self._stored_owner:
                 return  # one row is as good as another

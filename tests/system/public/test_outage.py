@@ -174,7 +174,6 @@ def test_no_later_request_has_the_clients_timeout(
 ) -> None:
     """An outage may begin in the middle of a call."""
     current, unlimited = ContextVar("current", default=""), set()
-    monkeypatch.setattr("raftstate.encryption.keys.TRUST_S", DAY_S)  # so each run makes the same requests
 
     def noting(timeout: Any) -> float:
         if timeout_s(timeout) == DAY_S:
