@@ -11,6 +11,7 @@ from collections.abc import Generator, Iterator
 import pytest
 from hypothesis import HealthCheck, is_hypothesis_test, settings
 
+from raftstate._util.logs import reset_warnings
 from raftstate._util.permissions import is_root
 from raftstate.encryption.keyring import KEYS_FILE_VARIABLE, KEYS_VARIABLE, new_master_key
 from raftstate.models.base import sigterm
@@ -106,6 +107,11 @@ def _signals_are_as_at_the_start() -> None:
     sigterm._workers.clear()
     for number, handler in _HANDLERS.items():
         signal.signal(number, handler)
+
+
+@pytest.fixture(autouse=True)
+def _no_warning_was_logged_yet() -> None:
+    reset_warnings()
 
 
 @pytest.fixture(autouse=True)

@@ -13,7 +13,8 @@ import os
 import re
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections import OrderedDict
+from collections.abc import Callable, Hashable, Mapping
 from concurrent.futures import wait
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -91,6 +92,30 @@ def _hide_in_record(record: logging.LogRecord) -> bool:
         if safe_message != message:
             record.msg, record.args = safe_message, ()
     return True
+
+
+_CAUSES_MAX = 4_096
+_causes: OrderedDict[int, object] = OrderedDict()
+"""The hashes of the causes that were logged, oldest first. A hash keeps no object alive."""
+
+
+def warn_once(logger: logging.Logger, cause: Hashable, message: str, *arguments: object) -> None:
+    """Log a warning, unless this process has logged the same `message` for the same `cause`.
+
+    `message` and `arguments` are as in `logging`. Only the latest `_CAUSES_MAX` causes are remembered.
+    """
+    this_call = object()
+    # `setdefault` is atomic. A lock could stay locked in a forked child, or block a signal handler.
+    if _causes.setdefault(hash((message, cause)), this_call) is not this_call:
+        return
+    if len(_causes) > _CAUSES_MAX:
+        _causes.popitem(last=False)
+    logger.warning(message, *arguments, stacklevel=2)
+
+
+def reset_warnings() -> None:
+    """Let `warn_once` log each cause again. This keeps tests independent of each other."""
+    _causes.clear()
 
 
 def to_stderr(level: str, format: str = "text") -> None:

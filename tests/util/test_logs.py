@@ -178,3 +178,14 @@ async def test_an_embedded_node_does_not_wait_for_the_log_of_the_program(tmp_pat
     finally:
         logger.removeHandler(handler)
         logger.setLevel(logging.NOTSET)
+
+
+def test_a_warning_is_logged_once_for_each_cause_and_the_oldest_cause_is_dropped(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(logs, "_CAUSES_MAX", 2)
+    logger = logging.getLogger("raftstate.test")
+    for number, cause in enumerate("ababcba"):
+        logs.warn_once(logger, cause, "%s%d", cause, number)
+    logs.warn_once(logger, "a", "another message")
+    assert caplog.messages == ["a0", "b1", "c4", "a6", "another message"]
