@@ -27,7 +27,7 @@ from raftstate.integrations._shared.clients import for_asyncio
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.change import Change, commit, unmoved
 from raftstate.models.base.log.log import Append, Log, LogEntry
-from raftstate.models.base.ownership import OwnedThings
+from raftstate.models.base.ownership import OwnedThings, is_anothers, refusing_others
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import Element, pack, prefix_range
@@ -57,7 +57,8 @@ class RaftSessionStore:
     Args:
         store: an asyncio client, as `raftstate.connect_async` returns it.
         owner: encrypt new sessions under this owner's key, so that `forget` takes them along. This needs a
-            client with keys. None: a session keeps the owner that it has; a new one is nobody's.
+            client with keys. Lists leave out other owners' sessions, and calls on one of those raise
+            `InvalidArgumentError`. None: a session keeps the owner that it has; a new one is nobody's.
     """
 
     def __init__(self, store: raftstate.AsyncClient, *, owner: str | None = None) -> None:
@@ -154,12 +155,12 @@ class RaftSessionStore:
 
     async def list_session_summaries(self, project_key: str) -> list[Any]:
         """Return the SDK's summary of each session of a project."""
-        rows = await self._read_summaries(project_key)
+        rows = await self._read_summaries(self._store, project_key)
         return [each["summary"] for each in rows if each["subpath"] is None]
 
     async def list_subkeys(self, key: Mapping[str, Any]) -> list[str]:
         """Return the subpaths of a session's subagents."""
-        listed = await self._read_summaries(key["project_key"], key["session_id"])
+        listed = await self._read_summaries(self._checked(key), key["project_key"], key["session_id"])
         return [each["subpath"] for each in listed if each["subpath"] is not None]
 
     async def delete(self, key: Mapping[str, Any]) -> None:
@@ -178,7 +179,7 @@ class RaftSessionStore:
         If somebody has begun a new transcript with the same key, change nothing.
         """
         row_key = _row_key(key)
-        row = await self._store.get(row_key)
+        row = await self._checked(key).get(row_key)
         if await self._log(key).head() is not None:
             return Change()
         start, end = prefix_range(("claude part", *_names(key)))
@@ -186,13 +187,17 @@ class RaftSessionStore:
             (unmoved(row_key, row),), (raftstate.Delete(row_key), raftstate.Delete(start, range_end=end))
         )
 
-    async def _read_summaries(self, *names: str) -> list[Any]:
+    async def _read_summaries(self, store: Store, *names: str) -> list[Any]:
         prefix = ("claude session", *map(_component, names, ("project_key", "session_id")))
-        return [json.loads(row.value) async for row in scan(self._store, *prefix_range(prefix))]
+        rows = scan(store, *prefix_range(prefix))
+        return [json.loads(row.value) async for row in rows if not is_anothers(row.owner, self._owner)]
+
+    def _checked(self, key: Mapping[str, Any], store: Store | None = None) -> Store:
+        return refusing_others(store or self._store, self._owner, f"session {key['session_id']!r:.80}")
 
     def _log(self, key: Mapping[str, Any], store: Store | None = None) -> Log:
         what = f"the transcript of session {key['session_id']!r:.80}"
-        return Log(store or self._store, ("claude transcript", *_names(key)), what=what)
+        return Log(self._checked(key, store), ("claude transcript", *_names(key)), what=what)
 
 
 def _digest(text: bytes) -> bytes:

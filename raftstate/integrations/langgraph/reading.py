@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Sequence
+from copy import copy
 from datetime import datetime
 from typing import NamedTuple
 
@@ -35,6 +36,7 @@ from raftstate.models.base.chain import Link, Loaded, load
 from raftstate.models.base.filters import ALL, Selection
 from raftstate.models.base.index.rows import TIME
 from raftstate.models.base.names import as_async, map_in_batches, names
+from raftstate.models.base.ownership import refuse_another, refusing_others
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import pack
@@ -58,11 +60,12 @@ _WRITES_AHEAD = 100
 
 
 class ThreadHead(NamedTuple):
-    """The newest checkpoint of a place. `turn`: see `CheckpointEntry`. `revision`: of the head's row."""
+    """The newest checkpoint of a place. `turn`: see `CheckpointEntry`. `revision`, `owner`: of its row."""
 
     id: str | None
     turn: int
     revision: int
+    owner: str | None = None
 
 
 class Recent(NamedTuple):
@@ -103,6 +106,14 @@ class Reader:
         self._recent: dict[Namespace, Recent] = {}
         self._chunks: dict[Namespace, Chunks] = {}
 
+    def for_owner(self, thread: str, owner: str | None) -> Reader:
+        """Return a reader that refuses another owner's thread. It shares this reader's caches."""
+        if owner is None:
+            return self
+        reader = copy(self)
+        reader.store = refusing_others(self.store, owner, f"thread {thread!r:.80}")
+        return reader
+
     async def head(self, place: Namespace, through: Store | None = None) -> ThreadHead:
         """Return the head of a place. `through`: read it through this store instead of `self.store`."""
         page = await (through or self.store).range(*place.head_span(), limit=2, skip_count=True)
@@ -111,7 +122,7 @@ class Reader:
         turn = 0 if last is None else last.mod_revision
         if newest is None:
             return ThreadHead(None, turn, 0)
-        return ThreadHead(newest_in(newest.value, place.thread), turn, newest.mod_revision)
+        return ThreadHead(newest_in(newest.value, place.thread), turn, newest.mod_revision, newest.owner)
 
     async def read_head(
         self, place: Namespace, checkpoint_id: str | None, through: Store | None = None
@@ -137,26 +148,36 @@ class Reader:
         return HeadRead(head)
 
     async def get(
-        self, place: Namespace, checkpoint_id: str | None, through: Store | None = None
+        self,
+        place: Namespace,
+        checkpoint_id: str | None,
+        through: Store | None = None,
+        owner: str | None = None,
     ) -> CheckpointEntry | None:
         """Return a checkpoint (None: the newest), or None if there is none, or the thread has expired."""
         head_read, has_expired = await asyncio.gather(
             self.read_head(place, checkpoint_id, through), self.has_expired(place.thread)
         )
-        return None if has_expired else await self._entry_at(place, checkpoint_id, head_read)
+        return None if has_expired else await self._entry_at(place, checkpoint_id, head_read, owner)
 
     async def has_expired(self, thread: str) -> bool:
         """Return whether a thread has outlived its `keep`."""
         return await ThreadExpiry(self.store, thread).has_expired(None)
 
     async def _entry_at(
-        self, place: Namespace, checkpoint_id: str | None, head_read: HeadRead
+        self, place: Namespace, checkpoint_id: str | None, head_read: HeadRead, owner: str | None
     ) -> CheckpointEntry | None:
         head, known = head_read
+        # This comes after the check of the expiry, because anybody may take the id of an expired thread.
+        refuse_another(f"thread {place.thread!r:.80}", head.owner, owner)
         if known is not None:
             return await self._complete_entry(place, *known, head, None)
         wanted = checkpoint_id or head.id
-        return None if wanted is None else await self._entry(place, wanted, {}, head, None)
+        return (
+            None
+            if wanted is None
+            else await self.for_owner(place.thread, owner)._entry(place, wanted, {}, head, None)
+        )
 
     async def checkpoints(
         self,
@@ -165,6 +186,7 @@ class Reader:
         before: str | None,
         limit: int | None,
         wanted: Callable[[bytes], bool] | None,
+        owner: str | None = None,
     ) -> list[CheckpointEntry]:
         """Return checkpoints of a thread, the newest first.
 
@@ -174,6 +196,7 @@ class Reader:
             before: only those older than this one.
             limit: how many, at most.
             wanted: selects checkpoints by their metadata; None: all.
+            owner: refuse the thread if it has another owner.
         """
         if await self.has_expired(thread):
             return []
@@ -183,7 +206,7 @@ class Reader:
         enough = limit if namespace is not None and wanted is None else None
         known: dict[Namespace, dict[str, Link]] = {}
         found: list[tuple[str, Namespace]] = []
-        async for row in scan(self.store, start, end, limit=enough):
+        async for row in scan(self.for_owner(thread, owner).store, start, end, limit=enough):
             place, link = read_checkpoint(row)
             known.setdefault(place, {})[link.id] = link
             if before is None or link.id < before:

@@ -42,7 +42,7 @@ from raftstate.integrations.langgraph.configs import (
 )
 from raftstate.integrations.langgraph.conversion import check_same, to_draft, to_tuple, to_written
 from raftstate.integrations.langgraph.deltas import DELTAS, history
-from raftstate.integrations.langgraph.reading import ThreadSummary
+from raftstate.integrations.langgraph.reading import Reader, ThreadSummary
 from raftstate.integrations.langgraph.rows import CheckpointEntry, Namespace
 from raftstate.integrations.langgraph.threads import Draft, Threads
 from raftstate.integrations.langgraph.transcripts import TRANSCRIPTS, transcript_of
@@ -110,7 +110,8 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
     notices at the deadline, and restarts `keep`. Upkeep doesn't need LangGraph installed.
 
     With keys, `{"configurable": {"thread_id": "1", "owner": "ann"}}` encrypts a new thread under that owner's
-    key, so that `forget` takes it along. Later runs need not name the owner.
+    key, so that `forget` takes it along. Later runs need not name the owner. A call whose config names another
+    owner raises `InvalidArgumentError`. `delete_thread` and the other calls without a config name no owner.
 
     Args:
         store: a URL as `raftstate.connect` takes it, or a client, which stays open when this is closed. None:
@@ -269,7 +270,7 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
 
         Raises `raftstate.InvalidArgumentError`, a ValueError, if there are fewer.
         """
-        found = await self._do(self._threads.transcript(place_of(config), tuple(ref)))
+        found = await self._do(self._reader(config).transcript(place_of(config), tuple(ref)))
         return transcript_of(ref, *found, self.serde)
 
     async def aget_delta_channel_history(self, *, config: Config, channels: Sequence[str]) -> dict[str, Any]:
@@ -314,6 +315,9 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
 
     # ---- shared by the async and the sync calls
 
+    def _reader(self, config: Config) -> Reader:
+        return self._threads.for_owner(place_of(config).thread, owner_of(config["configurable"]))
+
     def _get(self, config: Config) -> Coroutine[Any, Any, CheckpointEntry | None]:
         place, checkpoint_id = place_of(config), config["configurable"].get("checkpoint_id") or None
         return self._threads.load_entry(
@@ -342,18 +346,20 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
                 return []
             return [entry] if (older_than is None or entry.id < older_than) and limit != 0 else []
         namespace = place.namespace if names.get("checkpoint_ns") is not None else None
-        return await self._threads.checkpoints(place.thread, namespace, older_than, limit, wanted)
+        return await self._threads.checkpoints(
+            place.thread, namespace, older_than, limit, wanted, owner_of(names)
+        )
 
     def _matches(self, filter: dict[str, Any], packed: bytes) -> bool:
         metadata = unpack_tree(packed, self.serde)
         return all(metadata.get(key) == value for key, value in filter.items())
 
     async def _history(self, config: Config, channels: Sequence[str]) -> dict[str, Any]:
-        place = place_of(config)
-        checkpoint_id = config["configurable"].get("checkpoint_id") or (await self._threads.head(place)).id
+        place, reader = place_of(config), self._reader(config)
+        checkpoint_id = config["configurable"].get("checkpoint_id") or (await reader.head(place)).id
         if checkpoint_id is None:
             return {channel: {"writes": []} for channel in channels}
-        return await history(self._threads, place, checkpoint_id, channels, self.serde)
+        return await history(reader, place, checkpoint_id, channels, self.serde)
 
     # ---- the same calls for threads
 
@@ -406,7 +412,7 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
 
     def get_transcript(self, *, config: Config, ref: Any) -> Any:
         """See `AsyncRaftSaver.aget_transcript`."""
-        found = self._wait(self._threads.transcript(place_of(config), tuple(ref)))
+        found = self._wait(self._reader(config).transcript(place_of(config), tuple(ref)))
         return transcript_of(ref, *found, self.serde)
 
     def get_delta_channel_history(self, *, config: Config, channels: Sequence[str]) -> dict[str, Any]:

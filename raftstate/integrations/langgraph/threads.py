@@ -192,7 +192,7 @@ class Threads(Reader):
         self._waiting = WaitingWrites()
 
     async def begin(
-        self, place: Namespace, checkpoint_id: str | None, through: Store
+        self, place: Namespace, checkpoint_id: str | None, through: Store, owner: str | None
     ) -> CheckpointEntry | None:
         """Return the checkpoint at which a run begins. Unlike `get`, wait for this client's unfinished writes
         from earlier runs. A thread that has expired is deleted, and starts over.
@@ -200,7 +200,8 @@ class Threads(Reader):
 
         async def get() -> CheckpointEntry | None:
             if place.namespace:  # the parent graph has checked the thread's expiry
-                return await self._entry_at(place, checkpoint_id, await self.read_head(place, checkpoint_id))
+                head_read = await self.read_head(place, checkpoint_id)
+                return await self._entry_at(place, checkpoint_id, head_read, owner)
             expiry = self._listings.of(place.thread)
             # An entry in memory is mostly right if the checkpoint in memory is, and a wrong one is repaired.
             is_listed = expiry.entry is not None and place in self._recent
@@ -212,7 +213,7 @@ class Threads(Reader):
                 await expiry.read_entry(None)
             if self._keep_ms is not None and expiry.seen is None:
                 await expiry.clear_others()
-            return None if has_expired else await self._entry_at(place, checkpoint_id, head_read)
+            return None if has_expired else await self._entry_at(place, checkpoint_id, head_read, owner)
 
         return await self.unfinished.read_when_idle(place, get)
 
@@ -225,7 +226,7 @@ class Threads(Reader):
         named = self._thing_and_owner(place, owner)
         thing = self.store if place.namespace else self._things.new(*named)
         with telemetry.trace_checkpoint("restore", "thread", place.thread):
-            entry = await (self.begin if begins else self.get)(place, checkpoint_id, thing)
+            entry = await (self.begin if begins else self.get)(place, checkpoint_id, thing, owner)
         if not place.namespace and (entry is not None or begins):
             self._things.keep(*named, None if entry is None else thing)
         return entry
@@ -257,7 +258,7 @@ class Threads(Reader):
             self._early_inner.pop(draft.id, None)
             for early in self._early.pop((place, draft.id), ()):
                 await self._put_writes(early.written)
-        stored = None if is_new else await self.get(place, draft.id)
+        stored = None if is_new else await self.get(place, draft.id, owner=draft.owner)
         if stored is not None:
             await check_again(self.store, place, draft.additions, stored.content.transcripts)
         return stored

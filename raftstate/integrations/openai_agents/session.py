@@ -34,8 +34,8 @@ from raftstate.integrations._shared.batches import parts
 from raftstate.integrations._shared.clients import for_threads
 from raftstate.integrations._shared.retry import RetryingStore, retry_s
 from raftstate.models.base.arguments import name_component
-from raftstate.models.base.ownership import owned
-from raftstate.models.base.scan import scan
+from raftstate.models.base.ownership import owned, refusing_others
+from raftstate.models.base.scan import DELETED_KEYS_MAX, read_keys, scan
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import pack, prefix_range, unpack
 
@@ -82,7 +82,8 @@ class RaftSession:
         session_settings: of the SDK, for example `{"limit": 50}`. Without a limit, the model reads the whole
             session. A limit can part a tool's result from its call.
         owner: encrypt the session under this owner's key, so that `forget` takes it along. This needs a
-            client with keys. None: as it is stored; a new one is nobody's.
+            client with keys. Each call raises `InvalidArgumentError` if the session is another owner's.
+            None: as it is stored; a new one is nobody's.
 
     Its methods raise the `RaftstateError`s of the client.
     """
@@ -99,9 +100,9 @@ class RaftSession:
         name = name_component(session_id, "session", _NAME_BYTES_MAX, field="session_id")
         self._prefix = ("openai session", name)
         self._client = for_threads(store)
-        self._store = owned(
-            RetryingStore(store._async), prefix_range(self._prefix), owner, what=f"session {session_id!r}"
-        )
+        self._owner, what = owner, f"session {session_id!r}"
+        checked = refusing_others(RetryingStore(store._async), owner, what)
+        self._store = owned(checked, prefix_range(self._prefix), owner, what=what)
         self.session_id = session_id
         self.session_settings: SessionSettings | None = (
             SessionSettings() if session_settings is None else coerce_session_settings(session_settings)
@@ -180,7 +181,7 @@ class RaftSession:
     def _replace_all(self, items: list[Any]) -> bool:
         session, newest = _compacting.get((None, None))
         if session is not self:  # the SDK has read through a wrapper
-            newest = self._newest(keys_only=True)
+            newest = self._newest()
         operations = _puts(self._next_key(newest), items)
         if newest is not None:
             operations.append(raftstate.Delete(newest.key, range_end=prefix_range(self._prefix)[1]))
@@ -277,8 +278,18 @@ class RaftSession:
 
     def _clear(self) -> None:
         start, end = prefix_range(self._prefix)
-        wait_s = retry_s(self._client._async.timeout_s)
-        self._client.delete(start, range_end=end, in_portions=True, timeout=wait_s)
+        if self._owner is None:
+            wait_s = retry_s(self._client._async.timeout_s)
+            self._client.delete(start, range_end=end, in_portions=True, timeout=wait_s)
+            return
+        # Another owner may take the id at any time. So each batch compares a row whose owner was checked.
+        while newest := self._newest():
+            batch = self._client._run(read_keys(self._store, newest.key, end, DELETED_KEYS_MAX))
+            delete = raftstate.Delete(
+                newest.key, range_end=batch.kvs[-1].key + b"\x00" if batch.more else end
+            )
+            if self._commit(newest, [delete]) and not batch.more:
+                return
 
     def _newest(self, *, keys_only: bool = False) -> Row | None:
         start, end = prefix_range(self._prefix)

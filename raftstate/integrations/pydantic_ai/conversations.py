@@ -38,6 +38,7 @@ from raftstate.integrations._shared.clients import for_asyncio
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.middleware import send
+from raftstate.models.base.ownership import is_anothers, refusing_others
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import Element, pack, prefix_range
@@ -81,7 +82,9 @@ class RaftConversationStore(ConversationStore):
     Args:
         store: an asyncio client, as `raftstate.connect_async` returns it. Its errors are raised unchanged.
         owner: encrypt new conversations under this owner's key, so that `forget` takes them along. This needs
-            a client with keys. None: a conversation keeps its owner, and a fork gets that of its messages.
+            a client with keys. Lists leave out other owners' conversations, and calls on one of those raise
+            `InvalidArgumentError`. None: a conversation keeps its owner, and a fork gets that of its
+            messages.
     """
 
     def __init__(self, store: raftstate.AsyncClient, *, owner: str | None = None) -> None:
@@ -90,12 +93,12 @@ class RaftConversationStore(ConversationStore):
 
     async def read_record(self, conversation_id: str) -> Any:
         """Return the record of a conversation, or None."""
-        return _record(await self._store.get(_key("conversation", conversation_id)))
+        return _record(await self._read("conversation", conversation_id))
 
     async def read_records(self, *, scope: str | None = None, limit: int | None = None) -> Sequence[Any]:
         """Return all records, or those of a scope, the last saved ones first."""
         rows = scan(self._store, *prefix_range(("pydantic-ai conversation",)))
-        records = [_record(row) async for row in rows]
+        records = [_record(row) async for row in rows if not is_anothers(row.owner, self._owner)]
         chosen = [record for record in records if scope is None or record.scope == scope]
         return sorted(chosen, key=lambda record: record.updated_at, reverse=True)[:limit]
 
@@ -135,7 +138,7 @@ class RaftConversationStore(ConversationStore):
         """Change title or metadata if the stored record has the expected revision, and return it."""
         key = _key("conversation", conversation_id)
         while True:
-            row = await self._store.get(key)
+            row = await self._read("conversation", conversation_id)
             record = _record(row)
             wanted = {**(expected or {}), "revision": expected_revision}
             if record is None or any(getattr(record, name) != value for name, value in wanted.items()):
@@ -145,8 +148,11 @@ class RaftConversationStore(ConversationStore):
             if (await self._store.txn().when(unmoved(key, row)).then(put).commit()).succeeded:
                 return record
 
+    async def _read(self, kind: str, id: str) -> Row | None:
+        return await refusing_others(self._store, self._owner, f"{kind} {id!r:.80}").get(_key(kind, id))
+
     async def _read_entry(self, entry_id: str) -> _Entry:
-        row = await self._store.get(_key("entry", entry_id))
+        row = await self._read("entry", entry_id)
         if row is None:
             raise LookupError(f"there is no entry {entry_id!r:.80}; its conversation may have been deleted")
         return _entry(row)

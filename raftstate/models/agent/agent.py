@@ -293,7 +293,8 @@ class AsyncAgent:
                 f"context must be a conversation or its name, got {name!r:.80}; give other things as data=",
                 field="context",
             )
-        return AsyncConversation(self._store, name)
+        owner = given._owner if isinstance(given, AsyncConversation) else None
+        return AsyncConversation(self._store, name, owner)
 
     async def back(
         self,

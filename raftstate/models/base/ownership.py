@@ -8,6 +8,9 @@ owner's thing, even in a race.
 An `OwnedStore` stays bound to the first owner's key that it sees, and its writes are refused after a forget.
 Otherwise a worker that is still running would store the forgotten data again from its memory.
 
+The frameworks' rows don't name their owner. They are read through `refusing_others`, which asks each row's
+encryption key. Their deletes compare a row that was read in this way.
+
 On a store without keys, nothing here has any effect.
 """
 
@@ -80,6 +83,25 @@ def check_owner(what: str, owner: str | None, given: str | None) -> None:
         )
 
 
+def is_anothers(owner: str | None, given: str | None) -> bool:
+    """Return whether a program has named an owner, and a thing has another one."""
+    return bool(owner) and given not in (None, owner)
+
+
+def refuse_another(what: str, owner: str | None, given: str | None) -> None:
+    """Raise as `check_owner`, but let a thing without an owner pass."""
+    if is_anothers(owner, given):
+        check_owner(what, owner, given)
+
+
+def refusing_others(store: Store, given: str | None, what: str) -> Store:
+    """Return a store whose reads raise InvalidArgumentError in place of returning another owner's value.
+
+    That takes no further request. A read with `keys_only` shows no owner, so it passes.
+    """
+    return store if given is None or store.encryption is None else _RefusingStore(store, given, what)
+
+
 def unowned(store: Store) -> Store:
     """Return the store that an `OwnedStore` wraps. Other stores are returned as they are."""
     return store.inner if isinstance(store, OwnedStore) else store
@@ -106,6 +128,27 @@ async def hash_key(store: Store) -> bytes:
 async def with_owner(store: Store, change: Change, timeout: Timeout) -> Change:
     """Add a thing's owner to a change, so that it can be committed through any store, with other changes."""
     return await store.with_owner(change, timeout) if isinstance(store, OwnedStore) else change
+
+
+class _RefusingStore(MiddlewareStore):
+    def __init__(self, store: Store, given: str, what: str) -> None:
+        super().__init__(store, lambda change, otherwise, timeout: send(store, change, timeout, otherwise))
+        self._given = given
+        self._what = what
+
+    async def get(self, key: bytes, /, **named: Any) -> Row | None:
+        """See `Store.get`."""
+        row = await self.inner.get(key, **named)
+        if row is not None:
+            refuse_another(self._what, row.owner, self._given)
+        return row
+
+    async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
+        """See `Store.range`."""
+        page = await self.inner.range(start, end, **named)
+        for row in page.kvs:
+            refuse_another(self._what, row.owner, self._given)
+        return page
 
 
 class _Rules(NamedTuple):

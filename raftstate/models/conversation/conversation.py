@@ -16,7 +16,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftstate._util.logs import hiding_logger
-from raftstate.errors import ConflictError, NotFoundError, OutOfRangeError
+from raftstate.errors import ConflictError, InvalidArgumentError, NotFoundError, OutOfRangeError
 from raftstate.models.base.arguments import check_whole, name_component
 from raftstate.models.base.change import Change, commit
 from raftstate.models.base.follow import AsyncFollower
@@ -502,7 +502,12 @@ class AsyncConversation(ConversationQuestions):
                 # This conversation records what is left to do. So a repeated call finishes it, even if the
                 # fork is no longer known.
                 await ConversationIndex(self._store, name).end(self._log, timeout)
-        await self._index.copy().end(None, timeout)
+        try:
+            # Only `_log` checks the owner of the head that the commit compares.
+            await self._index.copy().end(None if self._owner is None else self._log, timeout)
+        except InvalidArgumentError:
+            if not await self._index.copy().clear(timeout):  # an expired conversation is nobody's
+                raise
         return _names(await self._log.clean(timeout=timeout))
 
     def _list_puts(self) -> tuple[Any, ...]:

@@ -21,6 +21,7 @@ from raftstate.models.conversation.index import Label
 from raftstate.models.conversation.keys import pending_key, pending_span
 from raftstate.models.conversation.messages import Message, message_of
 from raftstate.models.conversation.notes import Part, Unfinished
+from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
 
@@ -69,6 +70,9 @@ class ConversationQuestions(ConversationDetails):
             change = Change((), (Delete(pending_key(self._key, id)),))
             if seen.head is None:
                 return Change()
+            if self._owner is not None:  # another owner may take the name before the commit
+                self._check_owner(seen.head)
+                change += Change((where(seen.head.reads()[0]).exists(),))
             notes = self._notes(seen.head)
             if await self._store.get(notes.key("answer", id), timeout=timeout) is None:
                 return change + Change((unmoved(notes.key("answer", id), None),))

@@ -39,4 +39,4 @@ def follow(store: Store, name: str, after: str | int | None, owner: str | None =
             [FoundUpdate(f"{end}-{mark_of(head.content)}", "data", lambda: data)], more=end < head.size
         )
 
-    return AsyncFollower(store, [key], poll, position_of(after, partial(numbers_in, count=2)))
+    return AsyncFollower(store, [key], poll, position_of(after, partial(numbers_in, count=2)), owner)

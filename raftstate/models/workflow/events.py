@@ -32,6 +32,7 @@ from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import encode_row
 from raftstate.models.codec.datetimes import real_datetime
+from raftstate.models.workflow.owner import WorkflowOwner
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Put
@@ -85,6 +86,8 @@ class _Row(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
 class Expiry(Protocol):
     """The calls of `WorkflowExpiry` that events need. Its module imports this one."""
+
+    owner: WorkflowOwner
 
     async def before_write(self, timeout: Timeout, /) -> object:
         """See `WorkflowExpiry.before_write`."""
@@ -146,6 +149,8 @@ class AsyncEvents:
         items = [self.encode(event)]
         await self._expiry.before_write(timeout)
         [entry] = await self._log.append(items, extra=self._mark_if_first, timeout=timeout)
+        if not entry.is_new:  # no commit has compared the owner
+            await self._expiry.owner.check(timeout)
         return self._event(entry).noted(entry.is_new)
 
     def encode(self, event: NewEvent) -> tuple[str | None, bytes]:
@@ -233,7 +238,9 @@ class AsyncEvents:
             after: the id of the last update that you have, or an event's position; None: from the beginning.
         """
         has_expired = partial(self._expiry.has_expired, None)
-        return follow_log(self._rows.store, self._log, after, "event", self._event, has_expired)
+        return follow_log(
+            self._rows.store, self._log, after, "event", self._event, has_expired, self._expiry.owner.given
+        )
 
     async def _count_before(self, head: LogHead, positions: range, moment: datetime, timeout: Timeout) -> int:
         """Return how many of the events at these positions were before a moment."""
@@ -307,9 +314,17 @@ class AsyncEvents:
 
         await commit(fork._rows.store, prepare, timeout=timeout)
 
-    async def delete(self, timeout: Timeout) -> None:
-        """Delete all events, except those that a fork shares."""
-        await self._log.delete(timeout=timeout)
+    async def delete(self, timeout: Timeout, only_of: WorkflowOwner | None = None) -> None:
+        """Delete all events, except those that a fork shares. `only_of`: leave those of another owner."""
+
+        async def prepare() -> Change:
+            change = await self.prepare_delete(timeout)  # first, so that it guards the read below
+            if change.operations and only_of is not None and await only_of.is_anothers(timeout):
+                return Change()
+            return change
+
+        await commit(self._rows.store, prepare, timeout=timeout)
+        await self.clean(timeout)
 
     async def prepare_delete(self, timeout: Timeout) -> Change:
         """Return the change that ends the log. After it is done, call `clean` to delete the events."""

@@ -96,4 +96,4 @@ def follow(rows: CheckpointRows, expiry: WorkflowExpiry, after: str | int | None
         return News(page, more=len(new) > PAGE)
 
     position = position_of(after, partial(numbers_in, count=4))
-    return AsyncFollower(rows.store, [pack(rows.prefix)], read_news, position)
+    return AsyncFollower(rows.store, [pack(rows.prefix)], read_news, position, expiry.owner.given)

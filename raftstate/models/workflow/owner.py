@@ -16,13 +16,13 @@ import msgspec
 from raftstate.models.base.arguments import name_component, owner_component, plain_owner
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import MiddlewareStore, send
-from raftstate.models.base.ownership import check_owner
+from raftstate.models.base.ownership import check_owner, is_anothers, refuse_another
 from raftstate.models.base.store import Committed, Row, Store, Timeout
 from raftstate.models.base.tuples import pack, prefix_range, unpack
 from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.workflow.keys import claim_key
 from raftstate.protocol.compare import where
-from raftstate.protocol.operations import Put
+from raftstate.protocol.operations import Delete, Put
 
 ABOUT = "about"
 
@@ -50,13 +50,22 @@ class WorkflowOwner:
         self._name = name
         self._prefix = "workflow", name_component(name)
         self._exists = False
+        self._stored_owner: str | None = None
+        self._first_row: tuple[bytes, int] | None = None
+        """The key and the create revision of the row that has shown `_stored_owner`; None: it had no row."""
 
     async def stored(self, timeout: Timeout) -> str | None:
         """Return the owner; None: the workflow has none, or does not exist."""
         page = await self._store.range(*prefix_range(self._prefix), limit=1, skip_count=True, timeout=timeout)
         # A claim comes before the first write.
         self._exists = page.more or any(row.key != claim_key(self._prefix) for row in page.kvs)
-        return next((row.owner or owner_named_in(row) for row in page.kvs), None)
+        self._stored_owner = next((row.owner or owner_named_in(row) for row in page.kvs), None)
+        self._first_row = (page.kvs[0].key, page.kvs[0].create_revision) if self._exists else None
+        return self._stored_owner
+
+    async def is_anothers(self, timeout: Timeout) -> bool:
+        """Return whether the workflow is somebody else's."""
+        return self.given is not None and is_anothers(await self.stored(timeout), self.given)
 
     async def named(self, timeout: Timeout) -> str | None:
         """Return the owner as far as a store in clear knows it. Unlike `stored`, this reads no large row."""
@@ -84,7 +93,23 @@ class WorkflowOwner:
         on_create = Change(tuple(where(a, range_end=b).missing() for a, b in others), (Put(key, value),))
         on_update = Change((where(key).value == value,))
 
+        async def delete(change: Change, otherwise: Sequence[Any], timeout: Timeout) -> Committed:
+            """Compare the first row, because another owner may take the name between two commits."""
+            if is_anothers(self._stored_owner, self.given):
+                await self.check(timeout)
+            while True:
+                first = self._first_row
+                same = on_create.compares if first is None else (where(first[0]).create_revision == first[1],)
+                done = await send(store, change + Change(same), timeout, otherwise)
+                if done.succeeded:
+                    return done
+                refuse_another(f"workflow {self._name!r}", await self.stored(timeout), self.given)
+                if self._first_row == first:  # the owner was not the reason
+                    return done
+
         async def commit(change: Change, otherwise: Sequence[Any], timeout: Timeout) -> Committed:
+            if not is_write(change) and Delete in map(type, change.operations):
+                return await delete(change, otherwise, timeout)
             encryption = store.encryption
             if not is_write(change) or (encryption and await encryption.phase(timeout) != "announced"):
                 return await send(store, change, timeout, otherwise)

@@ -122,7 +122,10 @@ class AsyncWorkflow(StateCalls):
     async def owner(self, *, timeout: Timeout = None) -> str | None:
         """Return who has claimed the workflow, as readable text: process and machine. None: nobody."""
         row = await self._store.get(claim_key(self._rows.prefix), timeout=timeout)
-        return None if row is None else row.value.decode(errors="replace")
+        if row is None:
+            return None
+        await self._expiry.owner.check(timeout)
+        return row.value.decode(errors="replace")
 
     async def prune(
         self,
@@ -327,7 +330,7 @@ class AsyncWorkflow(StateCalls):
             await delete_workflow(self._rows, self.events, timeout)
             if has_events:
                 # Delete what others have added meanwhile. This workflow's own claim, if any, is gone by now.
-                await self._open(self.name).events.delete(timeout)
+                await self._open(self.name).events.delete(timeout, self._expiry.owner)
             self._saver.last, self._saver.sequence = None, None
 
     def claim(
