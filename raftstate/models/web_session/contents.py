@@ -6,7 +6,7 @@ was *replaced* has no start, and overwrites. So `session["n"] += 1` adds up, and
 
     changed value        with the other request's value
     a number             our difference is added to it
-    a list               our new items are appended; if we have done more than append, theirs are appended
+    a list               if one side has only appended or only removed, that is done to the other's list
     a dict               each key is merged by itself
     a number in a dict   ours wins: only `session[key]` can tell `+=` from `=`
     another type         ours wins, also if the two types differ
@@ -14,6 +14,7 @@ was *replaced* has no start, and overwrites. So `session["n"] += 1` adds up, and
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Self
@@ -75,11 +76,41 @@ def _merge(start: Any, ours: Any, theirs: Any) -> Any:
     if type(start) is not kind or type(theirs) is not kind:
         return ours
     if kind is list:
-        added = additions(start, ours)
-        return theirs + added if added is not None else ours + (additions(start, theirs) or [])
+        return _merge_lists(start, ours, theirs)
     sides = start, ours, theirs
     merged = {key: _merge(*(side.get(key, _MISSING) for side in sides)) for key in theirs | ours}
     return {key: value for key, value in merged.items() if value is not _MISSING}
+
+
+def _merge_lists(start: list[Any], ours: list[Any], theirs: list[Any]) -> list[Any]:
+    for one, other in ((ours, theirs), (theirs, ours)):
+        added = additions(start, one)
+        if added is not None:
+            return other + added
+    before, our_count, their_count = (Counter(map(codec.encode, side)) for side in (start, ours, theirs))
+    # An item that both have removed counts once, as after a double click.
+    if _only_removes(start, theirs):
+        return _without(ours, (before & our_count) - their_count)
+    # If they lack an item that we have removed, they may have edited it. Their list would bring it back.
+    if _only_removes(start, ours) and all(their_count[item] >= before[item] for item in before - our_count):
+        return _without(theirs, before - our_count)
+    return ours
+
+
+def _only_removes(start: list[Any], new: list[Any]) -> bool:
+    rest = iter(start)
+    return all(any(same(item, each) for each in rest) for item in new)
+
+
+def _without(items: list[Any], removed: Counter[bytes]) -> list[Any]:
+    """Return a list without some items, which are given encoded. Of equal items, the first ones go."""
+    kept, seen = [], Counter[bytes]()
+    for item in items:
+        raw = codec.encode(item)
+        seen[raw] += 1
+        if seen[raw] > removed[raw]:
+            kept.append(item)
+    return kept
 
 
 class Contents(dict[str, Any]):
