@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import socket
+import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -31,6 +32,9 @@ from raftstate.models import AsyncMemory
 DEFAULT_OWNER = "default"
 _CALLER = "raftstate.caller"
 """Where a request's scope has its token and its user."""
+_SEND_TOKEN = "send the token of one of the cluster's users, as `Authorization: Bearer TOKEN`"
+_OPEN_S = 3.0
+"""How long an HTTP server trusts that a cluster has no users. Asking takes a request to each node."""
 
 
 class Service:
@@ -67,6 +71,8 @@ class Service:
         self._connect = connect
         self._owner = owner
         self._wants_tokens = False
+        self._open_until: float | None = None
+        """When to ask again whether the cluster has users; None: never, because this serves stdio."""
         self._server = FastMCP("raftstate", instructions=INSTRUCTIONS, version=raftstate.__version__)
         Tools(self._open_memory).add_to(self._server)
 
@@ -85,11 +91,10 @@ class Service:
         """Serve until a signal comes. Requests from other sites are refused, and with `is_local` also those
         for other hosts. A web page could otherwise reach the server through its visitor's browser.
         """
-        self._wants_tokens = wants_tokens
+        self._wants_tokens, self._open_until = wants_tokens, 0.0
         host, port = listener.getsockname()[:2]
         middleware = [] if is_local else [Middleware(_SameOrigin)]
-        if wants_tokens:
-            middleware.append(Middleware(_TokenCheck, self._connect))
+        middleware.append(Middleware(_TokenCheck, self._connect, lambda: self._wants_tokens))
         await self._server.run_http_async(
             show_banner=False,  # it would also ask the package index for a newer version
             log_level="WARNING",
@@ -102,16 +107,27 @@ class Service:
             middleware=middleware,
         )
 
+    async def _notice_users(self) -> None:
+        """Want tokens once the cluster has users. Otherwise callers would act as the certificate's user."""
+        if self._wants_tokens or self._open_until is None or time.monotonic() < self._open_until:
+            return
+        if await self.wants_tokens():
+            self._wants_tokens = True
+        self._open_until = time.monotonic() + _OPEN_S
+
     @asynccontextmanager
     async def _open_memory(self) -> AsyncIterator[AsyncMemory]:
         try:
+            await self._notice_users()
             if self._wants_tokens:
-                token, user = get_http_request().scope[_CALLER]
+                scope = get_http_request().scope  # it may have passed `_TokenCheck` before there were users
+                token, user = scope.get(_CALLER) or await _caller_of(scope, self._connect)
                 async with self._connect(token=token) as client:
                     yield client.memory(self._owner or user, **self._memory_options)
             else:
-                self._owner = self._owner or await _user_of(self._client) or DEFAULT_OWNER
-                yield self._client.memory(self._owner, **self._memory_options)
+                if self._owner is None and self._open_until is None:
+                    self._owner = await _user_of(self._client) or DEFAULT_OWNER
+                yield self._client.memory(self._owner or DEFAULT_OWNER, **self._memory_options)
         except RaftstateError as error:
             raise ToolError(error.message) from None
 
@@ -138,29 +154,31 @@ class _SameOrigin:
 class _TokenCheck:
     """ASGI middleware that lets only requests with a user's token pass."""
 
-    def __init__(self, app: Any, connect: Callable[..., AsyncClient]) -> None:
+    def __init__(self, app: Any, connect: Callable[..., AsyncClient], is_on: Callable[[], bool]) -> None:
         self._app = app
         self._connect = connect
+        self._is_on = is_on
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         app = self._app
-        if scope["type"] != "lifespan":
+        if scope["type"] != "lifespan" and self._is_on():
             try:
-                scope[_CALLER] = await self._caller(Headers(scope=scope).get("authorization", ""))
+                scope[_CALLER] = await _caller_of(scope, self._connect)
             except (UnauthenticatedError, InvalidArgumentError):
-                text = "send the token of one of the cluster's users, as `Authorization: Bearer TOKEN`"
-                app = PlainTextResponse(text, 401, {"WWW-Authenticate": "Bearer"})
+                app = PlainTextResponse(_SEND_TOKEN, 401, {"WWW-Authenticate": "Bearer"})
             except RaftstateError:  # its message would name the nodes to an unknown caller
                 app = PlainTextResponse("the cluster does not answer; try again", 503)
         await app(scope, receive, send)
 
-    async def _caller(self, authorization: str) -> tuple[str, str]:
-        scheme, _, token = authorization.partition(" ")
-        if scheme.lower() == "bearer":
-            async with self._connect(token=token.strip()) as client:
-                if user := await _user_of(client):  # a cluster that was opened again takes any token
-                    return token.strip(), user
-        raise UnauthenticatedError("no user has this token")
+
+async def _caller_of(scope: Any, connect: Callable[..., AsyncClient]) -> tuple[str, str]:
+    """Return the token of a request, and its user. Raises `UnauthenticatedError`."""
+    scheme, _, token = Headers(scope=scope).get("authorization", "").partition(" ")
+    if scheme.lower() == "bearer":
+        async with connect(token=token.strip()) as client:
+            if user := await _user_of(client):  # a cluster that was opened again takes any token
+                return token.strip(), user
+    raise UnauthenticatedError(_SEND_TOKEN)
 
 
 async def _on_thread(embed: Callable[..., Any], texts: list[str]) -> Any:
