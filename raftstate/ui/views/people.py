@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Annotated, Any, ClassVar
 
 import msgspec
 from msgspec import Meta
 
+from raftstate.client.connection.engine import POSTGRES, engine_of, require_erasing
 from raftstate.errors import InvalidArgumentError
 from raftstate.models import AgentStatus, FileInfo
 from raftstate.ui.arguments import Input
@@ -78,6 +79,9 @@ class ForgetPerson(Action, frozen=True):
 
     owner: Name
     confirm: Annotated[str, Meta(description="The owner's name once more.")] = ""
+    copies_expire: Annotated[
+        bool, Meta(description="An encrypted PostgreSQL needs this: you expire its WAL and backups yourself.")
+    ] = False
 
     label: ClassVar = "Forget"
     what: ClassVar = "had a person forgotten"
@@ -91,6 +95,13 @@ class ForgetPerson(Action, frozen=True):
         """See `Action`."""
         return Subject("person", {"owner": self.owner})
 
+    async def form(self, visitor: Visitor) -> Sequence[Input]:
+        """See `Action`."""
+        if engine_of(visitor.client.endpoints) is not POSTGRES or not await _is_encrypted(visitor):
+            return self.inputs
+        label = "Do you expire PostgreSQL's copies yourself?"
+        return *self.inputs, Input("copies_expire", label, "choice", choices=(("true", "Yes"),))
+
     async def will(self, visitor: Visitor) -> str:
         """See `Action`."""
         if self.confirm and self.confirm != self.owner:
@@ -98,13 +109,19 @@ class ForgetPerson(Action, frozen=True):
                 f"you typed {self.confirm!r:.80}, not {self.owner!r:.80}; nothing was done", field="confirm"
             )
         await lists.prepare_owner(visitor, self.owner)
-        encryption = visitor.client.encryption
-        if encryption is None or await encryption.phase(None) == "announced":
+        if not await _is_encrypted(visitor):
             how = (
                 f"The things of “{self.owner}” in all models will be deleted. This store is not encrypted, so"
                 " its history and its backups will still have them."
             )
+        elif engine_of(visitor.client.endpoints) is POSTGRES:
+            how = (
+                f"The key of “{self.owner}” will be deleted, so no program can read their things again."
+                " PostgreSQL keeps copies of it in its WAL, its backups and its free pages. You must confirm"
+                " that you expire those yourself."
+            )
         else:
+            require_erasing(visitor.client.endpoints, "can forget: an etcd would keep the owner's key")
             how = (
                 f"The key of “{self.owner}” will be destroyed, so nobody can read their things again. Backups"
                 " lose the key with their next run."
@@ -113,4 +130,9 @@ class ForgetPerson(Action, frozen=True):
 
     async def do(self, visitor: Visitor) -> None:
         """See `Action`."""
-        await visitor.client.forget(self.owner, plain=True)
+        await visitor.client.forget(self.owner, plain=True, copies_expire=self.copies_expire)
+
+
+async def _is_encrypted(visitor: Visitor) -> bool:
+    encryption = visitor.client.encryption
+    return encryption is not None and await encryption.phase(None) != "announced"
