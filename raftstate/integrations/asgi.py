@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+import weakref
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from datetime import timedelta
-from functools import partial
+from functools import partial, update_wrapper
 from typing import Any, Literal
 
 import raftstate
+from raftstate._util.logs import hiding_logger, warn_once
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base import records
 from raftstate.models.base.arguments import check_whole
@@ -26,6 +28,8 @@ _COOKIES_MAX = 8
 """Each cookie that is tried costs a read."""
 _RENEWAL_MS_MAX = 3_600_000
 
+log = hiding_logger("raftstate.integrations.asgi")
+
 
 class SessionMiddleware:
     """Reads the visitor's session into `request.session`, and saves it before the response leaves.
@@ -35,7 +39,8 @@ class SessionMiddleware:
     Nothing is saved if the application raises, or answers with a status from 500 up. If the save fails, its
     error takes the place of the response.
 
-    `request.session.clear()` changes the id, so a cookie from before a logout never opens the next login.
+    `await request.session.end()` logs out. `clear()` removes the values and changes the id, but keeps the
+    owner that `log_in` has set.
 
     After `clear()`, requests that are under way save nothing. Removing the last key of a session without an
     owner changes the id, too, because it may be a logout. It may also be just a flash message, so those
@@ -113,7 +118,7 @@ class SessionMiddleware:
             if message["type"] in _STARTS:
                 headers = [*message.get("headers", ()), (b"vary", b"Cookie")]
                 # A dead id is left in the browser: by now, the answer to a login may have replaced it.
-                if message.get("status", 0) < 500 and await self._save(session, had_values):
+                if message.get("status", 0) < 500 and await self._save(session, had_values, scope):
                     id = session.id if session.stored else None
                     if id != cookie_id or session._request.is_reissued:
                         value = "; Max-Age=0" if id is None else id + self._lifetime
@@ -121,7 +126,13 @@ class SessionMiddleware:
                 message = {**message, "headers": headers}
             await send(message)
 
-        await self._app(scope, receive, save_and_send)
+        logouts = {name: _Logout.of(getattr(session, name), scope) for name in ("end", "delete")}
+        vars(session).update(logouts)
+        try:
+            await self._app(scope, receive, save_and_send)
+        finally:
+            for name in logouts:  # they refer to the session, which would then wait for the garbage collector
+                vars(session).pop(name, None)
 
     async def _session(self, headers: Iterable[tuple[bytes, bytes]]) -> AsyncWebSession:
         """Return the first session that a cookie opens. A browser may also have one of a parent domain."""
@@ -134,7 +145,9 @@ class SessionMiddleware:
                 return session
         return await self._open().__aenter__()
 
-    async def _save(self, session: AsyncWebSession, had_values: bool) -> bool:
+    async def _save(self, session: AsyncWebSession, had_values: bool, scope: Message) -> bool:
+        if session._was_cleared and session.owner is not None and not session._request.has_logged_in:
+            _warn(scope, "has called `session.clear()`, which leaves the user logged in")
         # A site that does not use `log_in` may also log out by deleting its only key.
         is_emptied = had_values and not session and session.owner is None
         if session.stored and (session._was_cleared or is_emptied):
@@ -143,6 +156,41 @@ class SessionMiddleware:
             # Most requests need not write.
             session._request.is_reissued = _age_ms(session) >= min(self._max_age_ms // 100, _RENEWAL_MS_MAX)
         return await session.save()
+
+
+class _Logout(partial[Any]):
+    """A session's `end` that logs a warning if a call is dropped without having run.
+
+    Frameworks look through a `partial`, so they still take this for a coroutine function.
+    """
+
+    _scope: Message
+
+    @classmethod
+    def of(cls, end: Callable[[], Awaitable[bool]], scope: Message) -> _Logout:
+        logout = cls(end)
+        logout._scope = scope
+        update_wrapper(logout, end)
+        return logout
+
+    def __call__(self, /, *arguments: Any, **named: Any) -> Any:
+        async def end() -> Any:
+            on_drop.detach()
+            return await self.func(*arguments, **named)
+
+        end.__qualname__ = self.func.__qualname__  # for Python's own warning
+        call = end()
+        mistake = f"has not awaited `session.{self.func.__name__}()`, so the user stays logged in"
+        on_drop = weakref.finalize(call, _warn, self._scope, mistake)
+        return call
+
+
+def _warn(scope: Message, mistake: str) -> None:
+    """Log a logout that did nothing, once for each endpoint. The request's path could hold a secret."""
+    endpoint = scope.get("endpoint")
+    name = getattr(endpoint, "__qualname__", "an endpoint")
+    cause = getattr(endpoint, "__module__", None), name, mistake
+    warn_once(log, cause, "%s %s. To log out, call `await request.session.end()`", name, mistake)
 
 
 def _age_ms(session: AsyncWebSession) -> int:

@@ -110,8 +110,8 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
     notices at the deadline, and restarts `keep`. Upkeep doesn't need LangGraph installed.
 
     With keys, `{"configurable": {"thread_id": "1", "owner": "ann"}}` encrypts a new thread under that owner's
-    key, so that `forget` takes it along. Later runs need not name the owner. A call whose config names another
-    owner raises `InvalidArgumentError`. `delete_thread` and the other calls without a config name no owner.
+    key, so that `forget` takes it along. Later runs need not name the owner. A call whose config names
+    another owner raises `InvalidArgumentError`. Calls without a config, such as `delete_thread`, check none.
 
     Args:
         store: a URL as `raftstate.connect` takes it, or a client, which stays open when this is closed. None:

@@ -13,11 +13,12 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from raftstate._util.logs import get_logger
+from raftstate._util.logs import get_logger, hiding_logger, warn_once
 from raftstate._util.loop_lock import LoopLock
 from raftstate._util.sync_wrapper import SyncWrapper
 from raftstate.errors import (
@@ -52,7 +53,7 @@ from raftstate.models.agent.rules import (
     refused,
 )
 from raftstate.models.agent.stats import AgentStats, stats_of
-from raftstate.models.agent.triggers import prepare_triggers
+from raftstate.models.agent.triggers import Warnings, prepare_triggers
 from raftstate.models.agent.undo import find_undo_target, state_in
 from raftstate.models.base import records
 from raftstate.models.base.arguments import check_whole, duration_s
@@ -87,6 +88,11 @@ class _Found(NamedTuple):
     record: AgentRecord
     history: Seen
     now_ms: int
+    warnings: Warnings
+
+    def log_warnings(self) -> None:
+        for warn in self.warnings:
+            warn()
 
     @property
     def next_position(self) -> int:
@@ -223,7 +229,7 @@ class AsyncAgent:
         expired agent until `chat.assign(None)`.
 
         Args:
-            to: the other agent, or its name.
+            to: the other agent, or its name. It doesn't inherit the owner.
             context: a conversation, or its name. It must be assigned to this agent or to nobody. It keeps its
                 owner, and is then assigned to the other agent.
             data: for the other agent, as in `send`.
@@ -257,6 +263,9 @@ class AsyncAgent:
             if chat is not None:
                 received = received._replace(record=replace(received.record, context=chat.name))
             other_change, _ = await other._prepare(other_found, received, timeout)
+            found.warnings.extend(other_found.warnings)
+            if data is not None and found.record.owner is not None and received.record.owner is None:
+                found.warnings.append(partial(_warn_of_lost_owner, found.record, other.name, other_event))
             return outcome, change + other_change
 
         return await self._write(hand_over.noted, decide, timeout)
@@ -378,9 +387,10 @@ class AsyncAgent:
     async def _write(self, noted: Noted, decide: _Decide, timeout: Timeout) -> Transition:
         """Commit what `decide` returns. If it refuses the event, record that in the history, and raise."""
         done: Transition | tuple[Outcome, Append]
+        found: _Found
 
         async def prepare() -> Change:
-            nonlocal done
+            nonlocal done, found
             found = self._require_table(await self._find(timeout))
             # If the id arrives after this check, the record has changed, and the transaction is refused.
             entry = None if noted.id is None else await self._log.find(noted.id, timeout=timeout)
@@ -399,6 +409,7 @@ class AsyncAgent:
             await commit(self._store, prepare, timeout=timeout)
         if isinstance(done, Transition):
             return done
+        found.log_warnings()
         outcome, append = done
         accepted = outcome.refusal is None
         log.debug("event", agent=self.name, name=noted.event, state=outcome.record.state, accepted=accepted)
@@ -414,7 +425,9 @@ class AsyncAgent:
         change = self._rows.change(found.old, outcome.record) + append.change
         change = await with_owner(self._owned, change, timeout)
         if outcome.refusal is None:
-            change += await prepare_triggers(self._store, outcome.record, outcome.noted, timeout)
+            change += await prepare_triggers(
+                self._store, outcome.record, outcome.noted, found.warnings, timeout
+            )
         return change, append
 
     async def _find(self, timeout: Timeout) -> _Found:
@@ -425,6 +438,8 @@ class AsyncAgent:
             outcome = self._outcome(found, Sending(Noted(event, by=TIMEOUT)))
             change, _ = await self._prepare(found, outcome, timeout)
             has_fired = (await send(self._store, change, timeout)).succeeded
+            if has_fired:
+                found.log_warnings()
             found = await self._read(timeout)
             if has_fired:  # only once: a short timeout that leads to its own state would be due again
                 log.debug("timeout", agent=self.name, name=event, state=outcome.record.state)
@@ -445,7 +460,7 @@ class AsyncAgent:
         elif self._rules.keep_ms and not self._store.is_one_commit:
             await self._rows.clear_some(timeout)
         now_ms = records.now_ms()
-        return _Found(old, self._rules.declared(old, now_ms), history, now_ms)
+        return _Found(old, self._rules.declared(old, now_ms), history, now_ms, [])
 
     def _require_table(self, found: _Found) -> _Found:
         if found.record.table:
@@ -532,6 +547,17 @@ class AsyncAgent:
             with suppress(PermissionDeniedError, FailedPreconditionError):
                 return (await self._find(timeout)).old
         return record
+
+
+def _warn_of_lost_owner(sender: AgentRecord, receiver: str, event: str) -> None:
+    warn_once(
+        hiding_logger("raftstate.models.agent"),
+        (*sender.table, event),  # the cause is in the code, which may open an agent for each person
+        "agent %.80r has handed its owner's data over to agent %.80r, which has no owner, so `forget` will"
+        " miss the data. Hand over to a new `store.agent(name, owner=...)`",
+        sender.id,
+        receiver,
+    )
 
 
 def agents(

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+
+from raftstate._util.logs import hiding_logger, warn_once
 from raftstate.models.agent.rows import AgentRecord, Noted
 from raftstate.models.base.change import Change
 from raftstate.models.base.store import Store, Timeout, as_one_commit
@@ -11,8 +15,20 @@ from raftstate.models.queue.stored import adding
 from raftstate.models.queue.stored.record import with_owner
 from raftstate.models.queue.stored.rows import JobRows
 
+log = hiding_logger("raftstate.models.agent")
 
-async def prepare_triggers(store: Store, record: AgentRecord, noted: Noted, timeout: Timeout) -> Change:
+Warnings = list[Callable[[], None]]
+"""Each logs a line. They are called after the commit, because a refused one has done nothing."""
+
+_DROPPED = (
+    "agent %.80r has accepted %r, but its message to job %.80r of queue %r was dropped: that job does not"
+    " exist, or has ended. If you add or retry the job, send it a message on the topic %r"
+)
+
+
+async def prepare_triggers(
+    store: Store, record: AgentRecord, noted: Noted, warnings: Warnings, timeout: Timeout
+) -> Change:
     """Return the change to jobs that goes with an accepted event. `record`: the agent after it."""
     change = Change()
     queue, waking = record.starts.get(noted.event), record.wakes.get(noted.event)
@@ -28,7 +44,11 @@ async def prepare_triggers(store: Store, record: AgentRecord, noted: Noted, time
         change += await _prepare_add(JobRows(store, queue), payload, record.owner, timeout)
     if waking is not None:
         job_queue, job_id, topic = waking
-        change += await _prepare_send(JobRows(store, job_queue), job_id, topic, payload, timeout)
+        delivery = await _prepare_send(JobRows(store, job_queue), job_id, topic, payload, timeout)
+        if not delivery.operations:
+            cause = job_id, job_queue, topic
+            warnings.append(partial(warn_once, log, cause, _DROPPED, record.id, noted.event, *cause))
+        change += delivery
     return change
 
 

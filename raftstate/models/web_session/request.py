@@ -75,6 +75,8 @@ class SessionRequest:
         """The keys that this request must not write, because another request has emptied the session: those
         that it removed, and those set since. None: nobody has emptied it.
         """
+        self.has_logged_in = False
+        """Whether this request has called `log_in`."""
         self.is_reissued = False
         """Whether the visitor gets the cookie again, which the next save notes."""
         self._abandoned = ""
@@ -119,7 +121,7 @@ class SessionRequest:
         if self.owner not in (None, owner):
             self._abandoned = self.handle if self.record else self._abandoned
             self.begin(contents)
-        self.owner = owner
+        self.owner, self.has_logged_in = owner, True
         self.change_id()
 
     def change_id(self, *, is_emptied: bool = False) -> None:
