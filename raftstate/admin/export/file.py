@@ -37,7 +37,7 @@ _PIECE_LENGTH = 1 << 20
 _MESSAGE_LENGTH_MAX = 1_000
 _JSON_GROWTH = 11
 """The most JSON bytes per stored byte: a dict with the key b"" takes 31 bytes as JSON, and 3 when stored."""
-_LARGE_TYPES = re.compile(rb'"type"\s*:\s*"(checkpoint|step|memory|session|thread [a-z]+)"')
+_LARGE_TYPES = re.compile(rb'"type"\s*:\s*"(checkpoint|step|memory|session|thread [a-z]+|claude entry)"')
 """These lines are stored compressed, or in many rows. So they can hold more than a value."""
 _BLANK = " \t\r\n\ufeff\x1a\xa0"
 """Files that were joined have byte order marks within them. Windows' `copy` ends a file with Ctrl-Z."""

@@ -18,27 +18,33 @@ _EXPORTED = (
 _INTERNAL = b"keys", b"langgraph-ended", b"together\x00"
 """These rows mean nothing in another store."""
 _NOT_EXPORTED = {
-    b"claude ": "sessions of the Claude Agent SDK",
     b"django cache\x00": "Django's cache",
     b"key-value\x00": "FastMCP's store",
     b"langgraph-cache": "LangGraph's cache",
+    b"ui note\x00": "the notes of actions in the web UI",
+}
+CHATS = {
+    b"claude ": "sessions of the Claude Agent SDK",
     b"openai session": "sessions of the OpenAI Agents SDK",
     b"pydantic-ai": "conversations of Pydantic AI",
-    b"ui note\x00": "the notes of actions in the web UI",
 }
 _MAY_LACK_OWNERS = {b"graph\x00": "LangGraph's threads", b"langgraph-item\x00": "LangGraph's store"}
 
 
-async def left_out(store: Store, wanted: Wanted) -> list[str]:
+async def left_out(store: Store, wanted: Wanted, *, has_chats: bool) -> list[str]:
     """Return the kinds of data that the store has, and that an export of all models lacks."""
-    spans = [(*prefix_interval(_MODELS + prefix), what) for prefix, what in _NOT_EXPORTED.items()]
+    lacks_owners = wanted.owner is not None and store.encryption is None
+    lacking = _NOT_EXPORTED if has_chats and not lacks_owners else _NOT_EXPORTED | CHATS
+    spans = [(*prefix_interval(_MODELS + prefix), what) for prefix, what in lacking.items()]
     # Rows between the known prefixes are reported, too. So a new kind of row is never lost silently.
     start, stop = prefix_interval(_MODELS)
-    known = sorted(prefix_interval(_MODELS + each) for each in (*_EXPORTED, *_INTERNAL, *_NOT_EXPORTED))
+    known = sorted(
+        prefix_interval(_MODELS + each) for each in (*_EXPORTED, *_INTERNAL, *_NOT_EXPORTED, *CHATS)
+    )
     for first, end in (*known, (stop, stop)):
         spans.append((start, first, r"unknown keys that begin with \x07"))
         start = end
-    if wanted.owner is not None and store.encryption is None:
+    if lacks_owners:
         spans += [
             (*prefix_interval(_MODELS + prefix), f"{what} (no owners without encryption)")
             for prefix, what in _MAY_LACK_OWNERS.items()

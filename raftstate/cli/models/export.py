@@ -24,7 +24,7 @@ from raftstate.admin.export.file import ExportedThing
 from raftstate.admin.export.files import FileLine
 from raftstate.admin.export.jobs import JobLine, QueueLine
 from raftstate.admin.export.keys import KeyLine
-from raftstate.admin.export.left_out import left_out
+from raftstate.admin.export.left_out import CHATS, left_out
 from raftstate.admin.export.lines import LeftOut, Thing, Wanted, text_of
 from raftstate.admin.export.memories import MemoriesLine
 from raftstate.admin.export.sessions import SessionLine
@@ -48,6 +48,9 @@ from raftstate.errors import (
     NotFoundError,
     RaftstateError,
 )
+from raftstate.integrations._shared.chats.claude_lines import ClaudeTranscriptLine
+from raftstate.integrations._shared.chats.openai_lines import OpenAISessionLine
+from raftstate.integrations._shared.chats.pydantic_lines import PydanticConversationLine
 from raftstate.integrations.langgraph.export import ThreadLine
 from raftstate.integrations.langgraph.export_items import ItemLine
 
@@ -55,6 +58,7 @@ MODELS: dict[str, tuple[type[Thing], ...]] = {
     "conversations": (ConversationLine,),
     "threads": (ThreadLine,),
     "items": (ItemLine,),
+    "chats": (OpenAISessionLine, ClaudeTranscriptLine, PydanticConversationLine),
     "memories": (MemoriesLine,),
     "agents": (AgentLine,),
     "workflows": (WorkflowLine,),
@@ -80,21 +84,27 @@ def export(
     since: SinceOption = None,
     overwrite: bool = False,
     skip_damaged: bool = False,
+    chats: Annotated[bool | None, typer.Option("--chats/--no-chats")] = None,
 ) -> None:
     """Write jobs, workflows, conversations and other data as JSON Lines that people can read and edit.
 
     The file shows the store at one moment. It is not encrypted, so it is created readable only by you. Data
     that can't be exported is named on stderr.
 
-    The models are conversations, threads and items of LangGraph, memories, agents, workflows, files,
-    sessions, jobs, and keys of your own without a lease. Threads, items and keys have owners only in an
-    encrypted store. With --json, `left_out` names what was not exported; the exit code stays 0.
+    The models are conversations, threads and items of LangGraph, chats of other frameworks, memories, agents,
+    workflows, files, sessions, jobs, and keys of your own without a lease. Threads, items, chats and keys
+    have owners only in an encrypted store. With --json, `left_out` names what was not exported; the exit code
+    stays 0.
 
     Each thing has a line, and its parts follow. A conversation has `message` lines, an owner's memories
     `memory` and `learned`, an agent `transition`, and a file `content`. A workflow has `checkpoint`, `step`,
     `attempt`, `event` and `run`. A thread has `thread value`, `thread transcript`, `thread checkpoint` and
     `thread task`. A `queue` line has the limits, and a job has `log`, and `job row` for its steps, waits,
     messages and children.
+
+    A chat is an `openai session` with `openai item` lines, a `claude transcript` with `claude entry`, or a
+    `pydantic-ai conversation` with `pydantic-ai entry`. The first two store only the hash of a long name,
+    which appears as `$hash:` and hex digits. Forks of Pydantic AI share entries, so edit one in all of them.
 
     Values that JSON lacks are objects with one key: `{"$bytes": "AP8="}`,
     `{"$datetime": "2026-05-01T12:30:00+00:00"}`, `{"$uuid": "..."}`, and `{"$float": "inf"}` for infinity or
@@ -115,9 +125,11 @@ def export(
             first reads the whole store, so it needs the right to read all keys, and may name things that you
             have not asked for. The exit code stays 0. Without this option, the export stops at the first
             damaged thing.
+        chats: Whether to add the chats of OpenAI's agents, Claude's agent SDK and Pydantic AI. By default,
+            only a person's export of all models has them. Releases without this option can't import chats.
     """
     wanted = Wanted(owner, name, job, ended, period_of(since, None).since)
-    kinds = _kinds_of([*map(str, model or ())], wanted)
+    kinds = _kinds_of([*map(str, model or ())], wanted, chats)
     counts, progress = Counter[str](), ProgressPrinter()
     omitted: set[str] = set()
     damaged: list[str] = []
@@ -154,8 +166,8 @@ def export(
             ) from None
         if not counts and not damaged and (name or job) is not None:
             raise NotFoundError(f"nothing was exported: there is no {job or name!r:.80}")
-        if len(kinds) == len(KINDS):
-            omitted.update(await left_out(client._async, wanted))
+        if {*kinds, *MODELS["chats"]} == {*KINDS}:
+            omitted.update(await left_out(client._async, wanted, has_chats=len(kinds) == len(KINDS)))
 
     require_store(options.url)
     with interrupted_once(), deep_stack(), _output(file, overwrite) as write, options.reader() as client:
@@ -170,11 +182,13 @@ def export(
         options.report(fields, f"exported to {file}: {summary}")
     if omitted:
         typer.echo(f"Left out: {'; '.join(sorted(omitted))}.", err=True)
+    if chats is None and owner is None and not omitted.isdisjoint(CHATS.values()):
+        typer.echo("--chats adds the sessions and conversations of these frameworks.", err=True)
     for each in damaged:
         typer.echo(f"Damaged, and left out: {without_controls(each)}", err=True)
 
 
-def _kinds_of(models: list[str], wanted: Wanted) -> list[type[Thing]]:
+def _kinds_of(models: list[str], wanted: Wanted, chats: bool | None) -> list[type[Thing]]:
     if wanted.since is not None and not wanted.ended:
         raise InvalidArgumentError("--since needs --ended", field="since")
     if wanted.ended or wanted.job is not None:
@@ -183,7 +197,10 @@ def _kinds_of(models: list[str], wanted: Wanted) -> list[type[Thing]]:
         models = ["jobs"]
     if wanted.name is not None and len({*models}) != 1:
         raise InvalidArgumentError(f"--name needs one --model: {', '.join(MODELS)}", field="name")
-    return [kind for name, kinds in MODELS.items() if name in (models or MODELS) for kind in kinds]
+    if chats is None:  # a whole store's export stays one that earlier releases can import
+        chats = "chats" in models if models else wanted.owner is not None
+    chosen = {*(models or MODELS)} - {"chats"} | ({"chats"} if chats else set())
+    return [kind for name, kinds in MODELS.items() if name in chosen for kind in kinds]
 
 
 @contextmanager

@@ -31,16 +31,15 @@ from raftstate._util.logs import hiding_logger
 from raftstate._util.private_names import PrivateNames, require
 from raftstate.errors import DataLossError, InvalidArgumentError, OutOfRangeError
 from raftstate.integrations._shared.batches import parts
+from raftstate.integrations._shared.chats import openai_rows
 from raftstate.integrations._shared.clients import for_threads
 from raftstate.integrations._shared.retry import RetryingStore, retry_s
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.ownership import owned, refusing_others
-from raftstate.models.base.scan import DELETED_KEYS_MAX, read_keys, scan
+from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
-from raftstate.models.base.tuples import pack, prefix_range, unpack
+from raftstate.models.base.tuples import prefix_range
 
-_NAME_BYTES_MAX = 200
-"""A longer id is hashed. So it fits a key, even if it consists of zero bytes, which take two bytes each."""
 _STORAGE_METHODS = ("get_items", "add_items", "pop_item", "clear_session")
 _COMPACTION = PrivateNames(
     "openai-agents",
@@ -97,8 +96,8 @@ class RaftSession:
         owner: str | None = None,
     ) -> None:
         require(_COMPACTION)
-        name = name_component(session_id, "session", _NAME_BYTES_MAX, field="session_id")
-        self._prefix = ("openai session", name)
+        name = name_component(session_id, "session", openai_rows.NAME_BYTES_MAX, field="session_id")
+        self._prefix = (openai_rows.KIND, name)
         self._client = for_threads(store)
         self._owner, what = owner, f"session {session_id!r}"
         checked = refusing_others(RetryingStore(store._async), owner, what)
@@ -264,37 +263,22 @@ class RaftSession:
 
     def _commit(self, newest: Row | None, operations: Sequence[raftstate.Put | raftstate.Delete]) -> bool:
         """Return False, and do nothing, if this is not the newest row any more."""
-        compares = [raftstate.where(self._next_key(newest)).missing()]
-        if newest is not None:
-            compares.append(raftstate.where(newest.key).mod_revision == newest.mod_revision)
-        txn = self._store.txn().when(*compares).then(*operations)
+        txn = self._store.txn().when(*openai_rows.still_newest(self._prefix, newest)).then(*operations)
         return self._client._run(txn.commit()).succeeded
 
     def _next_key(self, newest: Row | None) -> bytes:
-        """Return the key of the next row."""
-        position = 0 if newest is None else unpack(newest.key)[-1]
-        assert isinstance(position, int)
-        return pack((*self._prefix, position - 1))
+        return openai_rows.next_key(self._prefix, newest)
 
     def _clear(self) -> None:
-        start, end = prefix_range(self._prefix)
-        if self._owner is None:
-            wait_s = retry_s(self._client._async.timeout_s)
-            self._client.delete(start, range_end=end, in_portions=True, timeout=wait_s)
+        if self._owner is not None:
+            self._client._run(openai_rows.clear(self._store, self._prefix))
             return
-        # Another owner may take the id at any time. So each batch compares a row whose owner was checked.
-        while newest := self._newest():
-            batch = self._client._run(read_keys(self._store, newest.key, end, DELETED_KEYS_MAX))
-            delete = raftstate.Delete(
-                newest.key, range_end=batch.kvs[-1].key + b"\x00" if batch.more else end
-            )
-            if self._commit(newest, [delete]) and not batch.more:
-                return
+        start, end = prefix_range(self._prefix)
+        wait_s = retry_s(self._client._async.timeout_s)
+        self._client.delete(start, range_end=end, in_portions=True, timeout=wait_s)
 
     def _newest(self, *, keys_only: bool = False) -> Row | None:
-        start, end = prefix_range(self._prefix)
-        rows = self._store.range(start, end, limit=1, keys_only=keys_only, skip_count=True)
-        return next(iter(self._client._run(rows).kvs), None)
+        return self._client._run(openai_rows.read_newest(self._store, self._prefix, keys_only=keys_only))
 
     def _decode(self, row: Row) -> list[Any]:
         try:
