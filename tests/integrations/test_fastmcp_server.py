@@ -19,6 +19,7 @@ import pytest
 import raftstate
 from raftstate.config.owner_token import read_owner_token
 from raftstate.supervisor import LocalCluster
+from tests.support.waiting import until_async
 
 pytest.importorskip("fastmcp", reason="pip install '.[fastmcp]'")
 
@@ -247,3 +248,26 @@ async def test_a_server_for_other_machines_refuses_other_origins(origin: str, st
     scope = {"type": "http", "headers": [(b"host", b"a.test"), (b"origin", origin.encode())]}
     await _SameOrigin(Response())(scope, None, send)
     assert sent[0]["status"] == status
+
+
+@pytest.mark.gate
+async def test_a_running_server_wants_tokens_once_the_cluster_has_users(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path / "cluster", nodes=1, port=0) as cluster:
+        cluster.wait_for_leader()
+        owner = read_owner_token(cluster.nodes[0].data / "data")
+        with (
+            over_http("--url", cluster.url) as address,
+            raftstate.connect(cluster.url, token=owner, timeout=60) as root,
+        ):
+            async with Client(address) as anybody:
+                await call(anybody, "remember", text="likes tea")
+            token = root.add_user("root", ["admin"])
+            root.memory("root").add("likes coffee")
+            async with Client(address, auth=token) as client:
+
+                async def is_served() -> bool:
+                    return not (await client.call_tool("recent", raise_on_error=False)).is_error
+
+                await until_async(is_served)
+                assert [each["text"] for each in await call(client, "recent")] == ["likes coffee"]
+            assert status_of(address) == 401

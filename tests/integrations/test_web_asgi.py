@@ -1,6 +1,8 @@
 """Tests the middleware for web sessions: with plain ASGI, and in FastAPI."""
 
+import asyncio
 import enum
+import inspect
 import re
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable
@@ -268,3 +270,46 @@ async def test_keys_and_values_are_taken_as_json_takes_them(store: Any) -> None:
         assert session[7]
 
     assert (await ask(store, fill))[1] == [{"7": {"big": {"a": 1}}, "big": ["big", 200]}]
+
+
+def _warned(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [each.getMessage() for each in caplog.records if each.name == "raftstate.integrations.asgi"]
+
+
+@pytest.mark.filterwarnings("ignore:coroutine 'AsyncWebSession.* was never awaited")
+@pytest.mark.parametrize("call", ["clear", "end", "delete"])
+async def test_a_logout_that_does_nothing_is_logged_once(store: Any, caplog: Any, call: str) -> None:
+    async def log_out(session: AsyncWebSession) -> None:
+        getattr(session, call)()
+
+    for _ in range(2):
+        _, sessions = await ask(store, log_out, id_in((await ask(store, log_in))[0]))
+    assert [each.owner for each in sessions] == ["ann", "ann"]
+    [line] = _warned(caplog)
+    assert f"`session.{call}()`" in line
+    assert line.endswith("call `await request.session.end()`")
+
+
+async def test_a_right_logout_or_login_is_not_logged(store: Any, caplog: Any) -> None:
+    later = []
+
+    async def clear(session: AsyncWebSession) -> None:
+        session.clear()
+
+    async def log_in_again(session: AsyncWebSession) -> None:
+        session.clear()
+        session.log_in("ann")
+        await session.save()
+
+    async def log_out(session: AsyncWebSession) -> None:
+        session.clear()
+        assert await session.end()
+
+    async def log_out_later(session: AsyncWebSession) -> None:
+        assert inspect.iscoroutinefunction(session.end)  # Starlette's background tasks ask that
+        later.append(session.end())
+
+    for first, view in ((buy, clear), (log_in, log_in_again), (log_in, log_out), (log_in, log_out_later)):
+        await ask(store, view, id_in((await ask(store, first))[0]))
+    assert await asyncio.create_task(later.pop())
+    assert _warned(caplog) == []

@@ -19,6 +19,7 @@ from raftstate.models.base.tuples import pack
 from raftstate.supervisor import LocalCluster
 from raftstate.ui.routes import VIEWS
 from tests.support import threads
+from tests.support.etcd_server import EtcdServer, needs_etcd
 from tests.support.waiting import until
 from tests.ui import shop
 from tests.ui.serving import TIMEOUT_S, serving
@@ -275,3 +276,30 @@ def test_open_pages_watch_at_the_leader_because_a_follower_would_keep_asking_it(
             with server.events("/api/follow/keys") as events:
                 next(events)
                 assert [node.name for node in store.status() if node.watches] == [leader]
+
+
+@pytest.mark.postgres
+def test_a_forget_in_postgresql_asks_whether_its_copies_expire(postgres, monkeypatch):
+    monkeypatch.setenv(KEYS_VARIABLE, new_master_key("tests"))
+    url = postgres.new_url()
+    with raftstate.connect(url, timeout=TIMEOUT_S) as store:
+        store.conversation("c", owner="di").append("hello")
+        with serving(url, "--timeout", TIMEOUT_S) as server:
+            page = server.ask("/do/person/forget", owner="di").text
+            assert "its WAL" in page
+            assert '<select name="copies_expire" required><option></option><option value="true">' in page
+            assert "nobody was forgotten" in server.post("person/forget", owner="di", confirm="di").text
+            assert store.conversation("c").length() == 1
+            form = {"confirm": "di", "copies_expire": "true", "page_token": server.get("me")["page_token"]}
+            assert server.ask("/do/person/forget", urlencode(form).encode(), owner="di").status == 303
+        assert store.conversation("c").length() == 0
+
+
+@needs_etcd
+def test_an_encrypted_etcd_offers_no_forget(tmp_path, monkeypatch):
+    monkeypatch.setenv(KEYS_VARIABLE, new_master_key("tests"))
+    with EtcdServer(tmp_path) as etcd:
+        with raftstate.connect(etcd.url, timeout=TIMEOUT_S) as store:
+            store.conversation("c", owner="di").append("hello")
+        with serving(etcd.url, "--timeout", TIMEOUT_S) as server:
+            assert "an etcd would keep" in server.ask("/api/person/forget", owner="di").json["message"]

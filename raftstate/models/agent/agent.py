@@ -64,7 +64,7 @@ from raftstate.models.base.log.follow import follow_log
 from raftstate.models.base.log.log import Append, Seen
 from raftstate.models.base.log.rows import OPEN
 from raftstate.models.base.middleware import send
-from raftstate.models.base.ownership import with_owner
+from raftstate.models.base.ownership import refuse_another, with_owner
 from raftstate.models.base.store import Store, Timeout
 from raftstate.models.base.ttl import Keep
 from raftstate.models.codec import codec
@@ -245,7 +245,8 @@ class AsyncAgent:
             InvalidArgumentError: the data does not fit the other agent's type. The history notes this, too.
             NotFoundError: the conversation has no message yet.
         """
-        other, chat = self._open_other(to), self._open_conversation(context)
+        other = self._open_other(to)
+        chat, chat_owner = self._open_conversation(context)
         about = {"context": None if chat is None else chat.name}
         hand_over = self._rules.sending(HAND_OVER, None, id, by, why, other=other.name, **about)
         other_event = TAKE_OVER if event is None else event
@@ -254,7 +255,7 @@ class AsyncAgent:
         async def decide(found: _Found) -> tuple[Outcome, Change]:
             change = Change()
             if chat is not None:
-                change = await self._prepare_assign(chat, other.name, timeout)
+                change = await self._prepare_assign(chat, chat_owner, other.name, timeout)
             outcome = self._outcome(found, hand_over, is_optional=True)
             if chat is not None and outcome.record.context == chat.name:
                 outcome = outcome._replace(record=replace(outcome.record, context=None))
@@ -270,9 +271,13 @@ class AsyncAgent:
 
         return await self._write(hand_over.noted, decide, timeout)
 
-    async def _prepare_assign(self, chat: AsyncConversation, to: str, timeout: Timeout) -> Change:
+    async def _prepare_assign(
+        self, chat: AsyncConversation, owner: str | None, to: str, timeout: Timeout
+    ) -> Change:
         """Return the change that passes a conversation on. Raises ConflictError if another one has it."""
-        change = await chat.prepare_assign(to, timeout=timeout)  # first, so it guards the read below
+        change = await chat.prepare_assign(to, timeout=timeout)  # first, so it guards the reads below
+        if owner is not None:
+            refuse_another(f"conversation {chat.name!r}", await chat.owner(timeout=timeout), owner)
         assigned = await chat.assigned(timeout=timeout)
         if assigned not in (None, self.name):
             raise ConflictError(
@@ -292,10 +297,11 @@ class AsyncAgent:
             raise InvalidArgumentError(f"{self._what} can't hand over to itself", field="to")
         return other
 
-    def _open_conversation(self, context: object) -> AsyncConversation | None:
+    def _open_conversation(self, context: object) -> tuple[AsyncConversation | None, str | None]:
+        """Return the conversation on this agent's store, and the owner for whom the caller has opened it."""
         given = context._async if isinstance(context, SyncWrapper) else context
         if given is None:
-            return None
+            return None, None
         name = given.name if isinstance(given, AsyncConversation) else given
         if not isinstance(name, str):
             raise InvalidArgumentError(
@@ -303,7 +309,7 @@ class AsyncAgent:
                 field="context",
             )
         owner = given._owner if isinstance(given, AsyncConversation) else None
-        return AsyncConversation(self._store, name, owner)
+        return AsyncConversation(self._store, name), owner
 
     async def back(
         self,

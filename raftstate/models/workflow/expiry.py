@@ -88,9 +88,10 @@ class WorkflowExpiry(Indexed):
 
     async def has_expired(self, timeout: Timeout) -> bool:
         """See `Expiry.has_expired`. Raises InvalidArgumentError for another owner's workflow."""
-        if not (has_expired := await super().has_expired(timeout)):
-            await self.owner.check(timeout)
-        return has_expired
+        if await super().has_expired(timeout):
+            return True
+        await self.owner.check(timeout)
+        return self.owner.found_none  # further reads could find one that another owner has just begun
 
     async def clear(self, timeout: Timeout) -> bool:
         """See `Expiry.clear`. Raises InvalidArgumentError for another owner's workflow."""

@@ -63,6 +63,11 @@ class WorkflowOwner:
         self._first_row = (page.kvs[0].key, page.kvs[0].create_revision) if self._exists else None
         return self._stored_owner
 
+    @property
+    def found_none(self) -> bool:
+        """Whether `check` has just looked for the workflow, and found none."""
+        return self.given is not None and not self._exists
+
     async def is_anothers(self, timeout: Timeout) -> bool:
         """Return whether the workflow is somebody else's."""
         return self.given is not None and is_anothers(await self.stored(timeout), self.given)

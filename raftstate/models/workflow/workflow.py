@@ -122,10 +122,9 @@ class AsyncWorkflow(StateCalls):
     async def owner(self, *, timeout: Timeout = None) -> str | None:
         """Return who has claimed the workflow, as readable text: process and machine. None: nobody."""
         row = await self._store.get(claim_key(self._rows.prefix), timeout=timeout)
-        if row is None:
-            return None
-        await self._expiry.owner.check(timeout)
-        return row.value.decode(errors="replace")
+        if await self._expiry.owner.is_anothers(timeout):
+            await self._expiry.has_expired(timeout)  # raises, unless it has
+        return None if row is None else row.value.decode(errors="replace")
 
     async def prune(
         self,

@@ -395,3 +395,31 @@ def test_threads_use_sessions_alone_and_together_with_other_models(url: str, clo
             session["a"] = 1
         clock.ms += DAY_MS
         assert store.upkeep()["sessions"] == 1
+
+
+@pytest.mark.parametrize(
+    ("start", "saves", "merged"),
+    [
+        ("abc", ["bc", "ac"], "c"),
+        ("abc", ["bc", "ac", "ab"], ""),
+        ("aab", ["ab", "ab"], "ab"),  # a double click
+        ("aab", ["ab", "aa"], "a"),
+        ("ab", ["b", "abc", "a"], "c"),
+        ("ab", ["a", "bc"], "c"),
+        ("abc", ["ac", "cba"], "ca"),
+        ("ab", ["aB", "b"], "B"),
+        ("ab", ["aB", "a"], "a"),  # an edit doesn't bring a removed item back
+        ("ab", ["Ab", "aB"], "aB"),
+    ],
+)
+async def test_a_removed_item_does_not_return(
+    in_memory: Store, start: str, saves: list[str], merged: str
+) -> None:
+    def cart(names: str) -> list[dict[str, str]]:
+        return [{"name": name} for name in names]
+
+    id = await stored(in_memory, {"cart": cart(start)})
+    for session, names in [(await opened(in_memory, id), each) for each in saves]:
+        session["cart"][:] = cart(names)
+        assert await session.save()
+    assert await opened(in_memory, id) == {"cart": cart(merged)}
