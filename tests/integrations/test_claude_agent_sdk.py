@@ -78,7 +78,7 @@ async def test_deleting_a_session_also_deletes_parts_of_an_interrupted_append(
     async_store: raftstate.AsyncClient,
 ) -> None:
     store = RaftSessionStore(async_store)
-    await store._put_parts(store._store, KEY, b"x" * 1_500_000)
+    await store._open(KEY).put_parts(store._store, b"x" * 1_500_000, None)
     await store.delete(KEY)
     assert (await async_store.range(prefix="")).count == 0
 
@@ -96,7 +96,7 @@ async def test_a_new_session_ignores_the_summary_of_an_interrupted_delete(
 ) -> None:
     store = RaftSessionStore(async_store)
     await store.append(KEY, entries("old"))
-    await store._log(KEY).delete()
+    await store._open(KEY).log.delete()
     assert await store.load(KEY) is None
     await store.append(KEY, [{"type": "user"}])
     [summary] = await store.list_session_summaries("p")

@@ -221,7 +221,7 @@ async def test_conversations_of_pydantic_ai_go_with_their_owner(url, raw):
         hers, his, anybodys = (RaftConversationStore(store, owner=each) for each in ("ann", "bob", None))
         await hers.save(await agent.run(TEXT, conversation=Conversation(conversation_id="c")))
         await anybodys.save(await agent.run("more", conversation=await anybodys.load("c")))
-        with pytest.raises(raftstate.InvalidArgumentError, match="can't belong to both 'ann' and 'bob'"):
+        with pytest.raises(raftstate.InvalidArgumentError, match="belongs to 'ann', not to 'bob'"):
             await his.save(await agent.run("his", conversation=await his.load("c")))
         await store.forget("ann")
     assert not data_keys(raw)

@@ -11,7 +11,7 @@ import pytest
 
 from raftstate.admin.export.staging import apply
 from raftstate.admin.export.values import from_json, to_json
-from raftstate.cli.models.export import KINDS
+from raftstate.cli.models.export import KINDS, MODELS
 from raftstate.errors import DeadlineError
 from raftstate.models.base.tuples import pack
 from raftstate.models.codec import codec
@@ -32,7 +32,8 @@ def test_plain_data_comes_back_from_json_unchanged() -> None:
 @pytest.mark.gate
 def test_files_of_the_first_format_and_of_the_manual_can_be_read(source: Place) -> None:
     sample = Path(__file__).with_name("format-1.jsonl").read_bytes()
-    assert {*source.take(sample, "--check")} == {kind.kind() for kind in KINDS} - {"store item"}
+    kinds = {kind.kind() for kind in KINDS if kind not in MODELS["chats"]}  # these have their own sample
+    assert {*source.take(sample, "--check")} == kinds - {"store item"}
     [shown] = [each.text for each in blocks("json") if each.page == "docs/operations/export.md"]
     assert source.take(shown.encode()) == {
         kind: {"imported": 1} for kind in ("conversation", "memories", "job")

@@ -20,7 +20,7 @@ from raftstate.admin.export.jobs import JobLine, QueueLine
 from raftstate.admin.export.memories import MemoryLine
 from raftstate.admin.export.sessions import SessionLine
 from raftstate.admin.export.workflows import RunLine
-from raftstate.cli.models.export import KINDS
+from raftstate.cli.models.export import KINDS, MODELS
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.models.agent.rows import AgentRecord, Noted
 from raftstate.models.base.middleware import MiddlewareStore, send
@@ -51,15 +51,16 @@ def test_every_model_comes_back_from_a_file_that_windows_has_saved(source: Place
     source.store.put(b"\xffkey", b"\xfe")
     source.store.queue("ann", limit=3).pause()
     source.take([{"type": "store item", "namespace": ["ann"], "name": "k", "value": {}, "keep": 3_600}])
-    done = source.run("export", "-")
+    source.take(Path(__file__).with_name("chats-1.jsonl").read_bytes())
+    done = source.run("export", "-", "--chats")
     assert "Left out" not in done.err
     text = done.out.decode()
     assert "Grüße" in text
 
     counts = target.take(b"\xef\xbb\xbf" + text.replace("\n", "\r\n").encode() + b"\r\n")
-    things = {"conversation": 2, "file": 3, "job": 7}
+    things = {"conversation": 2, "file": 3, "job": 7} | {kind.kind(): 2 for kind in MODELS["chats"]}
     assert counts == {kind.kind(): {"imported": things.get(kind.kind(), 1)} for kind in KINDS}
-    assert in_order(target.export()) == in_order(source.export())
+    assert in_order(target.export("--chats")) == in_order(source.export("--chats"))
     assert seen(target.store, "ann", session) == seen(source.store, "ann", session)
 
     again = target.take(text.replace("\n", "\r\n").encode("utf-16"))

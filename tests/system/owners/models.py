@@ -81,9 +81,9 @@ MODELS = {
     "events": Subject(
         lambda store, owner: store.workflow("7", owner=owner).events,
         (lambda o: o.it.append(SECRET, id="e"),),
-        {"append again": lambda o: o.it.append("new", id="e")}
-        | calls("list")
+        calls("list")
         | calls("append", "new")
+        | {"append again": lambda o: o.it.append("new", id="e")}
         | calls("replay", lambda _, event: event, None)
         | FOLLOW,
     ),

@@ -78,12 +78,9 @@ def outcome_of(opened: Opened, call: Call, hers: dict[bytes, bytes]) -> str:
     try:
         result = opened.call(call)
         outcome = "shows" if SECRET in repr(result) else "blind"
-    except raftstate.RaftstateError as error:
-        outcome = (
-            "refused"
-            if (type(error), error.field) == (raftstate.InvalidArgumentError, "owner")
-            else repr(error)
-        )
+    except (raftstate.RaftstateError, *_conflicts()) as error:
+        is_refusal = isinstance(error, raftstate.InvalidArgumentError) and error.field == "owner"
+        outcome = "refused" if is_refusal else repr(error)
     return outcome if hers.items() <= rows_of(opened.store).items() else "changes"
 
 
@@ -249,22 +246,27 @@ def test_a_read_shows_no_workflow_that_begins_right_after_the_check(connect, mon
 
 
 def test_followers_share_no_read_with_those_of_another_owner(connect):
-    async def follow_at_once(follow: Any) -> list[type]:
+    async def follow_at_once(name: str, follow: Any) -> list[type]:
         async with follow("ann") as ann, follow("bob") as bob:
+            for each in (ann, bob):  # a follower shares all reads but its first
+                each._bind_to_loop(asyncio.get_running_loop())
+                await each._read(None)
+            await asyncio.to_thread(SUBJECTS[name].filled, store, "ann")
             return [*map(type, await asyncio.gather(anext(ann), anext(bob), return_exceptions=True))]
 
     with connect() as store:
-        for name in ("conversation", "agent", "workflow", "client"):
-            SUBJECTS[name].filled(store, "ann")
         client = store._async
-        follows = (
-            lambda owner: client.conversation("7", owner=owner).follow(),
-            lambda owner: client.agent("7", owner=owner).follow(),
-            lambda owner: client.workflow("7", owner=owner).follow(),
-            lambda owner: client.workflow("7", owner=owner).events.follow(),
-            lambda owner: client.follow_file(SECRET, owner=owner),
-        )
-        found = [store._run(follow_at_once(each)) for each in follows]
+        follows = {
+            "conversation": lambda owner: client.conversation("7", owner=owner).follow(),
+            "agent": lambda owner: client.agent("7", owner=owner).follow(),
+            "workflow": lambda owner: client.workflow("7", owner=owner).follow(),
+            "events": lambda owner: client.workflow("7", owner=owner).events.follow(),
+            "client": lambda owner: client.follow_file(SECRET, owner=owner),
+        }
+        found = []
+        for name, follow in follows.items():
+            empty(store)
+            found.append(store._run(follow_at_once(name, follow)))
     assert found == len(follows) * [[raftstate.Update, raftstate.InvalidArgumentError]]
 
 
