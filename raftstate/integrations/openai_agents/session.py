@@ -31,16 +31,15 @@ from raftstate._util.logs import hiding_logger
 from raftstate._util.private_names import PrivateNames, require
 from raftstate.errors import DataLossError, InvalidArgumentError, OutOfRangeError
 from raftstate.integrations._shared.batches import parts
+from raftstate.integrations._shared.chats import openai_rows
 from raftstate.integrations._shared.clients import for_threads
 from raftstate.integrations._shared.retry import RetryingStore, retry_s
 from raftstate.models.base.arguments import name_component
-from raftstate.models.base.ownership import owned
+from raftstate.models.base.ownership import owned, refusing_others
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
-from raftstate.models.base.tuples import pack, prefix_range, unpack
+from raftstate.models.base.tuples import prefix_range
 
-_NAME_BYTES_MAX = 200
-"""A longer id is hashed. So it fits a key, even if it consists of zero bytes, which take two bytes each."""
 _STORAGE_METHODS = ("get_items", "add_items", "pop_item", "clear_session")
 _COMPACTION = PrivateNames(
     "openai-agents",
@@ -82,7 +81,8 @@ class RaftSession:
         session_settings: of the SDK, for example `{"limit": 50}`. Without a limit, the model reads the whole
             session. A limit can part a tool's result from its call.
         owner: encrypt the session under this owner's key, so that `forget` takes it along. This needs a
-            client with keys. None: as it is stored; a new one is nobody's.
+            client with keys. Each call raises `InvalidArgumentError` if the session is another owner's.
+            None: as it is stored; a new one is nobody's.
 
     Its methods raise the `RaftstateError`s of the client.
     """
@@ -96,12 +96,12 @@ class RaftSession:
         owner: str | None = None,
     ) -> None:
         require(_COMPACTION)
-        name = name_component(session_id, "session", _NAME_BYTES_MAX, field="session_id")
-        self._prefix = ("openai session", name)
+        name = name_component(session_id, "session", openai_rows.NAME_BYTES_MAX, field="session_id")
+        self._prefix = (openai_rows.KIND, name)
         self._client = for_threads(store)
-        self._store = owned(
-            RetryingStore(store._async), prefix_range(self._prefix), owner, what=f"session {session_id!r}"
-        )
+        self._owner, what = owner, f"session {session_id!r}"
+        checked = refusing_others(RetryingStore(store._async), owner, what)
+        self._store = owned(checked, prefix_range(self._prefix), owner, what=what)
         self.session_id = session_id
         self.session_settings: SessionSettings | None = (
             SessionSettings() if session_settings is None else coerce_session_settings(session_settings)
@@ -180,7 +180,7 @@ class RaftSession:
     def _replace_all(self, items: list[Any]) -> bool:
         session, newest = _compacting.get((None, None))
         if session is not self:  # the SDK has read through a wrapper
-            newest = self._newest(keys_only=True)
+            newest = self._newest()
         operations = _puts(self._next_key(newest), items)
         if newest is not None:
             operations.append(raftstate.Delete(newest.key, range_end=prefix_range(self._prefix)[1]))
@@ -263,27 +263,22 @@ class RaftSession:
 
     def _commit(self, newest: Row | None, operations: Sequence[raftstate.Put | raftstate.Delete]) -> bool:
         """Return False, and do nothing, if this is not the newest row any more."""
-        compares = [raftstate.where(self._next_key(newest)).missing()]
-        if newest is not None:
-            compares.append(raftstate.where(newest.key).mod_revision == newest.mod_revision)
-        txn = self._store.txn().when(*compares).then(*operations)
+        txn = self._store.txn().when(*openai_rows.still_newest(self._prefix, newest)).then(*operations)
         return self._client._run(txn.commit()).succeeded
 
     def _next_key(self, newest: Row | None) -> bytes:
-        """Return the key of the next row."""
-        position = 0 if newest is None else unpack(newest.key)[-1]
-        assert isinstance(position, int)
-        return pack((*self._prefix, position - 1))
+        return openai_rows.next_key(self._prefix, newest)
 
     def _clear(self) -> None:
+        if self._owner is not None:
+            self._client._run(openai_rows.clear(self._store, self._prefix))
+            return
         start, end = prefix_range(self._prefix)
         wait_s = retry_s(self._client._async.timeout_s)
         self._client.delete(start, range_end=end, in_portions=True, timeout=wait_s)
 
     def _newest(self, *, keys_only: bool = False) -> Row | None:
-        start, end = prefix_range(self._prefix)
-        rows = self._store.range(start, end, limit=1, keys_only=keys_only, skip_count=True)
-        return next(iter(self._client._run(rows).kvs), None)
+        return self._client._run(openai_rows.read_newest(self._store, self._prefix, keys_only=keys_only))
 
     def _decode(self, row: Row) -> list[Any]:
         try:

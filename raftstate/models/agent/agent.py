@@ -13,11 +13,12 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from raftstate._util.logs import get_logger
+from raftstate._util.logs import get_logger, hiding_logger, warn_once
 from raftstate._util.loop_lock import LoopLock
 from raftstate._util.sync_wrapper import SyncWrapper
 from raftstate.errors import (
@@ -52,7 +53,7 @@ from raftstate.models.agent.rules import (
     refused,
 )
 from raftstate.models.agent.stats import AgentStats, stats_of
-from raftstate.models.agent.triggers import prepare_triggers
+from raftstate.models.agent.triggers import Warnings, prepare_triggers
 from raftstate.models.agent.undo import find_undo_target, state_in
 from raftstate.models.base import records
 from raftstate.models.base.arguments import check_whole, duration_s
@@ -63,7 +64,7 @@ from raftstate.models.base.log.follow import follow_log
 from raftstate.models.base.log.log import Append, Seen
 from raftstate.models.base.log.rows import OPEN
 from raftstate.models.base.middleware import send
-from raftstate.models.base.ownership import with_owner
+from raftstate.models.base.ownership import refuse_another, with_owner
 from raftstate.models.base.store import Store, Timeout
 from raftstate.models.base.ttl import Keep
 from raftstate.models.codec import codec
@@ -87,6 +88,11 @@ class _Found(NamedTuple):
     record: AgentRecord
     history: Seen
     now_ms: int
+    warnings: Warnings
+
+    def log_warnings(self) -> None:
+        for warn in self.warnings:
+            warn()
 
     @property
     def next_position(self) -> int:
@@ -223,7 +229,7 @@ class AsyncAgent:
         expired agent until `chat.assign(None)`.
 
         Args:
-            to: the other agent, or its name.
+            to: the other agent, or its name. It doesn't inherit the owner.
             context: a conversation, or its name. It must be assigned to this agent or to nobody. It keeps its
                 owner, and is then assigned to the other agent.
             data: for the other agent, as in `send`.
@@ -239,7 +245,8 @@ class AsyncAgent:
             InvalidArgumentError: the data does not fit the other agent's type. The history notes this, too.
             NotFoundError: the conversation has no message yet.
         """
-        other, chat = self._open_other(to), self._open_conversation(context)
+        other = self._open_other(to)
+        chat, chat_owner = self._open_conversation(context)
         about = {"context": None if chat is None else chat.name}
         hand_over = self._rules.sending(HAND_OVER, None, id, by, why, other=other.name, **about)
         other_event = TAKE_OVER if event is None else event
@@ -248,7 +255,7 @@ class AsyncAgent:
         async def decide(found: _Found) -> tuple[Outcome, Change]:
             change = Change()
             if chat is not None:
-                change = await self._prepare_assign(chat, other.name, timeout)
+                change = await self._prepare_assign(chat, chat_owner, other.name, timeout)
             outcome = self._outcome(found, hand_over, is_optional=True)
             if chat is not None and outcome.record.context == chat.name:
                 outcome = outcome._replace(record=replace(outcome.record, context=None))
@@ -257,13 +264,20 @@ class AsyncAgent:
             if chat is not None:
                 received = received._replace(record=replace(received.record, context=chat.name))
             other_change, _ = await other._prepare(other_found, received, timeout)
+            found.warnings.extend(other_found.warnings)
+            if data is not None and found.record.owner is not None and received.record.owner is None:
+                found.warnings.append(partial(_warn_of_lost_owner, found.record, other.name, other_event))
             return outcome, change + other_change
 
         return await self._write(hand_over.noted, decide, timeout)
 
-    async def _prepare_assign(self, chat: AsyncConversation, to: str, timeout: Timeout) -> Change:
+    async def _prepare_assign(
+        self, chat: AsyncConversation, owner: str | None, to: str, timeout: Timeout
+    ) -> Change:
         """Return the change that passes a conversation on. Raises ConflictError if another one has it."""
-        change = await chat.prepare_assign(to, timeout=timeout)  # first, so it guards the read below
+        change = await chat.prepare_assign(to, timeout=timeout)  # first, so it guards the reads below
+        if owner is not None:
+            refuse_another(f"conversation {chat.name!r}", await chat.owner(timeout=timeout), owner)
         assigned = await chat.assigned(timeout=timeout)
         if assigned not in (None, self.name):
             raise ConflictError(
@@ -283,17 +297,19 @@ class AsyncAgent:
             raise InvalidArgumentError(f"{self._what} can't hand over to itself", field="to")
         return other
 
-    def _open_conversation(self, context: object) -> AsyncConversation | None:
+    def _open_conversation(self, context: object) -> tuple[AsyncConversation | None, str | None]:
+        """Return the conversation on this agent's store, and the owner for whom the caller has opened it."""
         given = context._async if isinstance(context, SyncWrapper) else context
         if given is None:
-            return None
+            return None, None
         name = given.name if isinstance(given, AsyncConversation) else given
         if not isinstance(name, str):
             raise InvalidArgumentError(
                 f"context must be a conversation or its name, got {name!r:.80}; give other things as data=",
                 field="context",
             )
-        return AsyncConversation(self._store, name)
+        owner = given._owner if isinstance(given, AsyncConversation) else None
+        return AsyncConversation(self._store, name), owner
 
     async def back(
         self,
@@ -377,9 +393,10 @@ class AsyncAgent:
     async def _write(self, noted: Noted, decide: _Decide, timeout: Timeout) -> Transition:
         """Commit what `decide` returns. If it refuses the event, record that in the history, and raise."""
         done: Transition | tuple[Outcome, Append]
+        found: _Found
 
         async def prepare() -> Change:
-            nonlocal done
+            nonlocal done, found
             found = self._require_table(await self._find(timeout))
             # If the id arrives after this check, the record has changed, and the transaction is refused.
             entry = None if noted.id is None else await self._log.find(noted.id, timeout=timeout)
@@ -398,6 +415,7 @@ class AsyncAgent:
             await commit(self._store, prepare, timeout=timeout)
         if isinstance(done, Transition):
             return done
+        found.log_warnings()
         outcome, append = done
         accepted = outcome.refusal is None
         log.debug("event", agent=self.name, name=noted.event, state=outcome.record.state, accepted=accepted)
@@ -413,7 +431,9 @@ class AsyncAgent:
         change = self._rows.change(found.old, outcome.record) + append.change
         change = await with_owner(self._owned, change, timeout)
         if outcome.refusal is None:
-            change += await prepare_triggers(self._store, outcome.record, outcome.noted, timeout)
+            change += await prepare_triggers(
+                self._store, outcome.record, outcome.noted, found.warnings, timeout
+            )
         return change, append
 
     async def _find(self, timeout: Timeout) -> _Found:
@@ -424,6 +444,8 @@ class AsyncAgent:
             outcome = self._outcome(found, Sending(Noted(event, by=TIMEOUT)))
             change, _ = await self._prepare(found, outcome, timeout)
             has_fired = (await send(self._store, change, timeout)).succeeded
+            if has_fired:
+                found.log_warnings()
             found = await self._read(timeout)
             if has_fired:  # only once: a short timeout that leads to its own state would be due again
                 log.debug("timeout", agent=self.name, name=event, state=outcome.record.state)
@@ -444,7 +466,7 @@ class AsyncAgent:
         elif self._rules.keep_ms and not self._store.is_one_commit:
             await self._rows.clear_some(timeout)
         now_ms = records.now_ms()
-        return _Found(old, self._rules.declared(old, now_ms), history, now_ms)
+        return _Found(old, self._rules.declared(old, now_ms), history, now_ms, [])
 
     def _require_table(self, found: _Found) -> _Found:
         if found.record.table:
@@ -531,6 +553,17 @@ class AsyncAgent:
             with suppress(PermissionDeniedError, FailedPreconditionError):
                 return (await self._find(timeout)).old
         return record
+
+
+def _warn_of_lost_owner(sender: AgentRecord, receiver: str, event: str) -> None:
+    warn_once(
+        hiding_logger("raftstate.models.agent"),
+        (*sender.table, event),  # the cause is in the code, which may open an agent for each person
+        "agent %.80r has handed its owner's data over to agent %.80r, which has no owner, so `forget` will"
+        " miss the data. Hand over to a new `store.agent(name, owner=...)`",
+        sender.id,
+        receiver,
+    )
 
 
 def agents(
