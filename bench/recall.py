@@ -54,6 +54,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of this measurement."""
     parser.add_argument("file", help="LoCoMo's locomo10.json")
     parser.add_argument("--embed", metavar="MODULE:FUNCTION", help="without it, only words are measured")
+    parser.add_argument("--embed-query", metavar="MODULE:FUNCTION", help="for questions, if they differ")
     parser.add_argument("--conversations", choices=("1-5", "6-10", "1-10"), default="1-10")
 
 
@@ -116,6 +117,7 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
     if not any(each.questions for each in conversations):
         raise UnavailableError(f"{args.file} has no questions in the conversations {args.conversations}")
     embed = resolve_name(args.embed) if args.embed else None
+    model = {"embed": embed, "embed_query": resolve_name(args.embed_query) if args.embed_query else None}
     recalls = defaultdict(list)
     with tempfile.TemporaryDirectory() as folder, connect(f"embedded:{folder}", timeout=60) as store:
         for number, (turns, questions) in enumerate(conversations, first):
@@ -126,11 +128,11 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
                 searches = {"words": _ours(store, owner), "fts5": _fts5(database, turns)}
                 searches["words+neighbors"] = _ours(store, owner, neighbors=True)
                 if embed is not None:
-                    searches["meaning"] = _ours(store, owner, embed=embed)
-                    searches["hybrid"] = _ours(store, owner, embed=embed, hybrid=True)
-                    searches["hybrid+neighbors"] = _ours(
-                        store, owner, embed=embed, hybrid=True, neighbors=True
-                    )
+                    searches["meaning"] = _ours(store, owner, **model)
+                    for name, fusion in (("hybrid", "fixed"), ("adaptive", "adaptive")):
+                        options = {**model, "hybrid": True, "fusion": fusion}
+                        searches[name] = _ours(store, owner, **options)
+                        searches[f"{name}+neighbors"] = _ours(store, owner, **options, neighbors=True)
                     searches["fts5+meaning"] = _fused(searches["fts5"], searches["meaning"])
                 for name, search in searches.items():
                     for question, evidence in questions:

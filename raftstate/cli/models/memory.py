@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stdout
-from typing import Annotated, Any
+from typing import Annotated, Any, cast
 
 import msgspec
 import typer
@@ -30,6 +30,16 @@ EmbedOption = Annotated[
         metavar="MODULE:FUNCTION",
         help="A function that takes a list of texts, and returns a list of numbers for each.",
         show_default="search by words",
+    ),
+]
+EmbedQueryOption = Annotated[
+    str | None,
+    typer.Option(metavar="MODULE:FUNCTION", help="The same for questions.", show_default="that of --embed"),
+]
+FusionOption = Annotated[
+    str,
+    typer.Option(
+        metavar="NAME", help="How --hybrid combines words and meaning: fixed, or adaptive, which finds more."
     ),
 ]
 HybridOption = Annotated[
@@ -83,7 +93,9 @@ def search(
     limit: LimitOption = 10,
     kind: KindOption = None,
     embed: EmbedOption = None,
+    embed_query: EmbedQueryOption = None,
     hybrid: HybridOption = False,
+    fusion: FusionOption = "fixed",
     neighbors: NeighborsOption = False,
 ) -> None:
     """Print the memories that fit a query best. This does not count as a use of them. With --json, one object
@@ -93,7 +105,14 @@ def search(
         query: A question, or some words.
     """
     with options.reader() as client, redirect_stdout(sys.stderr):
-        memory = client.memory(owner, embed=embed_function(embed), hybrid=hybrid, neighbors=neighbors)
+        memory = client.memory(
+            owner,
+            embed=embed_function(embed),
+            embed_query=embed_function(embed_query),
+            hybrid=hybrid,
+            fusion=cast(Any, fusion),
+            neighbors=neighbors,
+        )
         found = memory.search(query, limit, kind=kind, renew=False)
     _print(options, found)
 
@@ -130,6 +149,22 @@ def add(
     with _open_memory(options, owner, embed, keep) as memory:
         added = memory.add(text, kind=kind, because=because)
     options.report({**added.to_dict(), "new": added.new}, added.id)
+
+
+@app.command()
+def reembed(
+    options: ClusterOptions,
+    owner: OwnerArgument,
+    embed: Annotated[str, typer.Option(metavar="MODULE:FUNCTION", show_default=False)],
+) -> None:
+    """Give all memories of an owner new embeddings, after a change of the model.
+
+    Args:
+        embed: A function that takes a list of texts, and returns a list of numbers for each.
+    """
+    with _open_memory(options, owner, embed) as memory:
+        count = memory.reembed()
+    options.report({"owner": owner, "embedded": count}, f"embedded {count:,}")
 
 
 @app.command()

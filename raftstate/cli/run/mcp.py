@@ -19,7 +19,15 @@ from raftstate._util.address import is_loopback, join_address
 from raftstate._util.port_check import listen_error
 from raftstate.cli._shared.common import interrupted_once
 from raftstate.cli._shared.remote import ClusterOptions
-from raftstate.cli.models.memory import EmbedOption, HybridOption, KeepOption, NeighborsOption, embed_function
+from raftstate.cli.models.memory import (
+    EmbedOption,
+    EmbedQueryOption,
+    FusionOption,
+    HybridOption,
+    KeepOption,
+    NeighborsOption,
+    embed_function,
+)
 from raftstate.client.connection.token import FILE_VARIABLE, TOKEN_VARIABLE
 from raftstate.client.runtime.event_loops import run_for
 from raftstate.errors import ConfigError, InvalidArgumentError
@@ -36,8 +44,10 @@ def mcp(
     host: Annotated[str | None, typer.Option(show_default=_HOST)] = None,
     port: Annotated[int | None, typer.Option(min=0, max=65_535, show_default=str(_PORT))] = None,
     embed: EmbedOption = None,
+    embed_query: EmbedQueryOption = None,
     keep: KeepOption = None,
     hybrid: HybridOption = False,
+    fusion: FusionOption = "fixed",
     neighbors: NeighborsOption = False,
 ) -> None:
     """Serve a journal and a memory by the Model Context Protocol, on stdin and stdout or over HTTP.
@@ -71,7 +81,15 @@ def mcp(
         async with connect() as client:
             with _stdout_to_stderr():
                 service = Service(
-                    client, connect, owner, embed_function(embed), keep, hybrid=hybrid, neighbors=neighbors
+                    client,
+                    connect,
+                    owner,
+                    embed_function(embed),
+                    keep,
+                    embed_query=embed_function(embed_query),
+                    hybrid=hybrid,
+                    fusion=fusion,
+                    neighbors=neighbors,
                 )
             if not http:
                 try:

@@ -28,6 +28,7 @@ from raftstate.client.connection.engine import engine_of
 from raftstate.errors import InvalidArgumentError, RaftstateError, UnauthenticatedError
 from raftstate.integrations.mcp.tools import INSTRUCTIONS, Tools
 from raftstate.models import AsyncMemory
+from raftstate.models.memory.calls import for_lists
 
 DEFAULT_OWNER = "default"
 _CALLER = "raftstate.caller"
@@ -44,8 +45,8 @@ class Service:
         client: for all calls, unless callers bring tokens.
         connect: returns a new client for `token=`.
         owner: whose memories to serve; None: those of the token's user, or else `DEFAULT_OWNER`.
-        embed: see `AsyncClient.memory`. A plain function runs on a thread.
-        keep, hybrid, neighbors: see `AsyncClient.memory`.
+        embed, embed_query: see `AsyncClient.memory`. A plain function runs on a thread.
+        keep, hybrid, fusion, neighbors: see `AsyncClient.memory`.
     """
 
     def __init__(
@@ -56,11 +57,15 @@ class Service:
         embed: Callable[..., Any] | None,
         keep: float | None,
         *,
+        embed_query: Callable[..., Any] | None = None,
         hybrid: bool = False,
+        fusion: str = "fixed",
         neighbors: bool = False,
     ) -> None:
         self._memory_options: dict[str, Any] = {
             "embed": None if embed is None else partial(_on_thread, embed),
+            "embed_query": None if embed_query is None else partial(_on_thread, for_lists(embed_query)),
+            "fusion": fusion,
             "keep": keep,
             "hybrid": hybrid,
             "neighbors": neighbors,

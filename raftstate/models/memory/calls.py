@@ -43,12 +43,12 @@ class Caller:
     async def _wait(self, what: str, result: Awaitable[T]) -> T:
         return await result
 
-    async def embed(self, embed: Embed, texts: Sequence[str]) -> list[bytes]:
+    async def embed(self, embed: Embed, texts: Sequence[str], what: str = "embed") -> list[bytes]:
         """Return the packed embeddings of texts. Raises InvalidArgumentError, and whatever `embed` raises."""
         vectors: list[bytes] = []
         for first in range(0, len(texts), EMBED_BATCH_SIZE):
             batch = [text[:CHARACTERS_MAX] for text in texts[first : first + EMBED_BATCH_SIZE]]
-            vectors += _pack_embeddings(await self.call("embed", embed, batch.copy()), len(batch))
+            vectors += _pack_embeddings(await self.call(what, embed, batch.copy()), len(batch), what)
         return vectors
 
 
@@ -71,6 +71,19 @@ class Blocking(Caller):
         )
 
 
+def for_lists(embed_query: Callable[..., Any]) -> Embed:
+    """Return an `embed_query` that takes a list. LangChain's methods of that name take a single text."""
+    name = getattr(embed_query, "__name__", "")
+    is_langchain = hasattr(getattr(embed_query, "__self__", None), "embed_documents")
+
+    async def embed_async(texts: list[str]) -> list[Any]:
+        return [await embed_query(text) for text in texts]
+
+    if is_langchain and name == "embed_query":
+        return lambda texts: [embed_query(text) for text in texts]
+    return embed_async if is_langchain and name == "aembed_query" else embed_query
+
+
 def finish(coroutine: Coroutine[Any, Any, T], /) -> T:
     """Run a coroutine that awaits only a `Blocking` caller, on this thread."""
     try:
@@ -82,7 +95,7 @@ def finish(coroutine: Coroutine[Any, Any, T], /) -> T:
     raise InvariantError("a method of a memory has awaited something other than its caller")
 
 
-def _pack_embeddings(result: Any, count: int) -> list[bytes]:
+def _pack_embeddings(result: Any, count: int, what: str) -> list[bytes]:
     if isinstance(result, Iterator):  # its own errors must reach the program
         result = list(result)
     try:
@@ -91,9 +104,9 @@ def _pack_embeddings(result: Any, count: int) -> list[bytes]:
         vectors = []
     if len(vectors) != count or len(set(map(len, vectors))) > 1:
         raise InvalidArgumentError(
-            f"embed gets a list of texts, and must return a list of finite numbers for each, all of one"
+            f"{what} gets a list of texts, and must return a list of finite numbers for each, all of one"
             f" length up to {NUMBERS_MAX:,}. For {count} it returned {result!r:.80}",
-            field="embed",
+            field=what,
         )
     return vectors
 

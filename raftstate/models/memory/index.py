@@ -15,7 +15,9 @@ import asyncio
 import math
 import os
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from functools import cache
 from heapq import nlargest
 from itertools import chain, zip_longest
@@ -27,7 +29,9 @@ from raftstate.models.base.scan import scan
 from raftstate.models.base.search import matches_all, nearest
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import decode_row
+from raftstate.models.memory import fusion
 from raftstate.models.memory.bm25 import WordIndex
+from raftstate.models.memory.fillers import without_fillers
 from raftstate.models.memory.rows import Changed, MemoryHead, MemoryRecord, MemoryRows
 
 T = TypeVar("T")
@@ -42,13 +46,12 @@ _ON_THE_LOOP_BYTES_MAX = 30_000
 searched on a thread. Stemming sets this limit: each new word takes some 50 microseconds.
 """
 _READ_TOGETHER = 200
-_WORDS_SHARE = 0.35
-"""The share of the words in a hybrid score, as tuned by `python -m bench recall`. The rest is the cosine."""
 _CANDIDATES_MIN = 100
 """A hybrid search scores the best memories by words and the best by meaning, at least so many of each."""
-_NEIGHBORS, _NEIGHBOR_SHARE = (-2, -1, 1, 2), 0.3
-"""Which memories around a match gain from it, and how much. Tuned like `_WORDS_SHARE`."""
+_SAMPLE = 64
+"""How many memories show the usual cosine with a query."""
 
+Ranked = list[tuple[MemoryRecord, float]]
 Entry = tuple[MemoryRecord | None, bytes | None]
 """A memory and its embedding; None: there is none."""
 
@@ -56,6 +59,7 @@ Entry = tuple[MemoryRecord | None, bytes | None]
 class Query(NamedTuple):
     """A search. `vector`: the packed embedding of `text`; None: search by words.
     `is_hybrid`: search by both. `with_neighbors`: a match lifts the memories added around it.
+    `is_adaptive`: see `fusion`. `wants_oldest`: see `SearchHit`.
     """
 
     text: str
@@ -65,6 +69,8 @@ class Query(NamedTuple):
     metadata: Mapping[str, Any]
     is_hybrid: bool = False
     with_neighbors: bool = False
+    is_adaptive: bool = False
+    wants_oldest: bool = False
 
     @property
     def filters(self) -> bool:
@@ -78,11 +84,26 @@ class Query(NamedTuple):
         return not self.metadata or matches_all(codec.decode(record.metadata or b"\x80"), self.metadata)
 
 
-class SearchHit(NamedTuple):
-    """The best memories with their relevance, and the memories that the search has met without embeddings."""
+@dataclass
+class Notes:
+    """An index keeps these for `embeddings`. `refusals`: how often `embed` has refused each memory, by id."""
 
-    best: list[tuple[MemoryRecord, float]]
+    refusals: Counter[str] = field(default_factory=Counter)
+    is_compared: bool = False
+
+
+class SearchHit(NamedTuple):
+    """The best memories with their relevance, and the memories that the search has met without embeddings.
+
+    `has_other_lengths`: some embeddings don't fit the query's. `oldest`: the oldest text with its embedding,
+    until it has been compared with the model.
+    """
+
+    best: Ranked
     unembedded: list[MemoryRecord]
+    notes: Notes
+    has_other_lengths: bool = False
+    oldest: tuple[str, bytes] | None = None
 
 
 class Index:
@@ -94,6 +115,7 @@ class Index:
     def __init__(self, has_vectors: bool) -> None:
         self.lock = asyncio.Lock()
         self.has_vectors = has_vectors
+        self._notes = Notes()
         self._clear()
 
     def _clear(self) -> None:
@@ -202,43 +224,41 @@ class Index:
         """Return the best memories. Those without an embedding like the query's are found by their words, and
         take turns with the others, because the two kinds of relevance can't be compared.
         """
-        if query.with_neighbors:
-            wide = query._replace(limit=max(query.limit, _CANDIDATES_MIN), with_neighbors=False)
-            matches, unembedded = await self.search(wide, now_ms)
-            return SearchHit(await self._compute(self._with_neighbors, query, matches), unembedded)
         await self._drop_expired(now_ms)
+        if query.with_neighbors:
+            matches, others = await self._rank(query._replace(limit=max(query.limit, _CANDIDATES_MIN)))
+            best = await self._compute(self._with_neighbors, query, matches)
+        else:
+            best, others = await self._rank(query)
+        unembedded, oldest = [each for each in others if each.id not in self._vectors], None
+        if query.wants_oldest and self._vectors and not self._notes.is_compared:
+            id = min(self._vectors, key=lambda id: self._records[id].updated_us)
+            oldest = self._records[id].text, self._vectors[id]
+        return SearchHit(best, unembedded, self._notes, len(unembedded) < len(others), oldest)
+
+    async def _rank(self, query: Query) -> tuple[Ranked, list[MemoryRecord]]:
+        """Return the best memories, and those without a usable embedding."""
         if query.vector is None:
-            return SearchHit(await self._by_words(query, None), [])
+            return await self._by_words(query, None), []
         if query.is_hybrid:
             return await self._by_both(query, query.vector)
         near, others = await self._compute(self._by_vector, query, query.vector)
         by_words = await self._by_words(query, {each.id for each in others}) if others else []
         best = [each for each in chain(*zip_longest(near, by_words)) if each is not None]
-        return SearchHit(best[: query.limit], [each for each in others if each.id not in self._vectors])
+        return best[: query.limit], others
 
-    def _with_neighbors(
-        self, query: Query, matches: list[tuple[MemoryRecord, float]]
-    ) -> list[tuple[MemoryRecord, float]]:
-        """Raise the scores of the memories that were added just before and after each match.
-
-        They gain a share of the match's *lead*: how far it scores above the cutoff for candidates.
-        """
+    def _with_neighbors(self, query: Query, matches: Ranked) -> Ranked:
         cutoff = matches[-1][1] if len(matches) >= _CANDIDATES_MIN else 0.0
         scores = {record.id: score for record, score in matches}
-        leads = {id: score - cutoff for id, score in scores.items() if score > cutoff}
         ordered = sorted(filter(query.admits, self._records.values()), key=lambda each: each.created_us)
-        for position, record in enumerate(ordered):
-            for offset in _NEIGHBORS if record.id in leads else ():
-                if 0 <= position + offset < len(ordered):
-                    id = ordered[position + offset].id
-                    scores[id] = scores.get(id, cutoff) + _NEIGHBOR_SHARE * leads[record.id]
+        scores = fusion.with_neighbors(scores, cutoff, ordered, is_adaptive=query.is_adaptive)
         return self._best(scores.items(), query.limit)
 
-    async def _by_both(self, query: Query, vector: bytes) -> SearchHit:
+    async def _by_both(self, query: Query, vector: bytes) -> tuple[Ranked, list[MemoryRecord]]:
         """Run a hybrid search: rank by a weighted sum of the cosine and the score by words."""
         wide = query._replace(limit=max(query.limit, _CANDIDATES_MIN))
         near, others = await self._compute(self._by_vector, wide, vector)
-        by_words = await self._by_words(wide, None)
+        by_words = await self._by_words(wide._replace(text=without_fillers(query.text)), None)
         cosines = {record.id: cosine for record, cosine in near}
         # A memory without a fitting embedding counts as just near enough, so that its words decide.
         default_cosine = near[: query.limit][-1][1] if near else 0.0
@@ -250,15 +270,26 @@ class Index:
                 unscored.append(record.id)
         measured = await self._compute(nearest, vector, [self._vectors[id] for id in unscored], len(unscored))
         cosines |= {unscored[position]: cosine for position, cosine in measured.items()}
-        scores = {id: (1 - _WORDS_SHARE) * cosine for id, cosine in cosines.items()}
-        for record, score in by_words:
-            scores[record.id] += _WORDS_SHARE * score / by_words[0][1]
-        unembedded = [each for each in others if each.id not in self._vectors]
-        return SearchHit(self._best(scores.items(), query.limit), unembedded)
+        word_scores = {record.id: score for record, score in by_words}
+        if query.is_adaptive:
+            sample = [cosine for _, cosine in near]
+            if len(near) >= _CANDIDATES_MIN:
+                sample = await self._compute(self._sample_cosines, query, vector)
+            scores = fusion.adaptive(cosines, word_scores, sample)
+        else:
+            scores = fusion.fixed(cosines, word_scores)
+        return self._best(scores.items(), query.limit), others
 
-    def _by_vector(
-        self, query: Query, vector: bytes
-    ) -> tuple[list[tuple[MemoryRecord, float]], list[MemoryRecord]]:
+    def _sample_cosines(self, query: Query, vector: bytes) -> list[float]:
+        """Return the cosines of memories from all times. Each process takes the same ones."""
+        ordered = sorted(filter(query.admits, self._records.values()), key=lambda each: each.created_us)
+        fitting = [
+            each for record in ordered if len(each := self._vectors.get(record.id, b"")) == len(vector)
+        ]
+        sample = fitting[:: max(1, len(fitting) // _SAMPLE)]
+        return [*nearest(vector, sample, len(sample)).values()]
+
+    def _by_vector(self, query: Query, vector: bytes) -> tuple[Ranked, list[MemoryRecord]]:
         """Return the nearest memories with their cosines, and the memories without a usable embedding."""
         ids, vectors, others = [*self._vectors], [*self._vectors.values()], []
         if query.filters or len(ids) < len(self._records) or set(map(len, vectors)) != {len(vector)}:
@@ -273,15 +304,13 @@ class Index:
         scores = nearest(vector, vectors, query.limit).items()
         return self._best(((ids[position], score) for position, score in scores), query.limit), others
 
-    async def _by_words(self, query: Query, among: set[str] | None) -> list[tuple[MemoryRecord, float]]:
+    async def _by_words(self, query: Query, among: set[str] | None) -> Ranked:
         if self._words is None:
             texts = ((id, record.searched) for id, record in self._records.items())
             self._words = await self._compute(WordIndex, texts)
         return await self._compute(self._rank_words, self._words, query, among)
 
-    def _rank_words(
-        self, words: WordIndex, query: Query, among: set[str] | None
-    ) -> list[tuple[MemoryRecord, float]]:
+    def _rank_words(self, words: WordIndex, query: Query, among: set[str] | None) -> Ranked:
         @cache
         def admits(id: str) -> bool:
             return query.admits(self._records[id]) if among is None else id in among
@@ -290,7 +319,7 @@ class Index:
         cutoff = min(nlargest(query.limit, scores.values()), default=0)
         return self._best((each for each in scores.items() if each[1] >= cutoff), query.limit)
 
-    def _best(self, scores: Iterable[tuple[str, float]], limit: int) -> list[tuple[MemoryRecord, float]]:
+    def _best(self, scores: Iterable[tuple[str, float]], limit: int) -> Ranked:
         """Return the memories with the highest scores. Among equals, the newest comes first."""
         scored = ((self._records[id], score) for id, score in scores)
         return nlargest(limit, scored, key=lambda each: (each[1], each[0].updated_us))
@@ -327,7 +356,7 @@ async def search(rows: MemoryRows, query: Query) -> SearchHit:
     head = await rows.head()
     if head is None or not head.count:
         drop(rows.owner)  # the owner may have been forgotten
-        return SearchHit([], [])
+        return SearchHit([], [], Notes())
     key = _Key(asyncio.get_running_loop(), rows.owner, head.birth)
     cached = _indexes.pop(key, None)
     if cached is not None and query.vector is not None and not cached.has_vectors:

@@ -7,10 +7,9 @@ the store only through `caller.step`, so that a sync program's `embed` runs on t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
-from heapq import nlargest
-from typing import Any
+from typing import Any, Literal
 
 from msgspec.structs import replace
 
@@ -29,7 +28,8 @@ from raftstate.models.base.store import Store, Timeout
 from raftstate.models.base.ttl import Keep, keep_ms_of
 from raftstate.models.conversation.tokens import estimate_tokens
 from raftstate.models.memory import index
-from raftstate.models.memory.calls import CHARACTERS_MAX, EMBED_BATCH_SIZE, Caller, Embed
+from raftstate.models.memory.calls import CHARACTERS_MAX, EMBED_BATCH_SIZE, Caller, Embed, for_lists
+from raftstate.models.memory.embeddings import check_model, embed_and_store, embed_missing
 from raftstate.models.memory.index import Query
 from raftstate.models.memory.item import FACT, AsyncRemembered, Opened, check_metadata, check_text, record_of
 from raftstate.models.memory.learning import Model, learn
@@ -81,7 +81,9 @@ class AsyncMemory:
         owner: str,
         *,
         embed: Embed | None = None,
+        embed_query: Callable[..., Any] | None = None,
         hybrid: bool = False,
+        fusion: Literal["fixed", "adaptive"] = "fixed",
         neighbors: bool = False,
         keep: Keep = None,
         timeout: Timeout = None,
@@ -98,7 +100,22 @@ class AsyncMemory:
             )
         if neighbors and embed is not None and not hybrid:  # its results may have two kinds of relevance
             raise InvalidArgumentError("with `embed`, `neighbors` needs `hybrid`, too", field="neighbors")
+        if embed_query is not None and (embed is None or not callable(embed_query)):
+            raise InvalidArgumentError(
+                "embed_query must be a function for questions, and needs `embed` for the memories, too",
+                field="embed_query",
+            )
+        if fusion not in ("fixed", "adaptive"):
+            raise InvalidArgumentError(
+                f'fusion must be "fixed" or "adaptive", got {fusion!r:.80}', field="fusion"
+            )
+        if fusion == "adaptive" and not hybrid:
+            raise InvalidArgumentError(
+                "`fusion` combines words and meaning, so it needs `hybrid`, too", field="fusion"
+            )
         self.owner = owner
+        self._embed_query = None if embed_query is None else for_lists(embed_query)
+        self._is_adaptive = fusion == "adaptive"
         self._is_hybrid, self._with_neighbors = hybrid, neighbors
         self._rows = MemoryRows(store, owner, timeout)
         self._opened = Opened(self._rows, embed, Caller())
@@ -212,21 +229,23 @@ class AsyncMemory:
         share words with the query, in their text, reason or outcome. With `hybrid`, both count.
 
         A search with `embed` first stores embeddings for up to 100 memories that have none. It finds the rest
-        by their words, and also those whose embeddings have another length; see `reembed`.
+        by their words, and also those whose embeddings have another length. Then it logs a warning; see
+        `reembed`. With `embed_query` or adaptive fusion, it notices other models of the same length, too.
 
         Words are compared without case and accents. They count half if they differ only in an English ending,
         after their fifth character, or in an attached Arabic or Hebrew article or preposition. Articles at
         the end of a short word, as in Swedish or Romanian, are not known. Chinese, Japanese, Korean and Thai
         are compared by pairs of adjacent characters. English question words count little.
 
-        With `hybrid`, the relevance is 0.65 times the cosine, plus up to 0.35 for the words. `neighbors`
-        lifts only memories that pass the filters. Add the turns of a dialogue with `metadata={"turn": n},
-        merge=False`, or a second "Yes." merges with the first.
+        With `hybrid`, English filler words don't count, unless they are written as names, such as Will and
+        IT. With fixed fusion, the relevance is 0.65 times the cosine, plus up to 0.35 for the words. With
+        adaptive fusion, it only compares the results of one search.
+
+        `neighbors` lifts only memories that pass the filters. Add the turns of a dialogue with
+        `metadata={"turn": n}, merge=False`, or a second "Yes." merges with the first.
 
         `embed` gets up to 100 texts, each cut to 8,000 characters. If it fails for the query, this raises its
-        error. If it fails for stored texts, this logs a warning, and finds their memories by words. So one
-        text that it refuses keeps the rest of its batch from getting embeddings: change or forget that
-        memory. Embeddings of another model with the same length go unnoticed, and rank badly.
+        error. If it refuses a stored text, this logs a warning, and finds that memory by its words.
 
         Args:
             query: a question, or some words. Its first 8,000 characters count.
@@ -242,31 +261,33 @@ class AsyncMemory:
             id_component(kind, KIND, "kind")
         check_metadata(metadata)
         wanted = wanted_metadata(metadata)
-        [vector] = await self._opened.vectors([query])
         request = Query(
-            query[:CHARACTERS_MAX], vector, limit, kind, wanted, self._is_hybrid, self._with_neighbors
+            query[:CHARACTERS_MAX],
+            await self._query_vector(query),
+            limit,
+            kind,
+            wanted,
+            is_hybrid=self._is_hybrid,
+            with_neighbors=self._with_neighbors,
+            is_adaptive=self._is_adaptive,
+            # Programs without these options may count on the number of calls to `embed`.
+            wants_oldest=self._is_adaptive or self._embed_query is not None,
         )
         step = self._opened.caller.step
         found = await step(index.search(self._rows, request))
+        await check_model(self._opened, found)
         may_embed = found.unembedded and not self._rows.store.is_one_commit
-        if may_embed and await self._embed_some(found.unembedded):
+        if may_embed and await embed_missing(self._opened, found):
             found = await step(index.search(self._rows, request))
         best = [AsyncRemembered(self._opened, record, relevance=score) for record, score in found.best]
         if renew:
             await self._renew(best)
         return best
 
-    async def _embed_some(self, some: list[MemoryRecord]) -> int:
-        """Store embeddings for the newest of these, and return their number. If that fails, the search goes
-        on and finds them by their words. Otherwise one text that `embed` refuses would end all searches.
-        """
-        try:
-            return await self._embed(nlargest(EMBED_BATCH_SIZE, some, key=lambda each: each.updated_us))
-        except (PermissionDeniedError, ClockOffsetError):
-            pass  # this program may only read
-        except Exception as error:  # noqa: BLE001 - `embed` may raise anything
-            log.warning("%d memories have no embeddings, and are found by their words: %r", len(some), error)
-        return 0
+    async def _query_vector(self, query: str) -> bytes | None:
+        if self._embed_query is None:
+            return (await self._opened.vectors([query]))[0]
+        return (await self._opened.caller.embed(self._embed_query, [query], "embed_query"))[0]
 
     async def text(
         self,
@@ -357,21 +378,26 @@ class AsyncMemory:
         return [AsyncRemembered(self._opened, each, new=each.times == each.version == 1) for each in learned]
 
     async def reembed(self) -> int:
-        """Give all memories new embeddings, after a change of the model. Return their number."""
+        """Give all memories new embeddings, after a change of the model. Return their number.
+
+        If `embed` refuses a text, the others still get theirs, and its error is raised at the end.
+        """
         if self._opened.embed is None:
             raise FailedPreconditionError("there is no model for the embeddings; open the memory with embed=")
         count, step = 0, self._opened.caller.step
         ids = await step(self._rows.ids())
+        failure: Exception | None = None
         for first in range(0, len(ids), EMBED_BATCH_SIZE):
-            count += await self._embed(await step(self._rows.living(ids[first : first + EMBED_BATCH_SIZE])))
+            batch = await step(self._rows.living(ids[first : first + EMBED_BATCH_SIZE]))
+            done = await embed_and_store(self._opened, batch)
+            count += done.stored
+            if done.refused or done.gave_up:
+                failure = done.errors[-1]
+            if done.gave_up:
+                break
+        if failure is not None:
+            raise failure
         return count
-
-    async def _embed(self, given: Sequence[MemoryRecord]) -> int:
-        rows, embed, caller = self._opened
-        assert embed is not None
-        pairs = list(zip(given, await caller.embed(embed, [each.text for each in given]), strict=True))
-        writing = write_each(rows, Draft.set_vector, pairs, lambda draft, pair: draft.key_of(pair[0].id))
-        return sum(await caller.step(writing))
 
     async def forget(self, id: str) -> bool:
         """Delete a memory with its history. Return whether there was one."""

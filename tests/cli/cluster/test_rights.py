@@ -109,6 +109,7 @@ ROWS = (
     Row("memory search ann tea", (READ_ANN,)),
     Row("memory history ann MEMORY", (READ_ANN,)),
     Row("memory update ann MEMORY milk", (READ_ANN, WRITE_ANN)),
+    Row("memory reembed ann --embed tests.models.memory.memories:embed", (READ_ANN, WRITE_ANN)),
     Row("memory forget ann MEMORY", (READ_ANN, WRITE_ANN)),
     Row("upkeep", (r"r \x07",)),  # nothing has expired, so nothing is written
     Row("export chats.jsonl --model conversations", (READ_CHATS, READ_LOGS)),

@@ -29,9 +29,12 @@ SAMPLE = {
 def test_recall_is_the_share_of_the_evidence_that_is_found(tmp_path: Path) -> None:
     (file := tmp_path / "sample.json").write_text(json.dumps([SAMPLE]), "utf-8-sig")
     assert recall.read(str(file))[0].turns == ["Zoë: Your hobby?", "Bob: Chess."]
-    args = argparse.Namespace(file=str(file), embed="tests.models.memory.memories:embed", conversations="1-5")
+    args = argparse.Namespace(
+        file=str(file), embed="tests.models.memory.memories:embed", embed_query=None, conversations="1-5"
+    )
     figures = recall.run(args)
     whole = dict.fromkeys(["words+neighbors", "meaning", "hybrid", "hybrid+neighbors", "fts5+meaning"], 1)
+    whole |= {"adaptive": 1, "adaptive+neighbors": 1}
     assert figures == {"questions": 1, "recall": {"words": 0.5, "fts5": 0.5, **whole}}
     recall.print_figures(Console(), args, figures)
 
