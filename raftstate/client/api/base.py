@@ -10,6 +10,8 @@ from typing import Any, Protocol, Self, TypeVar, runtime_checkable
 from weakref import WeakSet
 
 from raftstate.client.batching.reads import ReadReply, ReadRequest
+from raftstate.client.connection.backoff import backoff_s
+from raftstate.client.connection.balancers import SILENT_S
 from raftstate.client.connection.clock_check import is_of_model, may_hold_time, model_changes
 from raftstate.client.connection.connections import Connections, to_nodes
 from raftstate.client.connection.engine import engine_of
@@ -21,7 +23,7 @@ from raftstate.client.runtime.borrowing import borrowed_read
 from raftstate.client.runtime.event_loops import require_fitting_loop
 from raftstate.client.runtime.greenlets import require_threads
 from raftstate.client.runtime.pickling import HoldsClient
-from raftstate.errors import ClosedError, WrongClusterError
+from raftstate.errors import ClosedError, NoLeaderError, WrongClusterError
 from raftstate.pb.v1 import cluster_pb2, kv_pb2
 from raftstate.protocol import limits
 from raftstate.protocol.clocks import Clocks, booted_at_s, offset_limit_s
@@ -202,6 +204,30 @@ class BaseClient(HoldsClient):
             connections.tracker.forget(address)
             raise failure.as_error(write=write) from failure
         return reply
+
+    async def _ask_good_node(
+        self,
+        address: str,
+        method: Method[Request, ReadReply],
+        request: Request,
+        deadline: float,
+        *,
+        write: bool = True,
+    ) -> ReadReply:
+        """Like `_ask_once`, but try other nodes behind a balancer while the request has had no effect."""
+        loop, balancers = self._connected().loop, self._connected().tracker.balancers
+        may_be_balancer, attempt = balancers.may_be_balancer(address), 0
+        while True:
+            asked_at = loop.time()
+            try:
+                return await self._ask_once(address, method, request, deadline, write=write)
+            except NoLeaderError:
+                # An attempt that runs out of time would turn this definite error into an unknown outcome.
+                if not may_be_balancer or deadline - loop.time() < SILENT_S + loop.time() - asked_at:
+                    raise
+            balancers.leave(address, asked_at)
+            await asyncio.sleep(backoff_s(attempt))
+            attempt += 1
 
     async def _confirmed_leader(
         self, deadline: float, timeout_s: float

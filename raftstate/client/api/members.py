@@ -178,12 +178,12 @@ class MemberCalls(BaseClient):
     async def _change_members(
         self, method: Method[Request, ChangeReply], request: Request, timeout: Timeout
     ) -> ChangeReply:
-        """Request a change. It is sent only once. If the answer is lost, the caller should look at the
+        """Request a change. If the answer is lost, it is not sent again: the caller should look at the
         members first.
         """
         connections, timeout_s = self._connected(), self._timeout_s(timeout)
         deadline = connections.loop.time() + timeout_s
         address, _ = await self._confirmed_leader(deadline, timeout_s)
-        reply = await self._ask_once(address, method, request, deadline)
+        reply = await self._ask_good_node(address, method, request, deadline)
         connections.tracker.learn_members(reply.members, reply.header)
         return reply

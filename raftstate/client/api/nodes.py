@@ -117,7 +117,7 @@ class NodeCalls(BaseClient):
         request = cluster_pb2.TransferLeaderRequest()
         if target is not None:
             request.target_id = _member_id(status, target)
-        return (await self._ask_once(address, TRANSFER_LEADER, request, deadline)).leader_id
+        return (await self._ask_good_node(address, TRANSFER_LEADER, request, deadline)).leader_id
 
     async def defragment(self, target: int | str, *, timeout: Timeout = None) -> int:
         """Rewrite the files of a member's state without their unused space.

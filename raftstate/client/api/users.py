@@ -33,7 +33,9 @@ class UserCalls(BaseClient):
             RaftstateError: otherwise as `get`.
         """
         address, deadline = await self._home(timeout)
-        reply = await self._ask_once(address, USER_LIST, users_pb2.UserListRequest(), deadline, write=False)
+        reply = await self._ask_good_node(
+            address, USER_LIST, users_pb2.UserListRequest(), deadline, write=False
+        )
         return UserList(
             tuple(UserStatus(user.name, tuple(user.roles), user.tokens) for user in reply.users),
             {
@@ -134,7 +136,7 @@ class UserCalls(BaseClient):
     async def _change_users(self, request: users_pb2.UserChangeRequest, timeout: Timeout) -> None:
         address, deadline = await self._home(timeout)
         request.cluster_id = self._connected().tracker.cluster_id
-        await self._ask_once(address, USER_CHANGE, request, deadline)
+        await self._ask_good_node(address, USER_CHANGE, request, deadline)
 
     async def _home(self, timeout: Timeout) -> tuple[str, float]:
         """Return the address of the node to ask, and the deadline. It is the client's home node, not the

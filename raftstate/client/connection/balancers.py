@@ -50,6 +50,7 @@ class Balancers:
         self._paused_until: dict[str, float] = {}
         self._first_left_at = math.inf
         self._trouble_since = 0.0
+        self._searches = 0
         self.are_known = self.are_possible = False
         """Whether one of the addresses is a balancer, and whether one may be."""
         self._conclude()
@@ -104,6 +105,15 @@ class Balancers:
             reconnect(self._transport, address)
         self._on_leave(address)
         return True
+
+    def should_skip_turn(self, address: str) -> bool:
+        """Return whether to make one more call, after a failure and a search that has found this address.
+
+        If a balancer takes two nodes in turns, each search may get the good one, and each attempt the bad
+        one. So every third search shifts the turns.
+        """
+        self._searches += 1
+        return self._searches % 3 == 0 and self.may_be_balancer(address)
 
     async def refuses_size(self, address: str, size_bytes: int) -> bool:
         """Return whether a proxy at an address refuses requests of this size.

@@ -20,6 +20,7 @@ from typing import Any, Literal, NamedTuple
 
 from raftstate._util.logs import hiding_logger
 from raftstate.client.connection.backoff import backoff_s
+from raftstate.client.connection.balancers import SILENT_S
 from raftstate.client.connection.errors import RpcFailure, is_retryable
 from raftstate.client.connection.leader import LeaderTracker
 from raftstate.client.connection.methods import STATUS
@@ -132,11 +133,13 @@ class ClockCheck:
         began_s = loop.time()
         deadline = began_s + timeout_s
         for attempt in count():
-            await tracker.find_home(deadline, timeout_s)
-            comparing = self._begin_round()
+            home = await tracker.find_home(deadline, timeout_s)
+            asked_at, comparing = loop.time(), self._begin_round()
             await asyncio.wait([comparing], timeout=deadline - loop.time())
             if comparing.done() and (comparing.cancelled() or comparing.result()):  # cancelled: it is closed
                 break
+            if loop.time() >= asked_at + SILENT_S:
+                tracker.balancers.leave(home, asked_at)
             if loop.time() >= deadline:
                 raise tracker.no_leader(timeout_s, "nothing was sent")
             await asyncio.sleep(min(backoff_s(attempt), deadline - loop.time()))

@@ -455,9 +455,12 @@ class LeaderTracker:
         """Run one round. If rounds fail for longer than an election, try other nodes behind a balancer."""
         loop = asyncio.get_running_loop()
         self._searching_since = min(self._searching_since, loop.time())
+        has_failed = self.leader is None
         found = await self._ask_all()
         if found is not None:
             self._searching_since = math.inf
+            if has_failed and self.balancers.should_skip_turn(found):
+                await self._calls.status(found, MOMENT_S)
         elif loop.time() >= self._searching_since + self.latency.extend(SILENT_S):
             for address in self._user_addresses:
                 if self.balancers.leave(address):

@@ -12,7 +12,15 @@ from raftstate import AsyncClient, DeadlineError, IndefiniteError, NoLeaderError
 from raftstate.client.batching.shared_reads import SharedReads
 from raftstate.client.connection import backoff
 from raftstate.client.connection.errors import RpcFailure, StatusCode, explain_proxy, not_applied
-from raftstate.client.connection.methods import PUT, READ, WATCH
+from raftstate.client.connection.methods import (
+    MEMBER_PROMOTE,
+    PUT,
+    READ,
+    TRANSFER_LEADER,
+    USER_CHANGE,
+    USER_LIST,
+    WATCH,
+)
 from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
 from tests.client.connection.virtual import ADDRESSES, N1, N2, N3, Nodes, Stream, now_s, virtual_loop
 
@@ -29,7 +37,7 @@ class Balancer:
         self.nodes, self.by_call, self.connections, self.last_stream = Nodes(), by_call, 1, None
         draw = random.Random(seed)
         self.choices = iter(lambda: draw.choice(ADDRESSES), None) if seed else itertools.cycle((N2, N3, N1))
-        self.connected, self.dead = next(self.choices), None
+        self.connected, self.dead, self.commands = next(self.choices), None, []
 
     def node(self):
         while not self.by_call and self.connected == self.dead:  # gRPC connects again by itself
@@ -49,7 +57,10 @@ class Balancer:
         if address != BALANCER:
             await asyncio.sleep(timeout_s)
             raise RpcFailure(address, StatusCode.DEADLINE_EXCEEDED, "no answer", None)
-        self.require_alive(node := self.node())
+        node = self.node()
+        if method in (MEMBER_PROMOTE, TRANSFER_LEADER, USER_CHANGE, USER_LIST):
+            return self.command(node, method)
+        self.require_alive(node)
         if method is PUT:
             error = not_applied(common_pb2.ERROR_CODE_INVALID, "no key")
             raise RpcFailure(address, StatusCode.INVALID_ARGUMENT, error.message, error)
@@ -57,6 +68,13 @@ class Balancer:
             return await self.nodes.unary(node, method, request, timeout_s, silent_s)
         except RpcFailure as failure:
             raise RpcFailure(address, failure.status, failure.text, None) from None
+
+    def command(self, node, method):
+        if not self.nodes.leader_id(node):
+            raise RpcFailure(BALANCER, StatusCode.UNAVAILABLE, NO_LEADER.message, NO_LEADER)
+        self.commands.append(node)  # a node may die after it has done the work
+        self.require_alive(node)
+        return method.response(header=self.nodes.header(node))
 
     def stream(self, address, method):
         node = self.last_stream = self.node()
@@ -199,6 +217,60 @@ def test_attempts_do_not_keep_step_with_the_turns_of_a_dead_node(run, size_bytes
             await store.put("k", bytes(size_bytes))
             await get(store)
         assert now_s() < 10
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("by_call", [True])
+@pytest.mark.parametrize("call", [get, put])
+def test_attempts_do_not_keep_step_with_the_turns_of_two_nodes(run, call):
+    async def scenario(balancer, store):
+        balancer.choices, balancer.dead = itertools.cycle((N1, N2)), N2
+        await call(store, timeout=100)
+        return now_s()
+
+    assert max(run(scenario, seed) for seed in range(SEEDS)) < 15
+
+
+@each_balancer
+def test_the_first_call_of_a_model_leaves_a_silent_node(run):
+    async def scenario(balancer, store):
+        await get(store)
+        break_node(balancer.nodes, balancer.last_stream, "silent")
+        assert await store.get(b"\x07memory\x00k", timeout=15) is None
+
+    run(scenario)
+
+
+@each_balancer
+@pytest.mark.parametrize("bad", ADDRESSES)
+@pytest.mark.parametrize("command", ["users", "add_user ann", "promote_member n4", "transfer_leader"])
+def test_a_command_gets_past_a_node_that_is_cut_off(run, bad, command):
+    name, *arguments = command.split()
+
+    async def scenario(balancer, store):
+        await get(store)
+        break_node(balancer.nodes, bad, "cut off")
+        for _ in range(3):
+            await getattr(store, name)(*arguments)
+        assert len(balancer.commands) == 3
+        balancer.nodes.leader = None
+        with pytest.raises(NoLeaderError):
+            await getattr(store, name)(*arguments)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("by_call", [True])
+def test_a_lost_answer_repeats_a_command_only_if_it_changes_nothing(run):
+    async def scenario(balancer, store):
+        await get(store)
+        balancer.choices, balancer.dead = itertools.chain([N2], itertools.repeat(N1)), N2
+        await store.users()
+        balancer.choices = itertools.chain([N2], itertools.repeat(N1))
+        with pytest.raises(IndefiniteError):
+            await store.add_user("ann")
+        assert balancer.commands == [N2, N1, N2]
 
     run(scenario)
 
