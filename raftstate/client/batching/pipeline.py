@@ -36,7 +36,7 @@ from raftstate.client.connection.errors import (
 )
 from raftstate.client.connection.leader import LATE_S, LeaderTracker
 from raftstate.client.connection.methods import CLOSE, REGISTER, WRITE
-from raftstate.client.connection.silence import wait_until_lost
+from raftstate.client.connection.silence import BUSY_S, wait_until_lost
 from raftstate.client.connection.status_calls import mark_error_seen
 from raftstate.client.connection.tcp_streams import should_reopen
 from raftstate.client.connection.transport import Stream, Transport
@@ -322,14 +322,16 @@ class Pipeline:
         has_new_leader = self._tracker.term > self._term and self._tracker.leader not in (None, address)
         if self._draining or has_new_leader:
             return True
+        overdue_s = silent_s - self._silent_s_max - self._slack_s - self._ledger.bytes_in_flight / BYTES_PER_S
         if self._tracker.balancers.is_balancer(address):
             self._cancel_check()
-            is_lost = (
-                silent_s >= self._silent_s_max + self._slack_s + self._ledger.bytes_in_flight / BYTES_PER_S
-            )
-            if is_lost:
+            if overdue_s >= 0:
                 self._silent_s_max = min(REGISTER_S_MAX, 1.5 * self._silent_s_max)
-            return is_lost
+            return overdue_s >= 0
+        # A follower passes each check if it hears a leader that doesn't hear it. On a new connection, the
+        # check may show that this is a balancer. Until then the stream stays, because it may only be slow.
+        if overdue_s >= BUSY_S and self._tracker.balancers.leave(address):
+            self._silent_s_max += BUSY_S
         if self._check is None:
             self._check = asyncio.create_task(wait_until_lost(self._tracker, address, self._term))
             self._check.add_done_callback(lambda _: self._changed.set())

@@ -469,12 +469,16 @@ class Watcher:
     def _on_canceled(self, canceled: watch_pb2.WatchCanceled, address: str) -> None:
         """React to a watch ended by the node: end it here, or create it again if that may succeed later.
 
-        Raises `RpcFailure` if the node refuses the token of the stream.
+        Raises `RpcFailure` if the node refuses the token of the stream, or the client should leave it.
         """
-        inbox = self._live.pop(canceled.watch_id, None)
+        inbox, error = self._live.pop(canceled.watch_id, None), canceled.error
+        # A node may hear a leader that doesn't answer it. That may only be slow, so running watches stay.
+        is_unheard = error.code == common_pb2.ERROR_CODE_NO_LEADER and self._hears_leader
+        may_leave = is_unheard and self._tracker.balancers.may_be_balancer(address)
+        if may_leave and not any(each.created for each in self._inboxes):
+            raise RpcFailure(address, StatusCode.UNAVAILABLE, error.message, error)
         if inbox is None:
             return  # the client has asked for it
-        error = canceled.error
         if error.code == common_pb2.ERROR_CODE_OUT_OF_RANGE:
             detail = {**detail_of(error), "compacted_revision": canceled.compacted_revision}
             self._end([inbox], OutOfRangeError(error.message, field=error.field, detail=detail))

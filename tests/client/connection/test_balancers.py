@@ -93,6 +93,9 @@ class Batches(Stream):
         batch = await self.requests.get()
         self.require_alive(self.address)
         has_leader = self.nodes.leader_id(self.address)
+        if self.address in self.nodes.unheard:
+            await asyncio.sleep(batch.timeout_ms / 1_000)
+            return self.reply(batch, self.nodes.header(self.address), {"error": NO_LEADER})
         await asyncio.sleep(self.nodes.delay_s[self.address] + (0 if has_leader else 0.5))
         return self.reply(batch, self.nodes.header(self.address), {} if has_leader else {"error": NO_LEADER})
 
@@ -141,6 +144,8 @@ def break_node(nodes, node, fault):
         nodes.elect(N3)
     if fault == "silent":
         nodes.delay_s[node] = math.inf
+    elif fault == "unheard":
+        nodes.unheard.add(node)
     elif fault == "begun anew":
         nodes.birth[node] = 2
     else:
@@ -178,6 +183,46 @@ def test_a_watch_leaves_its_bad_node(run, fault):
             return now_s() - began_s
 
     assert max(run(scenario, seed) for seed in range(SEEDS)) < 15
+
+
+@each_balancer
+def test_a_write_leaves_a_node_that_the_leader_does_not_hear(run):
+    async def scenario(balancer, store):
+        await put(store)
+        break_node(balancer.nodes, balancer.last_stream, "unheard")
+        await put(store, timeout=60)
+        return now_s()
+
+    assert max(run(scenario, seed) for seed in range(SEEDS)) < 15
+
+
+@pytest.mark.parametrize("by_call", [False])
+def test_a_slow_write_through_a_forwarded_port_is_sent_once(run):
+    async def scenario(balancer, store):
+        balancer.choices = itertools.repeat(balancer.connected)
+        await put(store)
+        break_node(balancer.nodes, balancer.last_stream, "unheard")
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(put(store, timeout=60), 15)
+        assert (len(balancer.nodes.streams), balancer.connections < 6) == (1, True)
+
+    run(scenario)
+
+
+@each_balancer
+@pytest.mark.parametrize("timeout_s", [4, 60])
+def test_a_new_watch_leaves_a_node_that_the_leader_does_not_hear(run, timeout_s):
+    async def scenario(balancer, store):
+        async with store.watch("k"):
+            break_node(balancer.nodes, balancer.last_stream, "unheard")
+        store.timeout_s = timeout_s
+        while now_s() < 100:
+            with suppress(DeadlineError, NoLeaderError):
+                async with store.watch("k"):
+                    break
+        return now_s()
+
+    assert run(scenario) < 15
 
 
 @each_balancer

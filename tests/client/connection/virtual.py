@@ -39,6 +39,8 @@ class Nodes:
         self.leader, self.term, self.members_checksum = N1, 1, 5
         self.delay_s = dict.fromkeys(ADDRESSES, 0.001)
         self.cut_off, self.asked, self.streams = set(), Counter(), []
+        self.unheard = set()
+        """These nodes hear the leader, but it doesn't hear them."""
         self.refuses_streams = self.are_down = False
         self.applied_index, self.birth = dict.fromkeys(ADDRESSES, 1), dict.fromkeys(ADDRESSES, 1)
 
@@ -120,6 +122,12 @@ class Watches(Stream):
             request = watch_pb2.WatchRequest()
         if request.progress.repeat:
             self.silence_s = HEARTBEAT_S
+        if request.HasField("create") and self.address in nodes.unheard:
+            await asyncio.sleep(5)
+            ended = {"watch_id": request.create.watch_id, "error": {"code": common_pb2.ERROR_CODE_NO_LEADER}}
+            return watch_pb2.WatchResponse(
+                header=nodes.header(self.address), canceled=[ended], hears_leader=True
+            )
         if request.HasField("create"):
             created.append({"watch_id": request.create.watch_id, "start_revision": 1})
         await asyncio.sleep(nodes.delay_s[self.address])
