@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
-from raftstate.client.connection.errors import RpcFailure, TlsFailure
+from raftstate.client.connection.discovery import MOMENT_S
+from raftstate.client.connection.errors import RpcFailure, StatusCode, TlsFailure
 from raftstate.client.connection.leader import LeaderTracker, other_cluster_text
 from raftstate.client.connection.status_calls import Status
 from raftstate.client.connection.transport import Transport, reconnect
@@ -18,7 +19,7 @@ from raftstate.protocol.types import NodeStatus
 ATTEMPTS = 8
 """A balancer hardly ever gives the same one of three nodes this many times in a row."""
 DIRECT_S = 0.5
-"""If a member's status was passed on, its own address gets only this long. A firewall may never answer."""
+"""After this long, a member's status is passed on by another node. A firewall may never answer."""
 
 
 class Survey:
@@ -43,16 +44,29 @@ class Survey:
             for member in node.members
             if member.client_address and member.client_address not in asked and member.id not in answered
         }
-        # If as many addresses have failed, they are probably other names of these members.
-        passed_on = await self._ask_through(nodes_up) if len(others) > len(found) - len(nodes_up) else {}
+        calls = {each: asyncio.create_task(self._ask(each, self._timeout_s)) for each in sorted(others)}
+        passed_on: dict[int, NodeStatus] = {}
 
-        async def ask(address: str) -> NodeStatus:
-            known = passed_on.get(others[address])
-            node = await self._ask(address, min(self._timeout_s, DIRECT_S) if known else self._timeout_s)
-            node = _flag_other_cluster(node, nodes_up[0].cluster_id)
-            return replace(known, endpoint=address) if known and node.node_id != known.node_id else node
+        def has_answered(address: str) -> bool:
+            if not calls[address].done():
+                return False
+            node = calls[address].result()
+            return (node.cluster_id, node.node_id) == (nodes_up[0].cluster_id, others[address])
 
-        return list(await asyncio.gather(*map(ask, sorted(others))))
+        async def status_at(address: str) -> NodeStatus:
+            if others[address] in passed_on and not has_answered(address):
+                return replace(passed_on[others[address]], endpoint=address)
+            return _flag_other_cluster(await calls[address], nodes_up[0].cluster_id)
+
+        try:
+            # If as many addresses have failed, they are probably other names of these members.
+            if len(others) > len(found) - len(nodes_up):
+                await asyncio.wait(calls.values(), timeout=DIRECT_S)
+                if not all(map(has_answered, calls)):
+                    passed_on = await self._ask_through(nodes_up)
+            return [await status_at(address) for address in calls]
+        finally:
+            await _cancel(calls.values())
 
     async def direct(self, node: NodeStatus, what: str) -> NodeStatus:
         """Return a node's status with an endpoint that leads only to that node.
@@ -101,22 +115,53 @@ class Survey:
         return {node.node_id: node for node in nodes if node.cluster_id == nodes_up[0].cluster_id}
 
     async def _ask_good_node(self, address: str, *, with_peers: bool = False) -> Status:
-        """Ask again if the node is dead or has no leader. Raises `RpcFailure` if none has answered."""
+        """Ask again if the node is dead, silent or has no leader. Raises `RpcFailure` if none has answered.
+
+        The call to a silent node stays open, because it may only be slow.
+        """
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + 2 * self._timeout_s
+        total_s = self._timeout_s * (2 if with_peers else 1)
+        silent_s = total_s / 3 if self._tracker.balancers.may_be_balancer(address) else None
+        deadline, attempts = loop.time() + total_s, 0
+        calls: set[asyncio.Task[Status]] = set()
         reply: Status | None = None
-        for _ in range(ATTEMPTS):
-            try:
-                reply = await self._tracker.ask(address, self._timeout_s, with_peers=with_peers)
-                is_final = reply.leader_id or address in (member.client_address for member in reply.members)
-            except RpcFailure as failure:
-                last_failure, is_final = failure, not failure.is_down or isinstance(failure, TlsFailure)
-            if is_final or loop.time() > deadline:
-                break
-            reconnect(self._transport, address)
+        is_final = False
+        try:
+            while not is_final:
+                left_s = min(self._timeout_s, deadline - loop.time())
+                if not attempts or (attempts < ATTEMPTS and left_s > MOMENT_S):
+                    if attempts:
+                        reconnect(self._transport, address)
+                    calls.add(asyncio.create_task(self._tracker.ask(address, left_s, with_peers=with_peers)))
+                    attempts += 1
+                elif not calls:
+                    break
+                done, calls = await asyncio.wait(calls, timeout=silent_s, return_when=asyncio.FIRST_COMPLETED)
+                for call in done:
+                    try:
+                        if _is_final(call.result(), address):
+                            reply, is_final = call.result(), True
+                        reply = reply or call.result()
+                    except RpcFailure as failure:
+                        last_failure = failure
+                        is_lost = failure.is_down or failure.status is StatusCode.DEADLINE_EXCEEDED
+                        is_final |= not is_lost or isinstance(failure, TlsFailure)
+        finally:
+            await _cancel(calls)
         if reply is None:
             raise last_failure
         return reply
+
+
+def _is_final(reply: Status, address: str) -> bool:
+    """Return whether no other node at this address would give a better answer."""
+    return bool(reply.leader_id) or address in (member.client_address for member in reply.members)
+
+
+async def _cancel(tasks: Collection[asyncio.Task[object]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def own_address(node: NodeStatus) -> str:

@@ -38,6 +38,7 @@ class Balancer:
         draw = random.Random(seed)
         self.choices = iter(lambda: draw.choice(ADDRESSES), None) if seed else itertools.cycle((N2, N3, N1))
         self.connected, self.dead, self.commands = next(self.choices), None, []
+        self.hides_nodes = True
 
     def node(self):
         while not self.by_call and self.connected == self.dead:  # gRPC connects again by itself
@@ -54,6 +55,8 @@ class Balancer:
             self.connected = next(self.choices)
 
     async def unary(self, address, method, request, timeout_s, silent_s=None):
+        if address != BALANCER and not self.hides_nodes:
+            return await self.nodes.unary(address, method, request, timeout_s, silent_s)
         if address != BALANCER:
             await asyncio.sleep(timeout_s)
             raise RpcFailure(address, StatusCode.DEADLINE_EXCEEDED, "no answer", None)
@@ -316,6 +319,29 @@ def test_a_lost_answer_repeats_a_command_only_if_it_changes_nothing(run):
         with pytest.raises(IndefiniteError):
             await store.add_user("ann")
         assert balancer.commands == [N2, N1, N2]
+
+    run(scenario)
+
+
+@each_balancer
+def test_status_gets_past_a_node_that_hangs(run):
+    async def scenario(balancer, store):
+        break_node(balancer.nodes, N3 if balancer.by_call else N2, "silent")
+        assert (await store.status())[0].leader_id == 1
+        balancer.nodes.delay_s, began_s = dict.fromkeys(ADDRESSES, math.inf), now_s()
+        with pytest.raises(NoLeaderError):
+            await store.status()
+        assert now_s() - began_s == pytest.approx(2, abs=0.01)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("by_call", [False])
+def test_no_status_is_passed_on_if_the_members_are_in_reach(run):
+    async def scenario(balancer, store):
+        balancer.hides_nodes = False
+        assert [node.node_id for node in await store.status()] == [2, 1, 3]
+        assert balancer.nodes.asked == dict.fromkeys(ADDRESSES, 1)
 
     run(scenario)
 
