@@ -149,6 +149,8 @@ def explain_proxy(failure: RpcFailure) -> RpcFailure:
     if found and found[1] == "413":
         text = f"a proxy answered HTTP 413; {SIZE_ADVICE}"
         return TooLargeFailure(address, StatusCode.RESOURCE_EXHAUSTED, text, None)
+    if found and found[1] == "404":  # a starting Traefik has no routes yet. The text also suits a wrong port
+        return RpcFailure(address, StatusCode.UNAVAILABLE, failure.text, None)
     if found and int(found[1]) in _PASSING_HTTP_STATUSES:
         return RpcFailure(address, StatusCode.UNAVAILABLE, f"a proxy answered HTTP {found[1]}", None)
     is_unexplained = not found and failure.status in (StatusCode.INTERNAL, StatusCode.UNKNOWN)

@@ -376,6 +376,8 @@ def test_another_cluster_behind_the_balancer_is_an_error(run):
         ("INTERNAL", "Stream removed (RST_STREAM (Received RST_STREAM with error code 2))", True),
         ("UNKNOWN", "Stream removed", True),
         *(("UNKNOWN", f"Received http2 header with status: {each}", True) for each in (500, 502, 503, 504)),
+        ("UNIMPLEMENTED", "Received http2 header with status: 404", True),
+        ("UNIMPLEMENTED", "Method not found!", False),
         ("UNKNOWN", "Received :status = '500'", True),
         ("UNKNOWN", "Received http2 header with status: 413", False),
         ("PERMISSION_DENIED", "Received http2 header with status: 403", False),
