@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any, Self, cast
 
 import grpc
@@ -200,6 +201,7 @@ class FakeNode:
     """One node: all its services, and its server."""
 
     def __init__(self, cluster: FakeCluster, number: int) -> None:
+        self.peer_status = SimpleNamespace()
         self.cluster = cluster
         self.number = number
         self.address = ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from types import SimpleNamespace
 
 import msgspec
 
@@ -59,6 +60,7 @@ class FakeNode:
     timing = Timing(heartbeat_ms=80, election_timeout_ms=400)
 
     def __init__(self) -> None:
+        self.peer_status = SimpleNamespace()
         self.cluster_id = CLUSTER_ID
         self.node_id = NODE_ID
         self.term = TERM
