@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 
 from msgspec.structs import replace
 
@@ -63,7 +64,8 @@ class Survey:
             if len(others) > len(found) - len(nodes_up):
                 await asyncio.wait(calls.values(), timeout=DIRECT_S)
                 if not all(map(has_answered, calls)):
-                    passed_on = await self._ask_through(nodes_up)
+                    reached = [calls[each].result() for each in filter(has_answered, calls)]
+                    passed_on = await self._ask_through([*nodes_up, *reached])
             return [await status_at(address) for address in calls]
         finally:
             await _cancel(calls.values())
@@ -106,13 +108,20 @@ class Survey:
         indirect = [node for node in nodes_up if node.endpoint != own_address(node)]
         if not indirect:
             return {}
-        via = max(indirect, key=lambda node: node.leader_id > 0).endpoint
-        try:
+        first = max(indirect, key=lambda node: node.leader_id > 0)
+        via, nodes = first.endpoint, []
+        with suppress(RpcFailure):  # as from an older release
             reply = await self._ask_good_node(via, with_peers=True)
-        except RpcFailure:  # as from an older release. The members' own addresses then report their errors
-            return {}
-        nodes = (replace(node_status(via, each), via=via) for each in (reply, *reply.peers))
-        return {node.node_id: node for node in nodes if node.cluster_id == nodes_up[0].cluster_id}
+            nodes = [node_status(via, each) for each in (reply, *reply.peers)]
+        # An older node gives its peers no status. Try to meet the leader, because it tells whom it hears.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._timeout_s):
+                for _ in range(ATTEMPTS):
+                    if first.leader_id in (0, *(node.node_id for node in (*nodes_up, *nodes))):
+                        break
+                    reconnect(self._transport, via)
+                    nodes.append(await self._ask(via, self._timeout_s))
+        return {node.node_id: replace(node, via=via) for node in nodes if node.cluster_id == first.cluster_id}
 
     async def _ask_good_node(self, address: str, *, with_peers: bool = False) -> Status:
         """Ask again if the node is dead, silent or has no leader. Raises `RpcFailure` if none has answered.

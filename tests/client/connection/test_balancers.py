@@ -347,6 +347,14 @@ def test_no_status_is_passed_on_if_the_members_are_in_reach(run):
 
 
 @each_balancer
+def test_status_finds_a_leader_whose_status_no_node_passes_on(run):
+    async def scenario(balancer, store):
+        return [node.node_id for node in await store.status() if node.role == "leader"]
+
+    assert [run(scenario, seed) for seed in range(SEEDS)] == [[1]] * SEEDS
+
+
+@each_balancer
 def test_connections_get_rare_while_no_node_has_a_leader(run):
     async def scenario(balancer, store):
         async with store.watch("k"):
