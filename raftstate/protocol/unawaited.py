@@ -6,10 +6,12 @@ the objects that the function gets, and only while it runs. So other calls cost 
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import weakref
 from collections.abc import Callable, Coroutine
-from functools import cache, partial
+from functools import cache, partial, update_wrapper
+from types import FunctionType, MethodType
 from typing import Any, Self, TypeVar
 
 from raftstate._util.logs import calling_line, hiding_logger, warn_once
@@ -18,18 +20,22 @@ T = TypeVar("T")
 
 log = hiding_logger("raftstate.models")
 
+_CHECK = "_await_check"
+"""The attribute in which a watched object has its check."""
 
-class _Method(partial[Any]):
-    """A bound method that reports its calls. `inspect` sees the coroutine function through a `partial`."""
 
-    __slots__ = ("check",)
-    check: AwaitCheck
+class _Reporting(partial[Any]):
+    """A method's function that reports its calls. `inspect` sees a coroutine function through a `partial`."""
 
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        return self.check.call(self.func, args, kwargs)
+    def __call__(self, thing: object, /, *args: Any, **kwargs: Any) -> Any:
+        method, check = MethodType(self.func, thing), vars(thing).get(_CHECK)
+        return method(*args, **kwargs) if check is None else check.call(method, args, kwargs)
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.func, name)
+
+@cache
+def _reporting(function: FunctionType) -> Callable[..., Any]:
+    """Keep the docstring and the annotations, because frameworks make tools of methods."""
+    return update_wrapper(_Reporting(function), function)
 
 
 def _opens(method: Callable[..., object]) -> bool:
@@ -55,11 +61,13 @@ class AwaitCheck:
     Args:
         harm: what a missing `await` leads to, for the log.
         only: check only the methods of this base class; None: all.
+        allows_late: whether a call still works if a task begins it after the block.
     """
 
-    def __init__(self, harm: str, only: type | None = None) -> None:
+    def __init__(self, harm: str, only: type | None = None, *, allows_late: bool = False) -> None:
         self._harm = harm
         self._only = only
+        self._allows_late = allows_late
         self._watched: list[weakref.ref[object]] = []
         self._calls: list[tuple[Any, str]] = []
         """The coroutines that may not have begun, each with its line."""
@@ -72,13 +80,16 @@ class AwaitCheck:
         self._is_open = False
         for thing in (reference() for reference in self._watched):
             if thing is not None:
-                for name in _method_names(self._only or type(thing)):
+                for name in (*_method_names(self._only or type(thing)), _CHECK):
                     vars(thing).pop(name, None)
-        calls, self._calls = self._calls, []
         if kind is None:  # after an error or a wait, correct code leaves calls behind, too
-            for call, line in calls:
-                if inspect.getcoroutinestate(call) == inspect.CORO_CREATED:
-                    self._warn(call.__name__, line)
+            kept = [*iter(self._pop_kept, None)]
+            if kept and not self._allows_late:
+                cancelled = {task.get_coro() for task in asyncio.all_tasks() if task.cancelling()}
+                for call, line in reversed(kept):
+                    if call not in cancelled:
+                        self._warn(call.__name__, line)
+        self._calls.clear()
 
     def watch(self, thing: T) -> T:
         """Check the calls of an object, and of the objects that they return. Return the object."""
@@ -86,10 +97,11 @@ class AwaitCheck:
         if self._is_open and kind.__name__.startswith("Async") and kind.__module__.startswith("raftstate."):
             self._watched.append(weakref.ref(thing))
             attributes = vars(thing)
+            attributes[_CHECK] = self
             for name in _method_names(self._only or kind):
-                attributes.pop(name, None)  # a copy has the methods of its original
-                method = attributes[name] = _Method(getattr(thing, name))
-                method.check = self
+                function = getattr(kind, name)
+                if isinstance(function, FunctionType):  # a test may have put a mock there
+                    attributes[name] = MethodType(_reporting(function), thing)
             self.watch(attributes.get("events"))  # of a workflow
         return thing
 
@@ -103,27 +115,28 @@ class AwaitCheck:
         else:
             call = method(*args, **kwargs)
         if self._is_open:
-            self._warn_of_dropped()
+            kept = self._pop_kept()  # look now, because a job may wait for months before it returns
+            if kept is not None:
+                self._calls.append(kept)
             self._calls.append((call, calling_line()))
         return call
 
     async def _watch_result(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         return self.watch(await call())
 
-    def _warn_of_dropped(self) -> None:
-        """Look at the latest calls now, because a job may wait for months before its function returns."""
+    def _pop_kept(self) -> tuple[Any, str] | None:
+        """Remove and return the latest call that the program can still begin. Log dropped calls after it."""
         while True:
             try:
                 call, line = self._calls.pop()
             except IndexError:  # a step's thread may make calls, too, so a check before would not do
-                return
+                return None
             if inspect.getcoroutinestate(call) == inspect.CORO_CREATED:
                 name, reference = call.__name__, weakref.ref(call)
                 del call
                 kept = reference()
-                if kept is not None:  # the function can still await it
-                    self._calls.append((kept, line))
-                    return
+                if kept is not None:
+                    return kept, line
                 self._warn(name, line)
 
     def _warn(self, name: str, line: str) -> None:

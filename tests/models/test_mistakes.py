@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import re
 from collections.abc import Callable
-from typing import Any
+from typing import Any, get_type_hints
 
 import pytest
 
@@ -107,10 +107,12 @@ async def test_together_may_await_its_calls_later_or_cancel_them(store: AsyncCli
         asyncio.ensure_future(t.queue("q").add()).cancel()
         await asyncio.gather(t.put("b", b""), t.put("c", b""))
         await later
-        return await t.queue("q").add()
+        job = await t.queue("q").add()
+        asyncio.create_task(t.get("unneeded")).cancel()
+        return job
 
     job = await store.together(change)
-    assert (logged("not awaited"), inspect.ismethod(job.cancel)) == ([], True)
+    assert (logged("not awaited"), job.cancel.__func__) == ([], AsyncJob.cancel)
 
 
 @without_await
@@ -125,3 +127,25 @@ async def test_a_plain_job_that_approves_itself(store: AsyncClient, logged: Logg
     await asyncio.gather(queue.add(1), queue.add(1))
     await queue.work(pay, until_empty=True)
     assert (paid, logged(r"test_mistakes.py:\d+: (\w+)\(\) was not awaited")) == ([1, 1], ["receive"])
+
+
+async def test_a_plain_job_may_leave_tasks_that_have_not_begun(store: AsyncClient, logged: Logged) -> None:
+    async def leave(job: AsyncJob) -> None:
+        asyncio.create_task(job.receive("stop")).cancel()
+        tasks.append(asyncio.create_task(asyncio.wait_for(job.log("bye"), 60)))
+
+    tasks, job = list[asyncio.Task[None]](), await store.queue("q").add()
+    await store.queue("q").work(leave, until_empty=True)
+    await asyncio.gather(*tasks, return_exceptions=True)
+    assert (await job.result(), logged("not awaited")) == (None, [])
+
+
+async def test_frameworks_can_make_a_tool_of_a_checked_method(store: AsyncClient) -> None:
+    async def describe(job: AsyncJob) -> str:
+        views = inspect.ismethod, inspect.getdoc, inspect.getmodule, inspect.signature, get_type_hints
+        return repr([view(job.log) for view in views])
+
+    queue = store.queue("q", retries=0)
+    job = await queue.add()
+    await queue.work(describe, until_empty=True)
+    assert await job.result() == await describe(job)

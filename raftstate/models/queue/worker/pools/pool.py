@@ -187,7 +187,7 @@ def observe_call(job: AsyncJob, has_ended: bool) -> Generator[None]:
 
 def check_awaits(job: AsyncJob) -> AwaitCheck:
     """Return the block that logs a missing `await` in a plain job. A typed job fails its try instead."""
-    check = AwaitCheck("it did nothing, and `if` takes it for true", only=WorkerCalls)
+    check = AwaitCheck("it did nothing, and `if` takes it for true", only=WorkerCalls, allows_late=True)
     if job._rules.types is None:
         check.watch(job)
     return check
