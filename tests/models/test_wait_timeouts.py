@@ -159,6 +159,14 @@ async def test_a_short_timeout_gets_its_look(
     assert allowed_s == {60}
 
 
+@pytest.mark.gate
+@pytest.mark.parametrize("url", ["embedded"], indirect=True)
+async def test_the_start_of_a_folder_is_no_outage(store: raftstate.AsyncClient) -> None:
+    with waiting.limiting_requests(1e-6):
+        assert await store.get("a") is None
+        assert store._timeout_s(None) == 1e-6
+
+
 async def test_the_limit_for_requests_ends_with_its_block_also_in_tasks() -> None:
     async def later() -> float:
         return waiting.request_timeout_s(5)

@@ -236,7 +236,15 @@ class BaseClient(HoldsClient):
             raise
 
     def _timeout_s(self, timeout: Timeout) -> float:
-        return request_timeout_s(self.timeout_s) if timeout is None else limits.check_timeout(timeout)
+        if timeout is not None:
+            return limits.check_timeout(timeout)
+        timeout_s = request_timeout_s(self.timeout_s)
+        return self.timeout_s if timeout_s < self.timeout_s and self._is_starting() else timeout_s
+
+    def _is_starting(self) -> bool:
+        """Return whether a request must first open the store's folder. That takes time, but is no outage."""
+        has_answered = any(each.tracker.term for each in list(self._connections.values()))
+        return engine_of(self.endpoints).has("folder") and not has_answered
 
     def _connected(self) -> Connections:
         """Return this client's connections on the running loop.
