@@ -8,6 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import pytest
 
@@ -313,6 +314,18 @@ def test_a_step_of_a_workflow_that_has_run_is_stored(url, wrong_clock, monkeypat
                 if when == "with a checkpoint":
                     run.checkpoint("charged")
     assert charges == [1]
+
+
+def test_a_checkpoint_that_passes_the_limit_makes_nothing_look_old(url, wrong_clock, monkeypatch):
+    clock = SimpleNamespace(now=lambda zone: datetime.fromtimestamp(time.time(), zone))
+    monkeypatch.setattr("raftstate.models.workflow.states.datetime", clock)
+    monkeypatch.setenv(OFFSET_VARIABLE, "300")
+    with raftstate.connect(url, timeout=60) as store, store.workflow("w").claim() as run:
+        for number, ahead_s in enumerate([0, -YEAR_S, -YEAR_S, 0]):
+            wrong_clock.ahead_s = ahead_s
+            run.with_options(with_checkpoint=True).step(f"step {number}", int)
+            run.checkpoint(number)
+        assert run.prune(older_than=DAY_S) == 0
 
 
 @pytest.mark.parametrize("when", ["at its end", "in a thread of a step", "beside it"])

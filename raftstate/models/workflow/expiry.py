@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from typing import Any, TypeVar
 
@@ -26,7 +26,7 @@ from raftstate.models.base.index.things import Indexed
 from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.ownership import owned, owner_of
 from raftstate.models.base.scan import has_keys, has_many
-from raftstate.models.base.store import Committed, Store, Timeout
+from raftstate.models.base.store import Committed, Store, Timeout, clocks_of
 from raftstate.models.base.ttl import Interval, Stamp, clear_few, not_after
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec.codec import encode_row
@@ -37,6 +37,7 @@ from raftstate.models.workflow.owner import WorkflowOwner, owner_named_in
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.models.workflow.runs import Run, decode_run, read_runs
 from raftstate.models.workflow.steps import last_done_at
+from raftstate.protocol.clocks import sets_no_deadline
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Put
 from raftstate.protocol.waiting import limiting_requests
@@ -163,6 +164,10 @@ class WorkflowExpiry(Indexed):
 
         def clock() -> datetime:
             self._active_at = now()
+            clocks = clocks_of(self._store)
+            if sets_no_deadline.get() and clocks.is_over_limit:
+                # This write passes the limit. With an old time, `prune` would delete it and all before it.
+                self._active_at += timedelta(seconds=max(clocks.offset_s, 0))
             return self._active_at
 
         return clock
