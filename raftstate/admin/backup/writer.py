@@ -105,6 +105,7 @@ class Backup:
         )
         self._marks, self._keys = self._chains.marks, self._chains.keys
         self._has_taken_over = False
+        self._has_checked_revisions = False
         self._freed_at = -inf
 
     @property
@@ -133,6 +134,7 @@ class Backup:
             OutOfRangeError: the cluster's history was compacted before everything was copied.
             RaftstateError: the cluster did not answer.
         """
+        self._has_checked_revisions = False
         mark = await self._marks.put()
         # Ask now: storing the changes may take minutes, in which others write.
         time_ms = (await latest(self._client)).time_ms
@@ -270,12 +272,15 @@ class Backup:
         chains, begun = await to_thread(self._catalog.chains), await to_thread(self._catalog.begun)
         chain = chains[-1] if chains else None
         writer = self._lock.token
-        if chain is not None and (max(chain.last, chain.keys_revision) >= revision or chain.writer > writer):
+        # After a try that ran out of room, the chain may have later revisions from this very backup.
+        limit = inf if self._has_checked_revisions else revision
+        if chain is not None and (max(chain.last, chain.keys_revision) >= limit or chain.writer > writer):
             raise FailedPreconditionError(
                 f"the cluster is at revision {revision:,}, but {self._catalog.files.name} already holds its"
                 f" revision {max(chain.last, chain.writer):,}: the cluster went back to an old copy of its"
                 " data. Give another place, or bring the newer data back with `raftstate restore`"
             )
+        self._has_checked_revisions = True
         if newest_users(chains if begun is None else [*chains, begun]) is not None:
             self._chains.saves_users = True
         if chain is not None and chain.writer != writer:

@@ -408,6 +408,27 @@ def test_a_backup_drops_the_copy_that_has_filled_a_bucket_and_waits_for_the_room
     site.restore()
 
 
+@with_and_without_keys
+@pytest.mark.gate
+def test_a_backup_that_tries_again_does_not_take_its_own_list_for_a_rollback(
+    site: Site, cloud: Cloud, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def write_and_fail_once(files: bucket.Bucket, path: str, content: bytes) -> None:
+        write(files, path, content)
+        if "/chain-" in path and set(cloud.paths("/changes")) - earlier and not failed:
+            failed.append(path)
+            raise BucketFullError("a write that is answered with 500 may have succeeded")
+
+    site.back_up()
+    site.back_up("--full")
+    write, failed, earlier = bucket.Bucket.write, [], set(cloud.paths("/changes"))
+    monkeypatch.setattr(bucket.Bucket, "write", write_and_fail_once)
+    monkeypatch.setattr(writer, "_RECOUNT_POLL_S", 0)
+    assert "raftstate:" not in site.back_up("--keep", 1)
+    assert failed
+    site.restore()
+
+
 @pytest.mark.gate
 def test_a_backup_fails_if_a_bucket_stays_full(
     site: Site, cloud: Cloud, monkeypatch: pytest.MonkeyPatch
