@@ -69,6 +69,8 @@ async def embed_missing(opened: Opened, found: SearchHit) -> int:
     except RaftstateError as error:
         done = Embedded(0, [], [error])
     refused.update(done.refused)
+    if done.stored and not batch:  # the refusals may have been an outage, which is over
+        refused.clear()
     if done.errors and done.stored < len(missing):
         cause, count = (opened.rows.owner, type(done.errors[-1])), len(missing) - done.stored
         warn_once(

@@ -6,7 +6,6 @@ The weights were chosen on the first five conversations of `python -m bench reca
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from statistics import median
 
 from raftstate.models.memory.rows import MemoryRecord
 
@@ -30,11 +29,11 @@ def fixed(cosines: Scores, by_words: Scores) -> dict[str, float]:
     return {id: (1 - share) * cosine + share * by_words.get(id, 0) / best for id, cosine in cosines.items()}
 
 
-def adaptive(cosines: Scores, by_words: Scores, sample: Sequence[float]) -> dict[str, float]:
-    """Do the same with cosines that are scaled: the median of a sample becomes 0, and the best 1. Some models
+def adaptive(cosines: Scores, by_words: Scores, usual: float) -> dict[str, float]:
+    """Do the same with cosines that are scaled: the `usual` one becomes 0, and the best 1. Some models
     keep all cosines between 0.7 and 0.9, and the words would decide alone.
     """
-    usual, share = median(sample or [0.0]), _ADAPTIVE_WORDS_SHARE
+    share = _ADAPTIVE_WORDS_SHARE
     spread = max(_SPREAD_MIN, max(cosines.values(), default=0.0) - usual)
     best = max([_CONVINCING_SCORE, *by_words.values()])
     return {

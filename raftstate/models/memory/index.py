@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from heapq import nlargest
 from itertools import chain, zip_longest
+from statistics import median
 from typing import Any, NamedTuple, TypeVar
 
 from raftstate._util.threads import to_thread
@@ -275,7 +276,10 @@ class Index:
             sample = [cosine for _, cosine in near]
             if len(near) >= _CANDIDATES_MIN:
                 sample = await self._compute(self._sample_cosines, query, vector)
-            scores = fusion.adaptive(cosines, word_scores, sample)
+            usual = median(sample or [0.0])
+            # Among a few memories, the default is the worst cosine. Scaled, that would outweigh the words.
+            cosines |= {each.id: max(default_cosine, usual) for each in others if each.id in cosines}
+            scores = fusion.adaptive(cosines, word_scores, usual)
         else:
             scores = fusion.fixed(cosines, word_scores)
         return self._best(scores.items(), query.limit), others

@@ -37,6 +37,11 @@ async def search(query, cosines, **options):
         *((each, "will job") for each in ("Will's job", "will's job", "Will has a job", "Has Will a job?")),
         ("Who works in IT in the US?", "works it us"),
         ("IT", "it"),
+        ("US 101", "us 101"),
+        ("谁 在 IT 部", "谁 在 it 部"),
+        ("quel the\u0301, an\u0303o", "quel the ano"),
+        ("Who is Dr. He?", "dr he"),
+        ("what did will buy in may 2024", "will buy may 2024"),
         ("Do I need vitamin A in May?", "need vitamin a may"),
         ("What is it?", ""),
     ],
@@ -143,6 +148,29 @@ async def test_refused_texts_block_no_others_and_are_tried_again(refused, caplog
     model.refused.clear()
     await memory.search("query")
     assert model.embedded & {*refused}
+
+
+async def test_embeddings_catch_up_in_batches_after_a_long_outage():
+    memory = await without_embeddings(model := Refusing(FACTS))
+    for _ in range(25):
+        await memory.search("query")
+    model.refused.clear()
+    for _ in range(3):
+        await memory.search("query")
+    assert model.embedded == {"query", *FACTS}
+
+
+@pytest.mark.parametrize("fusion", ["fixed", "adaptive"])
+async def test_words_find_a_refused_text_among_a_few_memories(fusion):
+    cosines = {f"fact {number}": 0.7 + number / 100 for number in range(9)}
+
+    def model(given):
+        return [[each := (cosines | {"peanuts": 1})[text], math.sqrt(1 - each**2)] for text in given]
+
+    store = MemoryStore()
+    await AsyncMemory(store, "ann").add_many([*cosines, "hates peanuts"])
+    found = await AsyncMemory(store, "ann", embed=model, hybrid=True, fusion=fusion).search("peanuts")
+    assert "hates peanuts" in texts(found)[:2]
 
 
 async def test_reembed_passes_a_refused_text_but_stops_in_an_outage():
