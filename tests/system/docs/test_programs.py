@@ -14,6 +14,7 @@ import sys
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -153,6 +154,7 @@ def test_the_shown_fixtures_and_test_work(raftstate_store: Client) -> None:
     files = {name: block.text for block in blocks("python") if (name := file_of(block))}
     assert sorted(files) == [
         "conftest.py",
+        "models.py",
         "settings.py",
         "task_settings.py",
         "test_jobs.py",
@@ -163,6 +165,25 @@ def test_the_shown_fixtures_and_test_work(raftstate_store: Client) -> None:
     test_jobs: dict[str, Any] = {}
     exec(files["test_jobs.py"], test_jobs)
     test_jobs["test_a_job_is_queued"](raftstate_store)
+
+
+def test_the_recipe_for_a_real_model_gives_each_text_its_prefix(
+    raftstate_store: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    encoded, models = set(), {}
+
+    def encode(texts: list[str], prompt: str) -> list[list[int]]:
+        encoded.update(prompt + text for text in texts)
+        return [[1] for _ in texts]
+
+    # The real package would download a model.
+    package = SimpleNamespace(SentenceTransformer=lambda _: SimpleNamespace(encode=encode))
+    monkeypatch.setitem(sys.modules, "sentence_transformers", package)
+    exec(next(block.text for block in blocks("python") if file_of(block) == "models.py"), models)
+    memory = models["memory_of"](raftstate_store, "ann")
+    memory.add("likes tea")
+    assert [each.text for each in memory.search("drink")] == ["likes tea"]
+    assert encoded == {"passage: likes tea", "query: drink"}
 
 
 LEAST_SETTINGS = """
