@@ -16,6 +16,7 @@ from raftstate.client.connection.clock_check import is_of_model, may_hold_time, 
 from raftstate.client.connection.connections import Connections, to_nodes
 from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.errors import RpcFailure
+from raftstate.client.connection.methods import STATUS
 from raftstate.client.connection.token import NO_TOKEN
 from raftstate.client.connection.transport import Method, Request, Transport
 from raftstate.client.runtime import fork
@@ -220,6 +221,10 @@ class BaseClient(HoldsClient):
         while True:
             asked_at = loop.time()
             try:
+                # The next node may be down, or of another cluster. So ask for its status before a change.
+                # The count varies, or a balancer with two nodes could give each change to the bad one.
+                for _ in range(2 - attempt % 2 if write and attempt else 0):
+                    await self._ask_once(address, STATUS, cluster_pb2.StatusRequest(), deadline, write=False)
                 return await self._ask_once(address, method, request, deadline, write=write)
             except NoLeaderError:
                 # An attempt that runs out of time would turn this definite error into an unknown outcome.

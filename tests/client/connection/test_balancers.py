@@ -323,6 +323,43 @@ def test_a_lost_answer_repeats_a_command_only_if_it_changes_nothing(run):
     run(scenario)
 
 
+@pytest.mark.parametrize("by_call", [False])
+def test_a_refused_change_does_not_go_on_to_another_cluster(run):
+    async def scenario(balancer, store):
+        await get(store)
+        break_node(balancer.nodes, N2, "cut off")
+        break_node(balancer.nodes, N3, "begun anew")
+        with suppress(IndefiniteError):
+            await store.promote_member("n4")
+        assert balancer.commands == [N1]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("by_call", [True])
+def test_a_refusal_stays_definite_if_the_node_at_a_forwarded_port_stops(run):
+    async def scenario(balancer, store):
+        await get(store)
+        break_node(balancer.nodes, N3, "cut off")
+        balancer.choices, balancer.dead = itertools.chain([N3], itertools.repeat(N2)), N2
+        with pytest.raises(NoLeaderError):
+            await store.add_user("ann")
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("by_call", [True])
+def test_a_change_does_not_keep_step_with_the_turns_of_two_nodes(run):
+    async def scenario(balancer, store):
+        await get(store)
+        break_node(balancer.nodes, N2, "cut off")
+        balancer.choices = itertools.cycle((N2, N1))
+        await store.add_user("ann")
+        assert balancer.commands == [N1]
+
+    run(scenario)
+
+
 @each_balancer
 def test_status_gets_past_a_node_that_hangs(run):
     async def scenario(balancer, store):
