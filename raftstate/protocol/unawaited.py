@@ -110,6 +110,7 @@ class AwaitCheck:
         if not inspect.iscoroutinefunction(method):
             return self.watch(method(*args, **kwargs))
         if _opens(method):
+            method(*args, **kwargs).close()  # this runs nothing, but raises for a wrong argument
             call: Any = self._watch_result(partial(method, *args, **kwargs))
             call.__name__, call.__qualname__ = method.__name__, method.__qualname__
         else:

@@ -115,6 +115,14 @@ async def test_together_may_await_its_calls_later_or_cancel_them(store: AsyncCli
     assert (logged("not awaited"), job.cancel.__func__) == ([], AsyncJob.cancel)
 
 
+async def test_a_wrong_argument_in_together_is_raised_by_the_call(store: AsyncClient) -> None:
+    async def change(t: Any) -> None:
+        with pytest.raises(TypeError, match="colour"):
+            t.queue("q").add(colour="red").close()
+
+    await store.together(change)
+
+
 @without_await
 async def test_a_plain_job_that_approves_itself(store: AsyncClient, logged: Logged) -> None:
     async def pay(job: AsyncJob) -> None:
