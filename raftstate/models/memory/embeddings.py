@@ -83,10 +83,10 @@ async def embed_missing(opened: Opened, found: SearchHit) -> int:
     return done.stored
 
 
-async def check_model(opened: Opened, found: SearchHit) -> None:
+async def check_model(opened: Opened, found: SearchHit, query: bytes | None) -> None:
     """Warn if stored embeddings are of another model. That calls `embed` at most once for an index."""
     is_other, (rows, embed, caller) = found.has_other_lengths, opened
-    if embed is not None and found.oldest is not None and not is_other:
+    if embed is not None and found.oldest is not None:
         found.notes.is_compared = True
         text, stored = found.oldest
         try:
@@ -95,8 +95,17 @@ async def check_model(opened: Opened, found: SearchHit) -> None:
             log.warning("the stored embeddings could not be compared with the model: %r", error)
         else:
             is_same = len(vector) == len(stored) and nearest(vector, [stored], 1)[0] >= _SAME_COSINE_MIN
-            is_other = vector != stored and not is_same
-    if is_other:
+            is_other |= vector != stored and not is_same
+            found.notes.misfits_queries = query is not None and len(vector) != len(query)
+    if is_other and found.notes.misfits_queries:
+        warn_once(
+            log,
+            rows.owner,
+            "`embed` and `embed_query` return different lengths, so a search by meaning misses the memories"
+            " of %r. Take both from one model",
+            rows.owner,
+        )
+    elif is_other:
         warn_once(
             log,
             rows.owner,

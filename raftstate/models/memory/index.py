@@ -91,6 +91,8 @@ class Notes:
 
     refusals: Counter[str] = field(default_factory=Counter)
     is_compared: bool = False
+    misfits_queries: bool = False
+    """Whether `embed` has returned another length than `embed_query`."""
 
 
 class SearchHit(NamedTuple):

@@ -275,7 +275,7 @@ class AsyncMemory:
         )
         step = self._opened.caller.step
         found = await step(index.search(self._rows, request))
-        await check_model(self._opened, found)
+        await check_model(self._opened, found, request.vector)
         may_embed = found.unembedded and not self._rows.store.is_one_commit
         if may_embed and await embed_missing(self._opened, found):
             found = await step(index.search(self._rows, request))

@@ -117,6 +117,18 @@ async def test_embeddings_of_another_model_are_named_once(vector, options, caplo
     assert ["reembed" in each for each in caplog.messages] == [True]
 
 
+@pytest.mark.parametrize(("length", "advice"), [(3, "`embed_query`"), (2, "`reembed()`")])
+async def test_reembed_is_advised_only_if_it_makes_the_lengths_fit(length, advice, caplog):
+    def model(length):
+        return lambda given: [[1] * length] * len(given)
+
+    store = MemoryStore()
+    await AsyncMemory(store, "ann", embed=model(3)).add("likes tea")
+    for _ in range(3):
+        await AsyncMemory(store, "ann", embed=model(length), embed_query=model(2)).search("drink")
+    assert [advice in each for each in caplog.messages] == [True]
+
+
 class Refusing:
     def __init__(self, refused):
         self.refused, self.calls, self.embedded = set(refused), 0, set()
