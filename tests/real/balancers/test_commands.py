@@ -36,6 +36,13 @@ def checks_of(run, url):
     return {each["check"]: each for each in json.loads(run("doctor", "--json", "--url", url).out)["checks"]}
 
 
+def nodes_of(store):
+    try:
+        return store.status()
+    except raftstate.NoLeaderError:  # `status` waits only 2 s, which a busy machine may exceed
+        return []
+
+
 def add_admin(folder, address, name, **options):
     token = (folder / "nodes/n1/data/owner-token").read_text().strip()
     with raftstate.connect(address, token=token, timeout=60, **options) as owner:
@@ -126,6 +133,6 @@ def test_tls_and_rights_hold_behind_haproxy(tmp_path, run, monkeypatch):
         with raftstate.connect(url, tls="certs/root", timeout=60) as root:
             root.put("k", b"v")
             root.add_user("app", [])
-            until(lambda: [node.keys for node in root.status()] == [1] * 3)
+            until(lambda: [node.keys for node in nodes_of(root)] == [1] * 3)
         with raftstate.connect(url, tls="certs/app", timeout=60) as user:
-            until(lambda: [(node.restricted, node.keys) for node in user.status()] == [(True, 0)] * 3)
+            until(lambda: [(node.restricted, node.keys) for node in nodes_of(user)] == [(True, 0)] * 3)

@@ -125,7 +125,8 @@ async def play_one(cluster, fault, *, each, lasts_s, ttl_s):
         direct = await stack.enter_async_context(raftstate.connect_async(url, timeout=60))
 
         async def all_serve():
-            return all(node.leader_id for node in await direct.status())
+            with suppress(raftstate.NoLeaderError):  # `status` waits only 2 s
+                return all(node.leader_id for node in await direct.status())
 
         await until_async(all_serve)
         await direct.delete("services/", prefix=True)
