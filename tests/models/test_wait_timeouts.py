@@ -163,7 +163,8 @@ async def test_a_short_timeout_gets_its_look(
 @pytest.mark.parametrize("url", ["embedded"], indirect=True)
 async def test_the_start_of_a_folder_is_no_outage(store: raftstate.AsyncClient) -> None:
     with waiting.limiting_requests(1e-6):
-        assert await store.get("a") is None
+        assert store._timeout_s(None) == store.timeout_s
+        await store.get("a", timeout=60)
         assert store._timeout_s(None) == 1e-6
 
 
