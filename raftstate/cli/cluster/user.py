@@ -58,8 +58,9 @@ class UserOptions(ClusterOptions):
                 raise
             raise type(error)(
                 f"--data names the node in {self.data}, but the store that --url or RAFTSTATE_URL names does"
-                " not take that node's token; if it is another store or a load balancer, leave out --url,"
-                f" and unset RAFTSTATE_URL. Its answer: {error.message}"
+                " not take that node's token; if it is another store, leave out --url, and unset"
+                " RAFTSTATE_URL; if it is a load balancer, give the node's own address."
+                f" Its answer: {error.message}"
             ) from error
 
     def client(self) -> Client:

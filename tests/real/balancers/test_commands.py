@@ -108,7 +108,7 @@ def test_doctor_and_the_web_ui_see_all_nodes_and_each_fault(tmp_path, run, kind)
         urls = cluster.balancer, cluster.endpoints[other]  # the second is like a forwarded port
         for url in urls:
             until(lambda url=url: members(url).endswith("3 answer; 1 may fail"))
-        assert run("defragment", other, "--url", urls[1], "--timeout", 60).code == 0
+        until(lambda: run("defragment", other, "--url", urls[1]).code == 0)  # a status gets only two seconds
         with serving(cluster.balancer) as ui:
             until(
                 lambda: sorted(node["role"] for node in ui.home()["nodes"]) == ["follower"] * 2 + ["leader"]
