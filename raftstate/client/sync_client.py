@@ -158,6 +158,7 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
 
     status = blocking(AsyncClient.status)
     transfer_leader = blocking(AsyncClient.transfer_leader)
+    _direct = blocking(AsyncClient._direct)
     defragment = blocking(AsyncClient.defragment)
     members = blocking(AsyncClient.members)
     add_member = blocking(AsyncClient.add_member)

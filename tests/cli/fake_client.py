@@ -239,6 +239,9 @@ class FakeClient:
         self._fail()
         return [node for node in self.nodes if endpoint in (None, node.endpoint)]
 
+    def _direct(self, node: NodeStatus, what: str) -> NodeStatus:
+        return node
+
     def defragment(self, target: int | str) -> int:
         self._fail()
         self.calls.append(target)

@@ -150,7 +150,7 @@ def _nodes(client: Client, wanted: str | None) -> list[NodeStatus]:
     down = [member.name for member in chosen if member.id not in answered]
     if down:
         raise FailedPreconditionError(f"{', '.join(down)} can't be reached, so nothing was started")
-    found = [client._run(client._async._direct(answered[member.id], "defragment")) for member in chosen]
+    found = [client._direct(answered[member.id], "defragment") for member in chosen]
     return sorted(found, key=lambda node: (node.role == "leader", node.node_id))
 
 

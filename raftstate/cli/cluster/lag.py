@@ -109,7 +109,7 @@ def _nodes(client: Client) -> list[dict[str, Any]]:
         raise FailedPreconditionError("this cluster has only one node, so it has no followers to measure")
     # The URL may know a node by another address than the cluster does. An answer wins over an error.
     answers = sorted(client.status(), key=lambda each: not each.error)
-    answers = [each if each.error else client._run(client._async._direct(each, "lag")) for each in answers]
+    answers = [each if each.error else client._direct(each, "lag") for each in answers]
     by_name = {name: each for each in answers if (name := each.name or names.get(each.endpoint))}
     return [
         {"name": name, "role": each.role or "down", "endpoint": each.endpoint, "error": each.error}

@@ -15,8 +15,8 @@ OF_THE_HEADER = common_pb2.ResponseHeader.DESCRIPTOR.fields_by_name
 
 def test_the_client_shows_each_field_of_a_status() -> None:
     # These are only for the client library.
-    not_shown = {"header", "stream_token", "heartbeat_ms", "can_wait_for_leader", "no_room"}
-    shown = {*types.NodeStatus.__struct_fields__} - {"endpoint", "error"} - {*OF_THE_HEADER}
+    not_shown = {"header", "stream_token", "peers", "can_wait_for_leader", "no_room"}
+    shown = {*types.NodeStatus.__struct_fields__} - {"endpoint", "error", "via"} - {*OF_THE_HEADER}
     assert shown == {*FIELDS} - not_shown
 
 
