@@ -173,6 +173,7 @@ postgres-comparison: $(VENV)/.all
 test-real: $(VENV)/.dev  ## Run the tests with real nginx, HAProxy, Traefik, MinIO, SeaweedFS and grpcurl; as root, it installs them.
 	@bash .ci/tools
 	@$(PYTEST) -n 3 -rs -m 'not prove' tests/real $(ARGS)
+	@$(PY) -m pytest -q -rs -m prove tests/real/balancers/test_chaos.py
 
 .PHONY: test-windows
 test-windows: $(VENV)/.dev  ## Run the client, the command and the models with Windows' Python under Wine; docs/development.md says what that needs.

@@ -1,4 +1,7 @@
-"""The chaos suite judges the history of clients that know only a balancer."""
+"""The chaos suite judges the history of clients that know only a balancer.
+
+A busy machine makes a run inconclusive, so `make test-real` runs these alone.
+"""
 
 import pytest
 
@@ -7,7 +10,7 @@ from cluster.balancer import KINDS
 from tests.real.balancers.support import need
 
 
-@pytest.mark.slow
+@pytest.mark.prove
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", KINDS)
 def test_no_brain_is_split(tmp_path, kind):

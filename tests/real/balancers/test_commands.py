@@ -27,7 +27,7 @@ WITH_KEYS = (
     "keys list",
     "keys rotate --to tests",
     "keys rewrite",
-    "keys forget eve --yes --wait",
+    "keys forget eve --wait",
 )
 OTHERS = "erase k/1 --wait", "status --all", "demo"
 

@@ -24,6 +24,7 @@ class Programs:
 
     def __init__(self):
         self.tasks, self.acknowledged, self.numbers = [], {}, itertools.count()
+        self.registered = []
         self.begun_at = {}
         """For each client, when its last successful step began."""
         self.ended_at, self.pauses_s = {}, defaultdict(float)
@@ -38,9 +39,14 @@ class Programs:
                     return await stack.enter_async_context(make())
 
         if activity == "register":
-            await enter(
-                lambda: store.register(f"services/{self.first_revision}/{next(self.numbers)}", b"", ttl=ttl_s)
-            )
+            keys = []
+
+            def register():  # an attempt that ran out of time may have left its key
+                keys.append(f"services/{self.first_revision}/{next(self.numbers)}")
+                return store.register(keys[-1], b"", ttl=ttl_s)
+
+            await enter(register)
+            self.registered.append(keys[-1])
             return
         subject = store
         if activity == "watch":
@@ -137,7 +143,7 @@ async def play_one(cluster, fault, *, each, lasts_s, ttl_s):
                 *(programs.start(stack, cluster.balancer, activity, ttl_s) for _ in range(each))
             )
         stack.push_async_callback(programs.stop)
-        registered = (await direct.range(prefix="services/")).kvs
+        registered = [await direct.get(key) for key in programs.registered]
         await programs.go_on(time.monotonic())
         way, role = fault.split()
         leader = await asyncio.to_thread(cluster.wait_for_leader)
@@ -149,7 +155,8 @@ async def play_one(cluster, fault, *, each, lasts_s, ttl_s):
         print(f"\n{fault}: {pauses}", end="")
         await asyncio.to_thread(ways[way][1], name)
         await programs.stop()
-        assert (len(registered), (await direct.range(prefix="services/")).kvs) == (each, registered)
+        assert None not in registered
+        assert [await direct.get(key) for key in programs.registered] == registered
         stored = [pair async for pair in direct.scan(prefix="data/")]
     assert {pair.version for pair in stored} == {1}
     assert programs.acknowledged.items() <= {(pair.key, pair.mod_revision) for pair in stored}
