@@ -64,7 +64,7 @@ async def answer(port: int, certificates: Path | None) -> Welcome | None:
 
 @pytest.mark.gate
 async def test_the_port_accepts_nodes_and_no_clients(port: int, node: Path, authority: Authority) -> None:
-    assert await answer(port, node) == Welcome()
+    assert await answer(port, node) == Welcome(tells_status=True)
     assert await answer(port, authority.issue("user")) is None
 
 

@@ -26,6 +26,7 @@ from chaos.sim.run.slots import Slot
 from chaos.sim.run.state_faults import missing
 from chaos.sim.world.cluster import SimCluster
 from chaos.sim.world.scrubbing import Scrubbing
+from raftstate.client.watch.stream import _Progress
 from raftstate.errors import InvariantError
 from raftstate.server.machine.sessions import Session
 from raftstate.server.machine.types import Answer
@@ -364,6 +365,7 @@ def test_an_error_during_a_node_s_work_fails_the_run(
 @pytest.mark.gate
 def test_a_hung_follower_that_keeps_its_clients_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Pace, "_send_clients_away", lambda self: None)
+    monkeypatch.setattr(_Progress, "is_stuck", lambda *_: False)  # or the clients would leave by themselves
     run = Simulation(1, 1.0, [Fault(1.0, "hung-minority", 25.0, 0.0, 0.6)]).go()
     assert run.violation.startswith("progress: ")
 
