@@ -27,7 +27,7 @@ from raftstate.client.scan import Pages
 from raftstate.client.watch.checks import now_ns as now_ns
 from raftstate.client.watch.inbox import WatchEvent
 from raftstate.client.watch.pairs import MirrorSnapshot, Pairs, Values
-from raftstate.client.watch.watch import BEHIND_S, AsyncWatch
+from raftstate.client.watch.watch import AsyncWatch, progress_pause_s
 from raftstate.errors import (
     ClosedError,
     DeadlineError,
@@ -347,17 +347,26 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
                 self._problem = error
                 await asyncio.sleep(min(self._period_s, PERIOD_S))
                 continue
-            while self._pairs is pairs and (self._needs_load or self.revision < check.revision):
-                if self._watch is not None:
-                    self._watch.ask_for_progress()
-                self._changed.clear()
-                await wait_for_event(self._changed, BEHIND_S)
+            await self._reach(check.revision, pairs)
             if self._pairs is not pairs:  # the new copy has its own age
                 continue
             self._current_as_of_ns, self._problem = check.asked_ns, None
             self._check_after_ns = max(self._check_after_ns, check.asked_ns)
             self._changed.set()
             await wait_for_event(self._sync_requested, check.pause_s(self._period_s))
+
+    async def _reach(self, revision: int, pairs: Pairs) -> None:
+        """Wait until a copy has reached a revision, or was replaced."""
+        loop = asyncio.get_running_loop()
+        began_at = ask_at = loop.time()
+        while self._pairs is pairs and (self._needs_load or self.revision < revision):
+            now = loop.time()
+            if now >= ask_at:
+                ask_at = now + progress_pause_s(now - began_at)
+                if self._watch is not None:
+                    self._watch.ask_for_progress()
+            self._changed.clear()
+            await wait_for_event(self._changed, ask_at - now)
 
 
 class Mirror(UntilClosed[AsyncMirror], Mapping[Key, bytes]):

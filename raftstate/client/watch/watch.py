@@ -27,8 +27,15 @@ from raftstate.protocol.sealed import refuse_sealed
 from raftstate.protocol.types import Timeout
 from raftstate.protocol.waiting import confirming
 
-BEHIND_S = 0.005
-"""If a watch lags behind, ask for its progress again after this time."""
+_BEHIND_S_MIN, _BEHIND_S_MAX = 0.005, 0.5
+
+
+def progress_pause_s(behind_s: float) -> float:
+    """Return the pause between two requests for progress, for a watch that has been behind this long.
+
+    It grows, because the answers queue up with the events. Frequent ones would keep a busy client behind.
+    """
+    return min(_BEHIND_S_MAX, max(_BEHIND_S_MIN, behind_s / 4))
 
 
 def watch_request(
@@ -281,9 +288,11 @@ class AsyncWatch(HoldsClient, AsyncClosing):
         """Wait until an event has arrived, or the watch has reached the store's latest revision."""
         inbox = self._inbox
         latest = await self._read_revision(inbox.request.key)
+        loop = asyncio.get_running_loop()
+        began_at = loop.time()
         while not inbox.events and inbox.error is None and not (inbox.created and inbox.revision > latest):
             self.ask_for_progress()
-            await asyncio.sleep(BEHIND_S)
+            await asyncio.sleep(progress_pause_s(loop.time() - began_at))
 
     async def _wait_for_news(self) -> None:
         news = self._inbox.news

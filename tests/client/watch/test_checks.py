@@ -9,6 +9,7 @@ import pytest
 import raftstate
 from raftstate.client.watch.checks import Checks, now_ns
 from raftstate.client.watch.inbox import Inbox
+from raftstate.client.watch.stream import Watcher
 from tests.support.waiting import until_async
 
 HOUR_MS = 3_600_000
@@ -62,6 +63,20 @@ async def test_a_change_does_not_wait_for_a_rare_check_if_a_progress_note_is_los
         monkeypatch.setattr(Inbox, "advance", lambda *arguments: asked.called and advance(*arguments))
         await store.put("m/a", b"")
         await until_async(lambda: "a" in mirror)
+
+
+@pytest.mark.parametrize("kind", ["mirror", "watch"])
+async def test_a_stream_that_stays_behind_is_asked_ever_more_rarely(store, monkeypatch, kind):
+    async with getattr(store, kind)(prefix="m/") as follower:
+        asked_ns = []
+        monkeypatch.setattr(Inbox, "advance", lambda *_: None)
+        monkeypatch.setattr(Watcher, "ask_for_progress", lambda _: asked_ns.append(now_ns()))
+        await store.put("other", b"")
+        waiting = asyncio.create_task(follower.sync() if kind == "mirror" else follower._catch_up())
+        await until_async(lambda: len(asked_ns) > 15)
+        assert asked_ns[15] - asked_ns[0] > 150e6
+        monkeypatch.undo()
+        await waiting
 
 
 @pytest.mark.parametrize("check_ms", [0, -1, 1.5, "5", True])
