@@ -15,6 +15,7 @@ import raftstate
 from raftstate.admin.export.sharing import SharingStore
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from tests.admin.export.conftest import Place
+from tests.support.etcd_server import EtcdServer, needs_etcd
 
 pytestmark = pytest.mark.gate
 
@@ -165,6 +166,27 @@ def test_bad_chats_are_refused_before_anything_is_stored(target: Place) -> None:
     }.items():
         assert error in target.attempt([{"type": "key", "name": "k", "value": "v"}, *lines]).err
     assert [*target.store.scan()] == []
+
+
+@needs_etcd
+@pytest.mark.processes
+@pytest.mark.parametrize(("count", "is_branched"), [(60, True), (2_900, False)])
+def test_a_chat_stays_if_its_replacement_is_too_large_for_the_store(tmp_path, run, count, is_branched):
+    def chat(count):
+        ends = [f"e{n}" for n in range(count)] if is_branched else []
+        record = {"revision": "1", "head_id": str(count - 1), "branches": ends}
+        links = [(str(n), str(n - 1) if n else None) for n in range(count)] + [(id, id[1:]) for id in ends]
+        entry = {"type": "pydantic-ai entry", "of": "a", "entry": {}}
+        entries = [entry | {"id": id, "parent_id": parent} for id, parent in links]
+        return [{"type": "pydantic-ai conversation", "name": "a", "record": record}, *entries]
+
+    with EtcdServer(tmp_path, options={"max-txn-ops": "56"}) as etcd, raftstate.connect(etcd.url) as store:
+        target = Place(etcd.url, store, run, tmp_path)
+        target.take(chat(1))
+        assert target.take(chat(2), "--replace") == {"pydantic-ai conversation": {"replaced": 1}}
+        before = target.export("--chats")
+        assert "--max-txn-ops" in target.attempt(chat(count), "--replace").err
+        assert target.export("--chats") == before
 
 
 def test_the_commands_need_no_framework() -> None:

@@ -137,9 +137,12 @@ class PydanticConversationLine(ChatLine, frozen=True, kw_only=True, tag="pydanti
     async def write(self, parts: Iterable[PydanticEntryLine], store: Store, *, replaces: bool) -> bool:
         """See `Thing.write`."""
         owner, lines = await sealed_for(store, self.owner), {part.id: part for part in parts}
+        record = NewRecord(self._ends(), lambda _: self._encoded())
+        entries = {id: NewEntry(id, line.parent_id, line.encoded) for id, line in lines.items()}
         old = await store.get(key_of("conversation", self.name)) if replaces else None
         if old is not None:
             rows = ConversationRows(store, owner if old.owner else None)
+            await rows.require_room(record, [*entries.values()])  # before the old conversation is deleted
             if not await rows.write(self.name, links_in(old, RecordLinks).revision, None, ()):
                 raise disturbed()
         rows = ConversationRows(store, owner)
@@ -149,7 +152,7 @@ class PydanticConversationLine(ChatLine, frozen=True, kw_only=True, tag="pydanti
         async for id, row in map_in_batches(as_async([*lines]), lambda id: store.get(key_of("entry", id))):
             line = lines[id]
             if row is None:
-                new.append(NewEntry(id, line.parent_id, line.encoded))
+                new.append(entries[id])
                 continue
             shared = self._line_of(row)
             if (owner_in(row), shared.parent_id) != (owner, line.parent_id):
@@ -162,7 +165,7 @@ class PydanticConversationLine(ChatLine, frozen=True, kw_only=True, tag="pydanti
                 edits.append(Change((unmoved(row.key, row),), (put,)))
         for edit in edits:
             await apply(store, edit)
-        if not await rows.write(self.name, None, NewRecord(self._ends(), lambda _: self._encoded()), new):
+        if not await rows.write(self.name, None, record, new):
             raise disturbed()
         return True
 

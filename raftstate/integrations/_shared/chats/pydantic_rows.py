@@ -125,7 +125,7 @@ class ConversationRows:
                     new_count = _count_in(count) + references[entry_id]
                     operations.append(_set_count(entry_id, new_count, str(revision)))
             owner = self._owner_of(id, read_rows)
-            groups = list(parts(list(_entry_puts(entries, lists)), lambda each: each[1].size_bytes))
+            groups = _put_groups(entries, lists)
             if len(groups) == 1:  # they fit the record's transaction
                 operations += [put for _, put in groups.pop()]
             for group in groups:  # otherwise they are stored first, each part with an "unsaved" note
@@ -142,6 +142,16 @@ class ConversationRows:
             change = Change(tuple(compares), tuple(operations)).owned_by(owner)
             if (await send(self._store, change, None)).succeeded:
                 return True
+
+    async def require_room(self, record: NewRecord, entries: Sequence[NewEntry]) -> None:
+        """Raise InvalidArgumentError if the record's transaction may have too many operations for the store.
+
+        An etcd doesn't tell its limit, so this sends as many compares.
+        """
+        groups = _put_groups(entries, {})
+        count = 1 + 2 * len(record.ends) + (len(entries) if len(groups) == 1 else len(groups))
+        compares = tuple(raftstate.where(key_of("unsaved", str(each))).exists() for each in range(count))
+        await send(self._store, Change(compares, ()), None)
 
     def _owner_of(self, id: str, rows: Sequence[Row]) -> str | None:
         """Return the owner of a conversation with this record and these entries. Forks count their references
@@ -188,6 +198,13 @@ class ConversationRows:
                 ids = () if last is None else links_in(last, EntryLinks).before()
         move_note = raftstate.Put(note.key, ids[0].encode()) if ids else raftstate.Delete(note.key)
         await send(self._store, Change(tuple(compares), (*operations, move_note)).owned_by(note.owner), None)
+
+
+def _put_groups(
+    entries: Sequence[NewEntry], lists: dict[str, tuple[str, ...]]
+) -> list[list[tuple[str, raftstate.Put]]]:
+    """Split the result of `_entry_puts` into parts that each fit a transaction."""
+    return list(parts(list(_entry_puts(entries, lists)), lambda each: each[1].size_bytes))
 
 
 def _entry_puts(
