@@ -33,6 +33,9 @@ spec:
                 {{- with $backup.fullEvery }}
                 - --full-every={{ . }}
                 {{- end }}
+                {{- if $backup.withUsers }}
+                - --with-users
+                {{- end }}
                 {{- if and $backup.to $backup.serviceAccount }}
                 - --machine-identity
                 {{- end }}

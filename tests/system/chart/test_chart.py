@@ -79,9 +79,12 @@ def test_a_backup_that_hangs_does_not_hold_up_all_later_ones() -> None:
     assert spec["jobTemplate"]["spec"]["activeDeadlineSeconds"] == 6 * 3_600
 
 
-@pytest.mark.parametrize(("value", "flags"), [("", []), ("7d", ["--full-every=7d"])])
-def test_the_age_of_a_full_copy_can_be_limited(value: str, flags: list[str]) -> None:
-    job = render(f"tls.enabled=false,backup.claim=backups,backup.fullEvery={value}")["CronJob", BACKUP]
+@pytest.mark.parametrize(
+    ("value", "flags"),
+    [("fullEvery=", []), ("fullEvery=7d", ["--full-every=7d"]), ("withUsers=true", ["--with-users"])],
+)
+def test_values_become_options_of_the_backup(value: str, flags: list[str]) -> None:
+    job = render(f"tls.enabled=false,backup.claim=backups,backup.{value}")["CronJob", BACKUP]
     [container] = pod_of(job)["spec"]["containers"]
     assert container["args"] == ["backup", "/backup/raftstate", "--keep=336", *flags]
 
