@@ -19,8 +19,9 @@ FIND_PYTHON := for p in $(PYTHONS); do \
 .PHONY: help setup demo docker test test-slow test-models test-keys test-all prove chaos coverage verify fix proto docs site bench record-sim record-chaos test-peers test-ui test-postgres test-integrations mutants cases release clean
 .PHONY: all-quick all-gate all-slow all-postgres all-keys all-integrations postgres-tests postgres-comparison test-sqlite sqlite-comparison
 
-help:  ## List the targets.
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
+help:  ## [Start] List the targets.
+	@for group in Start Change 'Test more' Prove Measure Release; do printf '\n%s\n' "$$group"; \
+	  awk -F ":.*## [[]$$group[]] " 'NF == 2 { printf "  %-19s%s\n", $$1, $$2 }' $(MAKEFILE_LIST); done
 
 # An environment with another Python than the named one is made anew.
 ifneq ($(PYTHON),)
@@ -52,27 +53,37 @@ $(VENV)/.dev: $(VENV)/.run
 	@for part in 'tests/[a-p]*/' 'tests/[q-z]*/'; do $(PY) -m pytest -qq --collect-only $$part >/dev/null & done; wait
 	@touch $@
 
-setup: $(VENV)/.dev  ## Make .venv with everything that development needs.
+setup: $(VENV)/.dev  ## [Start] Make .venv with everything that development needs.
 
-demo: $(VENV)/.run  ## Run the main job: a resumable workflow on three nodes, with its leader and its worker killed.
+demo: $(VENV)/.run  ## [Start] Run the main job: a resumable workflow on three nodes, with its leader and its worker killed.
 	@$(BIN)/raftstate demo
 
-docker: $(VENV)/.dev  ## Kill, cut off and upgrade three nodes in containers under load; leaves no container behind.
+docker: $(VENV)/.dev  ## [Start] Kill, cut off and upgrade three nodes in containers under load; leaves no container behind.
 	@$(PY) -m cluster.exercise
 
 # More workers than two cores have use for at once: tests of real processes often wait. Each worker takes a file
 # at a time, in the order that tests/conftest.py gives them.
-PYTEST := $(PY) -m pytest -q -n 4 --dist loadfile --no-loadscope-reorder
+WORKERS := -n 4 --dist loadfile --no-loadscope-reorder
+PYTEST := $(PY) -m pytest -q $(WORKERS)
+
+# The quickest verdicts come first. BASE=COMMIT names the commit to compare with.
+.PHONY: check
+check: $(VENV)/.dev  ## [Change] Run before you submit: `verify`, a short exploration of Raft, `test`, and the slower tests of changed folders.
+	@$(MAKE) --no-print-directory --keep-going -j 2 verify
+	@$(PY) -m chaos explore --quick
+	@$(MAKE) --no-print-directory test
+	@$(PY) -m tests.changes $(if $(BASE),--base '$(BASE)') -q $(WORKERS)
+	@echo "all checks passed"
 
 # ONLY="not processes" narrows the tests by their marks. These tests seldom wait, and each worker collects all.
-test: $(VENV)/.dev  ## Run the quick tests of every feature.
+test: $(VENV)/.dev  ## [Change] Run the quick tests of every feature.
 	@$(PYTEST) -n 3 -m 'not gate and not slow and not prove$(if $(ONLY), and ($(ONLY)))' $(ARGS)
 
 # ARGS="--one-in 3 --draw TEXT" takes a third of them.
-test-slow: $(VENV)/.dev  ## Run what `make test` leaves out for its length: more kinds of damage, kills and changes of members.
+test-slow: $(VENV)/.dev  ## [Test more] Run what `make test` leaves out for its length: more kinds of damage, kills and changes of members.
 	@$(PYTEST) -m '(gate or slow) and not prove' $(ARGS)
 
-test-models: $(VENV)/.dev  ## Run the tests of the models and engines, also those that take seconds.
+test-models: $(VENV)/.dev  ## [Test more] Run the tests of the models and engines, also those that take seconds.
 	@$(PYTEST) -m 'not slow and not prove' tests/models tests/engines $(ARGS)
 
 $(VENV)/.all: $(VENV)/.dev
@@ -83,7 +94,7 @@ $(VENV)/.all: $(VENV)/.dev
 # Keys change nothing for the other tests, because those use no models.
 WITH_KEYS := --with-keys tests/models tests/system/twins tests/integrations
 
-test-keys: $(VENV)/.all  ## Run the tests of the models and integrations on encrypted stores.
+test-keys: $(VENV)/.all  ## [Test more] Run the tests of the models and integrations on encrypted stores.
 	@$(PYTEST) -m 'not slow and not prove' $(WITH_KEYS) $(ARGS)
 
 # The first four parts have each test once. A part that fails does not stop the others.
@@ -93,7 +104,7 @@ all-gate: MARKS := gate and not slow and not postgres
 all-slow: MARKS := slow and not postgres
 all-postgres: MARKS := postgres
 
-test-all: $(VENV)/.all  ## Run every test except proofs and mutants (two hours or more), or PART="quick gate slow postgres keys integrations".
+test-all: $(VENV)/.all  ## [Test more] Run every test except proofs and mutants (two hours or more), or PART="quick gate slow postgres keys integrations".
 	@$(MAKE) --no-print-directory --keep-going $(addprefix all-,$(PART))
 
 all-quick all-gate all-slow all-postgres: $(VENV)/.all
@@ -106,17 +117,17 @@ all-integrations: $(VENV)/.all
 	@$(PY) -m tests.integrations
 
 MINUTES ?= 60
-prove: $(VENV)/.dev  ## Run the long proofs, and then a random walk over real nodes for MINUTES (60).
+prove: $(VENV)/.dev  ## [Prove] Run the long proofs, and then a random walk over real nodes for MINUTES (60).
 	@$(PY) -m pytest -q -m prove
 	@$(PY) -m tests.proofs.prove.moves --seeds 100
 	@$(PY) -m tests.admin.offline.damages --count 300
 	@$(PY) -m tests.proofs.prove --minutes $(MINUTES)
 
-coverage: $(VENV)/.dev  ## Show that the tests of the core reach every branch of it.
+coverage: $(VENV)/.dev  ## [Test more] Show that the tests of the core reach every branch of it.
 	@$(BIN)/coverage run -m pytest -q -m core tests/server/raft tests/proofs/transcripts $(ARGS)
 	@$(BIN)/coverage report
 
-chaos: $(VENV)/.dev  ## Cut off, kill and pause real nodes under load, and slow their disks, for 10 to 15 minutes; the reports are in out/.
+chaos: $(VENV)/.dev  ## [Prove] Cut off, kill and pause real nodes under load, and slow their disks, for 10 to 15 minutes; the reports are in out/.
 	@$(PY) -m chaos run split-brain --seconds 60 --out out/split-brain
 	@$(PY) -m chaos run everything --seconds 60 --out out/everything
 	@$(PY) -m chaos run distance --seconds 15 --out out/distance
@@ -128,25 +139,25 @@ chaos: $(VENV)/.dev  ## Cut off, kill and pause real nodes under load, and slow 
 	@$(PY) -m chaos run fleet --seconds 135 --out out/fleet
 
 .PHONY: replays
-replays: $(VENV)/.all  ## Judge the ledgers of jobs under each edit and fault. Replay 3,000 random concurrent jobs on SQLite, and 200 each on three nodes and PostgreSQL (20 minutes).
+replays: $(VENV)/.all  ## [Prove] Judge the ledgers of jobs under each edit and fault. Replay 3,000 random concurrent jobs on SQLite, and 200 each on three nodes and PostgreSQL (20 minutes).
 	@$(PY) -m tests.system.ledger --processes 2 --against 23b75639
 	@$(PY) -m tests.system.replays --programs 3000 --store sqlite
 	@$(PY) -m tests.system.replays --programs 200 --store cluster --first-seed 3000
 	@$(PY) -m tests.system.replays --programs 200 --store postgres --first-seed 3200
 
 .PHONY: messages
-messages: $(VENV)/.all  ## Send 10,000 messages by `send_or_add` through kills, on each kind of store; measure searches by label, and a long loop (half an hour).
+messages: $(VENV)/.all  ## [Prove] Send 10,000 messages by `send_or_add` through kills, on each kind of store; measure searches by label, and a long loop (half an hour).
 	@$(PY) -m tests.system.messages --messages 10000 --store sqlite
 	@$(PY) -m tests.system.messages --messages 10000 --store cluster
 	@$(PY) -m tests.system.messages --messages 10000 --store postgres
 	@$(PY) -m tests.system.messages.sizes
 
 .PHONY: dialogues
-dialogues: $(VENV)/.all  ## Play 100 random dialogues on Pydantic AI and the OpenAI Agents SDK, with kills and deploys (five minutes).
+dialogues: $(VENV)/.all  ## [Prove] Play 100 random dialogues on Pydantic AI and the OpenAI Agents SDK, with kills and deploys (five minutes).
 	@$(PY) -m tests.integrations.dialogues
 
 .PHONY: values
-values: $(VENV)/.all  ## Pass the classes of five SDKs through steps and replays, and read values after 2,000 changes of classes.
+values: $(VENV)/.all  ## [Prove] Pass the classes of five SDKs through steps and replays, and read values after 2,000 changes of classes.
 	@$(PY) -m tests.system.values
 
 # An older pip would install pysyncobj without the checksums of its files, which a test compares.
@@ -155,13 +166,13 @@ $(VENV)/.peers: $(VENV)/.dev
 	@$(INSTALL_TOOLS) --use-pep517 -e '.[peers]'
 	@touch $@
 
-test-peers: $(VENV)/.peers  ## Play the schedules on pysyncobj that are played on raftstate.
+test-peers: $(VENV)/.peers  ## [Test more] Play the schedules on pysyncobj that are played on raftstate.
 	@$(PY) -m pytest -q tests/proofs/peers
 
-test-ui: $(VENV)/.dev  ## Run all tests of `raftstate ui`; those in a browser need Debian's chromium and chromium-driver, and some need nginx-light.
+test-ui: $(VENV)/.dev  ## [Test more] Run all tests of `raftstate ui`; those in a browser need Debian's chromium and chromium-driver, and some need nginx-light.
 	@$(PY) -m pytest -q -m 'not prove' tests/ui
 
-test-postgres: postgres-tests postgres-comparison  ## Run the tests on PostgreSQL, and compare it with etcd; needs Debian's postgresql and pgbouncer.
+test-postgres: postgres-tests postgres-comparison  ## [Test more] Run the tests on PostgreSQL, and compare it with etcd; needs Debian's postgresql and pgbouncer.
 
 postgres-tests: $(VENV)/.all
 	@$(PYTEST) -m 'postgres and not prove' $(ARGS)
@@ -170,39 +181,39 @@ postgres-comparison: $(VENV)/.all
 	@$(PY) -m tests.proofs.differential --postgres --operations 1000 --batch 16 --seed 1
 
 .PHONY: test-real
-test-real: $(VENV)/.dev  ## Run the tests with real nginx, HAProxy, Traefik, MinIO, SeaweedFS and grpcurl; as root, it installs them.
+test-real: $(VENV)/.dev  ## [Test more] Run the tests with real nginx, HAProxy, Traefik, MinIO, SeaweedFS and grpcurl; as root, it installs them.
 	@bash .ci/tools
 	@$(PYTEST) -n 3 -rs -m 'not prove' tests/real $(ARGS)
 	@$(PY) -m pytest -q -rs -m prove tests/real/balancers/test_chaos.py
 
 .PHONY: test-windows
-test-windows: $(VENV)/.dev  ## Run the client, the command and the models with Windows' Python under Wine; docs/development.md says what that needs.
+test-windows: $(VENV)/.dev  ## [Test more] Run the client, the command and the models with Windows' Python under Wine; docs/development.md says what that needs.
 	@$(PY) -m tests.windows $(ARGS)
 
-test-sqlite: sqlite-comparison  ## Run the tests of the SQLite engine, and compare it with etcd.
+test-sqlite: sqlite-comparison  ## [Test more] Run the tests of the SQLite engine, and compare it with etcd.
 	@$(PYTEST) -m 'sqlite and not prove' $(ARGS)
 
 sqlite-comparison: $(VENV)/.dev
 	@$(PY) -m tests.proofs.differential --sqlite --operations 1000 --batch 16 --seed 1
 
 # ARGS=openai-agents runs that one alone. ARGS=--postgres and ARGS=--sqlite run them on those engines.
-test-integrations: $(VENV)/.dev  ## Run the suites of agent frameworks and Django on three nodes, each in an environment of its own.
+test-integrations: $(VENV)/.dev  ## [Test more] Run the suites of agent frameworks and Django on three nodes, each in an environment of its own.
 	@$(PY) -m tests.integrations $(ARGS)
 
 .PHONY: test-repeat
-test-repeat: $(VENV)/.all  ## Run the tests that are new or changed since BASE, or TESTS="path::name ...", TIMES (20) times on busy cores.
+test-repeat: $(VENV)/.all  ## [Change] Run the tests that are new or changed since BASE, or TESTS="path::name ...", TIMES (20) times on busy cores.
 	@$(PY) -m tests.repeat $(if $(BASE),--base '$(BASE)') $(if $(TIMES),--times $(TIMES)) $(foreach test,$(TESTS),'$(test)')
 
-cases: $(VENV)/.dev  ## List the cases, ways in which real systems broke, each with the tests that guard against it.
+cases: $(VENV)/.dev  ## [Prove] List the cases, ways in which real systems broke, each with the tests that guard against it.
 	@$(PY) -m tests.proofs.cases
 
-mutants: $(VENV)/.dev  ## Put each known bug back in, one at a time, and see that the checks catch it (an hour).
+mutants: $(VENV)/.dev  ## [Prove] Put each known bug back in, one at a time, and see that the checks catch it (an hour).
 	@$(PY) -m tests.mutants
 
 # Each check is a target, so that `make --keep-going verify` shows all failures.
 VERIFY := verify-lint verify-format verify-types verify-darwin verify-win32 verify-proto verify-docs
 .PHONY: $(VERIFY)
-verify: $(VERIFY)  ## Lint, types and what is generated and stale; changes no tracked file.
+verify: $(VERIFY)  ## [Change] Lint, types and what is generated and stale; changes no tracked file.
 $(VERIFY): $(VENV)/.dev
 
 verify-lint:
@@ -220,23 +231,23 @@ verify-proto:
 verify-docs:
 	@$(PY) docs/generate.py --check
 
-fix: $(VENV)/.dev  ## Format, and mend what the linter can.
+fix: $(VENV)/.dev  ## [Change] Format, and mend what the linter can.
 	@$(BIN)/ruff check --fix .
 	@$(BIN)/ruff format .
 
-proto: $(VENV)/.dev  ## Generate raftstate/pb from proto/.
+proto: $(VENV)/.dev  ## [Change] Generate raftstate/pb from proto/.
 	@$(PY) proto/generate.py
 
-record-sim: $(VENV)/.dev  ## Simulate for MINUTES (60), and record the run in chaos/ledger/sim.jsonl.
+record-sim: $(VENV)/.dev  ## [Measure] Simulate for MINUTES (60), and record the run in chaos/ledger/sim.jsonl.
 	@$(PY) -m chaos sim --seeds 1000000 --minutes $(MINUTES) --ledger chaos/ledger/sim.jsonl
 
 # Also a run that is not valid, or unknown, is recorded, and shown.
 record-chaos: MINUTES = 30
-record-chaos: $(VENV)/.dev  ## Break real nodes for MINUTES (30, at most 50), record the run in chaos/ledger/live.jsonl, show it in docs/.
+record-chaos: $(VENV)/.dev  ## [Measure] Break real nodes for MINUTES (30, at most 50), record the run in chaos/ledger/live.jsonl, show it in docs/.
 	@$(PY) -m chaos run everything --seconds $$(($(MINUTES) * 60)) --out out/recorded --ledger chaos/ledger/live.jsonl; \
 	  code=$$?; $(PY) docs/generate.py && exit $$code
 
-docs: $(VENV)/.dev  ## Generate docs/reference: the API, commands, settings, metrics and errors.
+docs: $(VENV)/.dev  ## [Change] Generate docs/reference: the API, commands, settings, metrics and errors.
 	@$(PY) docs/generate.py
 
 $(VENV)/.site: $(VENV)/.run
@@ -244,19 +255,19 @@ $(VENV)/.site: $(VENV)/.run
 	@$(INSTALL_TOOLS) -e '.[site]'
 	@touch $@
 
-site: $(VENV)/.site  ## Build the manual as a site with search, in site/.
+site: $(VENV)/.site  ## [Release] Build the manual as a site with search, in site/.
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build
 	@echo "to read it: $(PY) -m http.server --bind 127.0.0.1 --directory site 8000"
 
 # It takes all of the machine: what else runs there is in the figures, too.
-bench: $(VENV)/.peers  ## Measure beside etcd, Redis, SQLite, PostgreSQL and DBOS (over an hour); write docs/evidence/performance.md and the README's figures.
+bench: $(VENV)/.peers  ## [Measure] Measure beside etcd, Redis, SQLite, PostgreSQL and DBOS (over an hour); write docs/evidence/performance.md and the README's figures.
 	@$(PY) -m bench all --json bench/results.json
 	@$(PY) -m bench.plots
 	@$(PY) docs/generate.py
 
 # ARGS="--parts fleet,burst" measures and shows only those parts.
 .PHONY: record-fleet
-record-fleet: $(VENV)/.dev  ## Measure only a fleet beside etcd (25 minutes); write its section of docs/evidence/performance.md.
+record-fleet: $(VENV)/.dev  ## [Measure] Measure only a fleet beside etcd (25 minutes); write its section of docs/evidence/performance.md.
 	@mkdir -p out
 	@$(PY) -m bench fleet --parts all --runs 3 $(ARGS) --json out/fleet.json
 	@$(PY) -m bench.fleet.record out/fleet.json
@@ -267,9 +278,9 @@ $(VENV)/.release: $(VENV)/.run
 	@$(INSTALL_TOOLS) -e '.[release]'
 	@touch $@
 
-release: $(VENV)/.release  ## Build the sdist and the wheel in dist/, check them, and run the demo from the installed wheel.
+release: $(VENV)/.release  ## [Release] Build the sdist and the wheel in dist/, check them, and run the demo from the installed wheel.
 	@$(PY) .ci/release.py
 
-clean:  ## Remove .venv and everything generated that is not tracked.
+clean:  ## [Start] Remove .venv and everything generated that is not tracked.
 	@rm -rf $(VENV) out/venvs build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -5,11 +5,14 @@ its failed tests are kept in out/gate/STEP. The run ends with the time of each s
 
 The checks are the same every time: all samples and seeds are fixed, and nothing is repeated after a failure.
 No test runs twice with the same engine and versions. `make test-all` and `make prove` run the rest.
+
+A step that passes leaves a hash of the tree in its folder. `--resume` skips it while that hash is the same.
 """
 
 from __future__ import annotations
 
 import argparse
+import hashlib
 import os
 import re
 import shlex
@@ -17,7 +20,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 from queue import SimpleQueue
@@ -59,7 +62,8 @@ GATE = f"gate and not slow and not prove and {OTHERS}"
 SLOW = f"slow and not prove and {OTHERS}"
 MORE_SLOW = ("tests/ui", "tests/compat", "tests/system/examples")
 """The gate runs more of the slow tests in these folders than of the others."""
-A_THIRD = "--one-in 3 --cover file --keep-critical"
+KEEP = "--keep-critical --keep-required"
+A_THIRD = f"--one-in 3 --cover file {KEEP}"
 INTEGRATIONS = f"{PYTHON} -m tests.integrations --installed --only-on-store --one-in 5 --results={{results}}"
 FRAMEWORKS = ("langgraph", "django", "pydantic-ai", "openai-agents", "fastmcp", "claude-agent-sdk")
 
@@ -78,9 +82,15 @@ STAGES: list[list[Step]] = [
         Step("verify", f"{MAKE} --keep-going verify"),
         Step("etcd", f"{PYTHON} -m tests.proofs.differential --operations 2000 --batch 16 --seed 1"),
         Step("sim", f"{PYTHON} -m chaos sim --seeds 10 --seed-base 1"),
+        Step("explore", f"{PYTHON} -m chaos explore --quick"),
         Step("coverage", f"{MAKE} coverage ARGS='{KEPT}'"),
         Step("collect", f"{PYTHON} -m pytest --collect-only -qq"),  # the tests load without the frameworks
         Step("site", f"{MAKE} site"),
+        Step(
+            "workflow",
+            "actionlint .github/workflows/checks.yml",
+            obstacle="" if shutil.which("actionlint") else "actionlint is missing",
+        ),
         Step("cases", f"{MAKE} cases"),
         Step("demo", f"{MAKE} demo"),
     ],
@@ -94,11 +104,14 @@ STAGES: list[list[Step]] = [
         ),
     ],
     [Step("test", f"{MAKE} test ONLY='{OTHERS}' ARGS='{KEPT}'")],
-    [Step("gate", f"{PYTEST} -n 4 {BY_FILE} -m '{GATE}' --one-in 8 --cover function --keep-critical")],
+    [Step("gate", f"{PYTEST} -n 4 {BY_FILE} -m '{GATE}' --one-in 8 --cover function {KEEP}")],
     [Step("slow", f"{PYTEST} -n 3 {BY_FILE} -m '{SLOW}' {A_THIRD} {' '.join(MORE_SLOW)}")],
-    # These have no workers of pytest, because each worker would collect all tests.
+    # These have few workers of pytest, because each worker would collect all tests.
     [
-        Step("sample", f"{PYTEST} -m '{SLOW}' --one-in 16 --ignore {' --ignore '.join(MORE_SLOW)}"),
+        Step(
+            "sample",
+            f"{PYTEST} -n 2 -m '{SLOW}' --one-in 0 --keep-required --ignore {' --ignore '.join(MORE_SLOW)}",
+        ),
         Step("postgres", f"{MAKE} --keep-going test-postgres ARGS='{KEPT} -n 0 {A_THIRD}'"),
         Step("keys", f"{MAKE} test-keys ARGS='{KEPT} -n 0 --one-in 8 --cover file --keep-critical'"),
         *(Step(name, f"{INTEGRATIONS} {name}") for name in FRAMEWORKS),
@@ -133,11 +146,29 @@ class Result(NamedTuple):
 
 def chosen(stages: list[list[Step]], names: Sequence[str]) -> list[list[Step]]:
     """Return the stages with only the named steps, and the earlier steps that they need."""
-    last = max(number for number, stage in enumerate(stages) if any(step.name in names for step in stage))
+    last = max((at for at, stage in enumerate(stages) for step in stage if step.name in names), default=-1)
     return [
         [step for step in stage if step.name in names or (step.is_needed and number < last)]
         for number, stage in enumerate(stages[: last + 1])
     ]
+
+
+def tree_hash(root: Path, as_user: Sequence[str] = ()) -> str:
+    """Return a hash of this Python, and of all files that git doesn't ignore; empty: git can't list them."""
+    command = ["env", "git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    listed = subprocess.run([*as_user, *command], cwd=root, capture_output=True, check=False).stdout
+    digest = hashlib.sha256(sys.version.encode())
+    for name in sorted({*listed.split(b"\0")}):
+        path = root / os.fsdecode(name)
+        if path.is_file():
+            content = path.read_bytes()
+            digest.update(b"%b\0%d %d\0%b" % (name, path.stat().st_mode & 0o100, len(content), content))
+    return digest.hexdigest() if listed else ""
+
+
+def passed_steps(results: Path, tree: str) -> set[str]:
+    """Return the names of the steps that have passed on the tree with this hash."""
+    return {stamp.parent.name for stamp in results.glob("*/passed") if tree and stamp.read_text() == tree}
 
 
 def run_step(step: Step, results: Path, as_user: Sequence[str], ports: SimpleQueue[str]) -> Result:
@@ -168,21 +199,22 @@ def run_step(step: Step, results: Path, as_user: Sequence[str], ports: SimpleQue
     return Result(step, code, time.monotonic() - began, text)
 
 
-def run_stage(stage: list[Step], results: Path, as_user: Sequence[str]) -> dict[str, Result]:
-    """Run steps side by side, and print the output of each when it ends. Return their results by name."""
-    count, ports, ended = min(len(stage), AT_ONCE), SimpleQueue(), {}
+def run_stage(
+    stage: list[Step], results: Path, as_user: Sequence[str], on_end: Callable[[Result], None]
+) -> None:
+    """Run steps side by side, and print the output of each when it ends."""
+    count, ports = min(len(stage), AT_ONCE), SimpleQueue()
     for number in range(count):
         ports.put(f"{number}/{count}")
     threads = ThreadPoolExecutor(count)
     try:
         for done in as_completed([threads.submit(run_step, step, results, as_user, ports) for step in stage]):
             step, code, seconds, output = done.result()
-            ended[step.name] = done.result()
+            on_end(done.result())
             last = f"== {step.name} {'FAILED' if code else 'passed'} after {seconds:.0f} s"
             print(f"== output of {step.name}\n{output}{last}\n", end="", flush=True)
     finally:
         threads.shutdown(cancel_futures=True)  # after Ctrl-C, no further step begins
-    return ended
 
 
 def failed_tests(output: str) -> list[str]:
@@ -191,13 +223,17 @@ def failed_tests(output: str) -> list[str]:
     return re.findall(r"^(?:FAILED |ERROR |SUBFAILED)\S.*", "".join(summaries), re.MULTILINE)
 
 
-def summary(steps: list[Step], ended: dict[str, Result], seconds: float, results: Path) -> str:
+def summary(
+    steps: list[Step], ended: dict[str, Result], passed: set[str], seconds: float, results: Path
+) -> str:
     """Return the time of each step, and then all that has failed."""
     lines = ["== steps"]
     for step in steps:
         result = ended.get(step.name)
         if result is None:
-            lines.append(f"{step.name:24}          not run")
+            lines.append(
+                f"{step.name:24}          {'ok in an earlier run' if step.name in passed else 'not run'}"
+            )
         else:
             lines.append(f"{step.name:24} {result.seconds:6.0f} s {'FAILED' if result.code else 'ok'}")
     lines.append(f"== took {seconds / 60:.1f} minutes; the results are in {results}")
@@ -214,7 +250,13 @@ def summary(steps: list[Step], ended: dict[str, Result], seconds: float, results
 
 
 def run(
-    stages: list[list[Step]], results: Path, as_user: Sequence[str] = (), copy: Path | None = None
+    stages: list[list[Step]],
+    results: Path,
+    as_user: Sequence[str] = (),
+    copy: Path | None = None,
+    *,
+    resume: bool = False,
+    hash_tree: Callable[[], str] = str,
 ) -> int:
     """Run the stages, and return the exit code.
 
@@ -222,24 +264,42 @@ def run(
         stages: the steps to run.
         results: the folder for the results. Those of an earlier run are deleted.
         as_user: the words that run a command as the owner of this clone; empty: as this user.
-        copy: where to copy the results at the end.
+        copy: where to copy the results of each step when it ends.
+        resume: skip the steps that have passed on this tree, and keep their results.
+        hash_tree: returns `tree_hash`.
     """
-    for folder in filter(None, (results, copy)):
-        if folder.exists():
-            shutil.rmtree(folder)
-    results.mkdir(parents=True)
+    began, ended, tree = time.monotonic(), {}, hash_tree()
+    steps = [step for stage in stages for step in stage]
+    passed = passed_steps(copy or results, tree) if resume else set()
+    stages = chosen(stages, [step.name for step in steps if step.name not in passed])
+    passed -= {step.name for stage in stages for step in stage}  # installs run again for later steps
+    folders = [*filter(None, (results, copy))]
+    for folder in folders:
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / "summary.txt").unlink(missing_ok=True)
+        for old in folder.iterdir():
+            if old.is_dir() and old.name not in passed:
+                shutil.rmtree(old)
     print(f"== the results go to {results}", flush=True)
-    began, ended = time.monotonic(), {}
+    if resume:
+        print(f"== passed on this tree before: {' '.join(sorted(passed)) or 'nothing'}", flush=True)
+
+    def keep(result: Result) -> None:
+        name = result.step.name
+        ended[name] = result
+        if not result.code and hash_tree() == tree:  # somebody may edit files during a run
+            (results / name / "passed").write_text(tree)
+        if copy is not None:
+            shutil.copytree(results / name, copy / name, symlinks=True)
+
     for stage in filter(None, stages):
-        ended |= run_stage(stage, results, as_user)
+        run_stage(stage, results, as_user, keep)
         if any(step.is_needed and ended[step.name].code for step in stage):
             break
-    steps = [step for stage in stages for step in stage]
-    text = summary(steps, ended, time.monotonic() - began, copy or results)
-    (results / "summary.txt").write_text(text)
+    text = summary(steps, ended, passed, time.monotonic() - began, copy or results)
+    for folder in folders:
+        (folder / "summary.txt").write_text(text)
     print(text, end="", flush=True)
-    if copy is not None:
-        shutil.copytree(results, copy, symlinks=True)
     return 1 if any(result.code for result in ended.values()) else 0
 
 
@@ -248,6 +308,7 @@ def main() -> int:
     steps = {step.name: step for stage in STAGES for step in stage}
     parser = argparse.ArgumentParser(prog=".ci/run", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="STEP", help=f"default: all. They are {', '.join(steps)}")
+    parser.add_argument("--resume", action="store_true", help="skip steps that passed on an identical tree")
     parser.add_argument("--as-user", type=shlex.split, default=[], help=argparse.SUPPRESS)
     parser.add_argument("--copy-to", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -261,7 +322,14 @@ def main() -> int:
         if step.obstacle:
             print(f"== SKIPPED: the step `{step.name}`, because {step.obstacle}")
     stages = chosen(STAGES, options.names or possible)
-    return run(stages, ROOT / "out" / "gate", options.as_user, options.copy_to)
+    return run(
+        stages,
+        ROOT / "out" / "gate",
+        options.as_user,
+        options.copy_to,
+        resume=options.resume,
+        hash_tree=lambda: tree_hash(ROOT, options.as_user),
+    )
 
 
 if __name__ == "__main__":

@@ -19,6 +19,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.changes import git, merge_base
+
 WORKERS = 4
 
 # It watches its parent, because a parent that gets SIGKILL can't end it.
@@ -28,16 +30,6 @@ signal.signal(signal.SIGINT, signal.SIG_DFL)
 while os.getppid() == int(sys.argv[1]):
     sum(range(100_000))
 """
-
-
-def _git(*arguments: str) -> str:
-    return subprocess.run(["git", *arguments], stdout=subprocess.PIPE, encoding="utf-8", check=True).stdout
-
-
-def _upstream() -> str:
-    """Return the upstream of the current branch, or `HEAD` if it has none."""
-    found = subprocess.run(["git", "rev-parse", "--verify", "@{upstream}"], capture_output=True, check=False)
-    return "HEAD" if found.returncode else "@{upstream}"
 
 
 def _split(source: str) -> tuple[dict[str, str], list[str]]:
@@ -53,15 +45,15 @@ def _split(source: str) -> tuple[dict[str, str], list[str]]:
 
 def changed_tests(base: str | None) -> list[str]:
     """Return the tests that differ from the merge base with `base`, as pytest names them."""
-    commit = _git("merge-base", "HEAD", base or _upstream()).strip()
+    commit = merge_base(base)
     files = ["--", ":(glob)tests/**/test_*.py", ":!tests/windows"]
 
     def differing(kind: str) -> list[str]:
-        return _git("diff", "--name-only", "--no-renames", f"--diff-filter={kind}", commit, *files).split()
+        return git("diff", "--name-only", "--no-renames", f"--diff-filter={kind}", commit, *files).split()
 
-    chosen = differing("A") + _git("ls-files", "--others", "--exclude-standard", *files).split()
+    chosen = differing("A") + git("ls-files", "--others", "--exclude-standard", *files).split()
     for path in differing("M"):
-        old_tests, old_others = _split(_git("show", f"{commit}:{path}"))
+        old_tests, old_others = _split(git("show", f"{commit}:{path}"))
         tests, others = _split(Path(path).read_text(encoding="utf-8"))
         if others != old_others:
             chosen.append(path)
@@ -134,7 +126,7 @@ def main() -> int:
     parser.add_argument(
         "tests", nargs="*", type=_normalize, help="path[::name]; default: new and changed ones"
     )
-    parser.add_argument("--base", help="compare with this commit; default: the upstream branch, or HEAD")
+    parser.add_argument("--base", help="compare with this commit; default: the upstream branch")
     parser.add_argument("--times", type=int, default=20, help="how often each test runs; default: 20")
     options = parser.parse_args()
     if options.times < 1:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import runpy
 import shlex
+import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -62,6 +63,48 @@ def test_a_run_that_passes_leaves_no_results_of_an_earlier_one(tmp_path: Path) -
     gate.run([[Step("old", "false")]], tmp_path)
     assert gate.run([[Step("new", "true")]], tmp_path) == 0
     assert sorted(path.name for path in tmp_path.iterdir()) == ["new", "summary.txt"]
+
+
+@pytest.mark.parametrize("copies", [False, True])
+def test_resume_skips_only_the_steps_that_passed_on_the_same_tree(tmp_path: Path, copies: bool) -> None:
+    log, tree = tmp_path / "log", tmp_path / "tree"
+
+    def ran(last: str = "true", *, resume: bool = True) -> tuple[int, str]:
+        log.write_text("")
+        stages = [
+            [Step(name, f"sh -c 'printf {name} >> {log}; {command}'", is_needed=name == "a")]
+            for name, command in zip("abc", ("true", "true", last), strict=True)
+        ]
+        copy = tmp_path / "copy" if copies else None
+        code = gate.run(stages, tmp_path / "results", copy=copy, resume=resume, hash_tree=tree.read_text)
+        return code, log.read_text()
+
+    tree.write_text("1")
+    assert [ran("false"), ran("false"), ran(), ran()] == [(1, "abc"), (1, "ac"), (0, "ac"), (0, "")]
+    assert "b ok in an earlier run" in summary(tmp_path / "results")
+    assert ran(f"echo edited > {tree}", resume=False) == (0, "abc")
+    tree.write_text("1")
+    assert ran() == (0, "ac")
+    for other in ("2", "", ""):
+        tree.write_text(other)
+        assert ran() == (0, "abc")
+
+
+def test_the_hash_of_a_tree_changes_with_each_file_that_git_does_not_ignore(tmp_path: Path) -> None:
+    def after(command: str) -> str:
+        subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
+        return gate.tree_hash(tmp_path)
+
+    assert after("true") == ""
+    first = after("git init -q; echo out > .gitignore; touch a")
+    assert after("touch out; git add .") == first
+    changes = "echo 1 > a", "chmod +x a", "mv a b", "rm b"
+    assert len({first, *map(after, changes)}) == 1 + len(changes)
+
+
+def test_each_step_that_samples_a_mark_keeps_the_required_tests() -> None:
+    keeping = {step.name for stage in gate.STAGES for step in stage if "--keep-required" in step.command}
+    assert keeping == {"gate", "slow", "sample", "postgres"}
 
 
 @pytest.mark.gate

@@ -1,4 +1,4 @@
-"""Ten worker processes with wrong clocks do 5,000 jobs, while they are killed and paused at random.
+"""Worker processes with wrong clocks do jobs, while they are killed and paused at random.
 
 There are two witnesses: a watch that sees each change of each job in the store, and what the workers print.
 With `-s`, the test also tells how soon the jobs of killed workers began again.
@@ -28,7 +28,7 @@ from raftstate.supervisor import LocalCluster
 from tests.proofs.prove.job_worker import TTL_S
 from tests.support.etcd_server import EtcdServer, needs_etcd
 
-JOBS, GROUPS, WORKERS = 5_000, 100, 10
+GROUPS = 100
 JOBS_PER_FAULT = 100
 """Faults come by progress and not by time, so that a slow machine does not only start processes."""
 
@@ -45,8 +45,8 @@ class Try(NamedTuple):
 class Workers:
     """The worker processes. The clock of each is a minute ahead of the one before."""
 
-    def __init__(self, url: str, folder: Path) -> None:
-        self._url, self._folder = url, folder
+    def __init__(self, url: str, folder: Path, count: int) -> None:
+        self._url, self._folder, self._count = url, folder, count
         self._outputs: dict[subprocess.Popen[bytes], Path] = {}
         self._killed_s: dict[subprocess.Popen[bytes], float] = {}
         self._paused: set[subprocess.Popen[bytes]] = set()
@@ -64,16 +64,18 @@ class Workers:
         return process
 
     def start(self) -> None:
-        self._running = [self._start(number) for number in range(WORKERS)]
+        self._running = [self._start(number) for number in range(self._count)]
 
     async def harm_one(self) -> None:
         """Pause a worker for less or more than its lease, or kill and replace it."""
-        number = self._draw.randrange(WORKERS)
-        process = self._running[number]
-        assert process.poll() is None, self._outputs[process].with_suffix(".log").read_text()
-        if process in self._paused or not self._outputs[process].stat().st_size:
+        for process in self._running:
+            assert process.poll() is None, self._outputs[process].with_suffix(".log").read_text()
+        busy = [each for each in self._running if each not in self._paused and self._is_in_a_job(each)]
+        if not busy:
             return
-        if self._draw.random() < 0.5:
+        process = self._draw.choice(busy)
+        number = self._running.index(process)
+        if self.faults["kills"] <= self.faults["pauses"]:
             self.faults["kills"] += 1
             process.kill()
             self._killed_s[process] = time.monotonic()
@@ -85,6 +87,10 @@ class Workers:
             await asyncio.sleep(self._draw.uniform(0.5, 2.5) * TTL_S)
             process.send_signal(signal.SIGCONT)
             self._paused.remove(process)
+
+    def _is_in_a_job(self, process: subprocess.Popen[bytes]) -> bool:
+        told = self._outputs[process].read_text()
+        return told.count("begins") > told.count("ends")
 
     def close(self) -> None:
         for process in self._outputs:
@@ -109,12 +115,14 @@ def group_of(number: int) -> str | None:
     return str(number // 2 % GROUPS) if number % 2 else None
 
 
-async def play(store: raftstate.AsyncClient, queue: AsyncQueue, workers: Workers) -> list[JobRecord]:
+async def play(
+    store: raftstate.AsyncClient, queue: AsyncQueue, workers: Workers, jobs: int
+) -> list[JobRecord]:
     """Return each state of each job, in the order of their revisions."""
     claims = {}
-    history, undone = [], set(map(str, range(JOBS)))
+    history, undone = [], set(map(str, range(jobs)))
     async with store.watch(prefix=queue._rows.key("record")) as watch, asyncio.TaskGroup() as tasks:
-        for first in range(0, JOBS, GROUPS):
+        for first in range(0, jobs, GROUPS):
             numbers = range(first, first + GROUPS)
             await asyncio.gather(*(queue.add(id=str(each), group=group_of(each)) for each in numbers))
         workers.start()
@@ -132,11 +140,11 @@ async def play(store: raftstate.AsyncClient, queue: AsyncQueue, workers: Workers
     return history
 
 
-def check_history(history: list[JobRecord]) -> list[tuple[str, int]]:
+def check_history(history: list[JobRecord], jobs: int) -> list[tuple[str, int]]:
     """Check what the store has recorded. Return job and token of each try that was not taken over."""
     last: dict[str, JobRecord] = {}
     lines = defaultdict(list)
-    for number in range(JOBS):
+    for number in range(jobs):
         lines[group_of(number)].append(str(number))
     recorded = []
     for job in history:
@@ -178,23 +186,31 @@ def restarts_s(tries: dict[tuple[str, int], Try], workers: Workers) -> list[tupl
     ]
 
 
-@pytest.mark.prove
+@pytest.mark.slow
+@pytest.mark.processes
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("kind", ["three nodes", pytest.param("etcd", marks=needs_etcd)])
+@pytest.mark.parametrize(
+    ("kind", "jobs", "processes"),
+    [
+        ("three nodes", 400, 4),
+        pytest.param("three nodes", 5_000, 10, marks=pytest.mark.prove),
+        pytest.param("etcd", 5_000, 10, marks=[pytest.mark.prove, needs_etcd]),
+    ],
+)
 async def test_each_job_is_recorded_as_done_once_and_groups_keep_their_turns(
-    kind: str, tmp_path: Path
+    kind: str, jobs: int, processes: int, tmp_path: Path
 ) -> None:
     with EtcdServer(tmp_path) if kind == "etcd" else LocalCluster(tmp_path / "nodes", port=0) as server:
-        workers = Workers(server.url, tmp_path)
+        workers = Workers(server.url, tmp_path, processes)
         async with raftstate.connect_async(server.url, timeout=60) as store:
             queue = store.queue("q")
             try:
-                history = await play(store, queue, workers)
+                history = await play(store, queue, workers, jobs)
             finally:
                 workers.close()
             stats = await queue.stats()
-    assert (stats.done, stats.waiting, stats.delayed, stats.running, stats.dead) == (JOBS, 0, 0, 0, 0)
-    tries, recorded = workers.tries(), check_history(history)
+    assert (stats.done, stats.waiting, stats.delayed, stats.running, stats.dead) == (jobs, 0, 0, 0, 0)
+    tries, recorded = workers.tries(), check_history(history, jobs)
     # A try that was taken over does not count: nothing can stop a process that stands still.
     check_groups([tries[each] for each in recorded])
     again_s = restarts_s(tries, workers)

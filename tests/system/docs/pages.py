@@ -10,11 +10,12 @@ from typing import NamedTuple
 ROOT = Path(__file__).resolve().parents[3]
 README = ROOT / "README.md"
 MANUAL = sorted((ROOT / "docs").rglob("*.md"))
-PAGES = [README, *MANUAL, ROOT / "chaos/README.md", ROOT / "tests/README.md"]
+PAGES = [README, *MANUAL, ROOT / "chaos/README.md", ROOT / "tests/README.md", ROOT / "CONTRIBUTING.md"]
 LINKED_PAGES = [
     *PAGES,
     ROOT / "ARCHITECTURE.md",
     ROOT / "CHANGELOG.md",
+    ROOT / "SECURITY.md",
     ROOT / "proto/raftstate/v1/README.md",
 ]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import re
 import runpy
+import subprocess
 import sys
 from typing import Any, NoReturn
 
@@ -92,6 +93,12 @@ def test_make_targets_in_the_text_exist() -> None:
     named = {target for page in PAGES for target in re.findall(r"`make ([a-z-]+)", page.read_text())}
     assert named
     assert {target for target in named if not re.search(rf"^{target}:.*##", makefile, re.MULTILINE)} == set()
+
+
+def test_the_help_of_make_has_each_described_target_in_a_group() -> None:
+    listed = subprocess.check_output(["make", "help"], cwd=ROOT, text=True)
+    described = re.findall(r"^([a-z-]+):.*##", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    assert sorted(re.findall(r"^  (\S+)", listed, re.MULTILINE)) == sorted(described)
 
 
 def test_unknown_commands_and_options_are_found(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import re
 
-from tests.system.docs.pages import ROOT
-
-PAGE = ROOT / "docs/evidence/guarantees.md"
-TEST_LINK = re.compile(r"\[`(test_\w+)`\]\(([^)]+)\)")
+from tests.support.guarantees import PAGE, ROOT, TEST_LINK
 
 
 def test_every_guarantee_names_a_test() -> None:
@@ -20,6 +17,6 @@ def test_every_named_test_is_in_its_file() -> None:
     missing = [
         f"{path}::{name}"
         for name, path in TEST_LINK.findall(PAGE.read_text())
-        if f"def {name}(" not in (PAGE.parent / path).read_text()
+        if f"def {name}(" not in (ROOT / path).read_text()
     ]
     assert missing == []

@@ -17,15 +17,16 @@ def test_a_few_programs_have_the_right_effects(engine: str) -> None:
     assert main(["--programs", "30", "--stalls", "0", "--without", "kill", "--engine", engine]) == 0
 
 
-@pytest.mark.prove
+@pytest.mark.slow
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize(
     ("engine", "programs"),
     [
-        ("folder", 2_000),
-        ("nodes", 200),
-        pytest.param("sqlite", 200, marks=pytest.mark.sqlite),
-        pytest.param("postgres", 200, marks=[pytest.mark.postgres, needs_postgres]),
+        ("folder", 60),
+        pytest.param("folder", 2_000, marks=pytest.mark.prove),
+        pytest.param("nodes", 200, marks=pytest.mark.prove),
+        pytest.param("sqlite", 200, marks=[pytest.mark.prove, pytest.mark.sqlite]),
+        pytest.param("postgres", 200, marks=[pytest.mark.prove, pytest.mark.postgres, needs_postgres]),
     ],
 )
 def test_many_programs_have_the_right_effects(engine: str, programs: int) -> None:
