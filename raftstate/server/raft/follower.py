@@ -34,7 +34,8 @@ def _handle_append(raft: Raft, message: Message) -> None:
     _heard_from_leader(raft, message)
     log = raft.raft_log
     if message.index < log.committed:
-        # A late or repeated message: everything up to the commit index is known to match.
+        # A late or repeated message: everything up to the commit index is known to match. For a deposed
+        # leader, see `leader._is_later_leaders_commit`.
         raft.send(Message(MessageType.APP_RESP, to=message.from_, index=log.committed))
         return
     last = log.maybe_append(message.index, message.log_term, message.entries, message.commit)

@@ -122,6 +122,8 @@ def _handle_append_response(raft: Raft, message: Message, progress: Progress) ->
         _handle_rejection(raft, message, progress)
         return
     index = message.index
+    if _is_later_leaders_commit(raft, index):
+        return
     probe_confirmed = progress.match == index and progress.state is ProgressState.PROBE
     if not progress.maybe_update(index) and not probe_confirmed:
         return
@@ -149,6 +151,24 @@ def _handle_append_response(raft: Raft, message: Message, progress: Progress) ->
         pass
     if node_id == raft.lead_transferee and progress.match == raft.raft_log.last_index():
         raft.send(Message(MessageType.TIMEOUT_NOW, to=node_id))
+
+
+def _is_later_leaders_commit(raft: Raft, index: int) -> bool:
+    """Return whether an acknowledged index is beyond this log, and a later leader may have committed it.
+
+    A follower answers an append below its commit index with that index, and compares no entries. But it can
+    know a commit without the term in which it was made: its state reached the disk before that term did, or
+    is a copy of a peer's. After a restart, it may then follow a deposed leader that lacks those entries.
+
+    Such an answer commits nothing, even if it falls within this log. The later leader's voters have stored
+    its term, so they never answer like that. Every quorum has one of them, and none has acknowledged this
+    leader's entries, or it would have refused its vote.
+
+    So this leader can't have a commit in its own term. If it has one, data were lost, and `invariants` halts
+    the node.
+    """
+    log = raft.raft_log
+    return index > log.last_index() and log.term_or_zero(log.committed) != raft.term
 
 
 def _handle_rejection(raft: Raft, message: Message, progress: Progress) -> None:

@@ -570,3 +570,13 @@ def test_learners_and_strangers_are_not_handed_leadership() -> None:
     for target in (3, 9, 1):
         node.transfer_leader(target)
     assert (work(node), node.raft.lead_transferee) == ([], 0)
+
+
+def test_an_acknowledgement_beyond_the_log_halts_only_a_leader_that_has_committed_in_its_term() -> None:
+    node = elected()
+    acknowledge(node, 2, 9)
+    assert (work(node), node.raft.tracker.progress[2].match, node.raft.raft_log.committed) == ([], 0, 0)
+    acknowledge(node, 3, 1)
+    acknowledge(node, 2, 9)
+    with pytest.raises(InvariantError, match="of node 2 match is 9"):
+        work(node)
