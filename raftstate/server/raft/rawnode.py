@@ -189,11 +189,12 @@ class RawNode:
     def read_index(self, context: bytes) -> None:
         """Ask for a read index. The answer is a `ReadState` with this `context`.
 
-        A request may get lost, and changes of leader or membership drop it, so repeat it after a while. It
-        carries this node's present term, which may save the leader its heartbeats (see `reads`).
+        A request may get lost, and changes of leader or membership drop it, so repeat it after a while. A
+        member's request carries its present term, which may save the leader its heartbeats (see `reads`).
         """
         entries = [Entry(0, 0, EntryType.NORMAL, context)]
-        self.raft.step(Message(MessageType.READ_INDEX, log_term=self.raft.term, entries=entries))
+        term = self.raft.term if self.raft.id in self.raft.tracker.progress else 0
+        self.raft.step(Message(MessageType.READ_INDEX, log_term=term, entries=entries))
 
     def read_index_if_alone(self) -> int | None:
         """Return at once what `read_index` would answer on an idle sole voter. None: use that method."""

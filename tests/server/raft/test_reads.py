@@ -329,3 +329,11 @@ def test_only_a_sole_voter_that_has_committed_its_whole_log_gives_a_read_index_a
     found.append(node.read_index_if_alone())
     node.propose(b"x")
     assert [*found, node.read_index_if_alone()] == [None, None, 1, None]
+
+
+def test_a_node_without_a_configuration_names_no_term_in_its_question() -> None:
+    blank = build(stored(voters=()), node_id=2)
+    blank.step(Message(MessageType.HEARTBEAT, to=2, from_=1, term=1))
+    work(blank)
+    blank.read_index(b"r")
+    assert work(blank) == [Message(MessageType.READ_INDEX, to=1, from_=2, entries=[entry(0, 0, b"r")])]

@@ -512,6 +512,10 @@ class Membership(DriverPart):
                 self._raw.restart_progress(id)
             self._view.forget(id)
 
+    def state_installed(self) -> None:
+        """See `DriverPart.state_installed`."""
+        self.peer_access.state_installed()
+
     def members_changed(self, before: AppliedState) -> None:
         """See `DriverPart.members_changed`."""
         applied = self._driver.applied

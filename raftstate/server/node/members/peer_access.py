@@ -3,8 +3,8 @@ member.
 
 A connection belongs to one incarnation of a node. When the node loses its data, that incarnation's promises
 (votes and acknowledgements) are lost, too. So removed and replaced nodes are refused, and their messages in
-transit are dropped. Votes and acknowledgements are only accepted from an incarnation that this node knows to
-be a member.
+transit are dropped. Messages that count towards a quorum are only accepted from an incarnation that this
+node's core knows to be a member.
 """
 
 from __future__ import annotations
@@ -29,9 +29,12 @@ _PROMISES = frozenset(
         MessageType.HEARTBEAT_RESP,
         MessageType.VOTE_RESP,
         MessageType.PRE_VOTE_RESP,
+        MessageType.READ_INDEX,
     }
 )
-"""Responses in which a member makes a promise."""
+"""Messages that count towards a quorum. A request for a read index promises that its sender has not voted in
+a later term (`raft.reads`).
+"""
 _ASK_FOR_VOTES = frozenset({MessageType.VOTE, MessageType.PRE_VOTE, MessageType.TIMEOUT_NOW})
 
 
@@ -95,11 +98,17 @@ class PeerAccess:
             self._incarnations[record.id] = record.incarnation
         return renewed
 
+    def state_installed(self) -> None:
+        """Learn the incarnations from a snapshot, whose configuration the core now uses."""
+        for member in self.driver.applied.members:
+            self._incarnations[member.id] = max(member.incarnation, self._incarnations.get(member.id, 0))
+
     def applied(self, applied: AppliedState) -> None:
         """Learn from the newly applied state, after changes or a snapshot."""
         for member in applied.members:
-            # The core, and with it `configuration_changed`, may be ahead of the applied state.
-            self._incarnations[member.id] = max(member.incarnation, self._incarnations.get(member.id, 0))
+            # Incarnations change together with the core's configuration. A rebuilt state may be ahead of
+            # that, and a new incarnation would then count as the voter that it replaces.
+            self._incarnations.setdefault(member.id, member.incarnation)
         for id in self._incarnations.keys() - {member.id for member in applied.members}:
             if id not in self.driver.raw.raft.tracker.progress:
                 del self._incarnations[id]
@@ -166,7 +175,7 @@ class PeerAccess:
         """Return whether the driver may have a message that a peer sent under an incarnation.
 
         Nothing is accepted from a replaced incarnation or a removed node. From an unknown incarnation,
-        no vote or acknowledgement is accepted, because it would count as its predecessor's. And as long as
+        none of `_PROMISES` is accepted, because it would count as its predecessor's. And as long as
         this node has not applied its own record, it does not vote, because the incarnation that it replaces
         may have voted before.
         """

@@ -23,9 +23,10 @@ COUNTED = (
     MessageType.HEARTBEAT_RESP,
     MessageType.VOTE_RESP,
     MessageType.PRE_VOTE_RESP,
+    MessageType.READ_INDEX,
 )
 ASKED = (MessageType.VOTE, MessageType.PRE_VOTE, MessageType.TIMEOUT_NOW)
-SAID = (MessageType.APP, MessageType.HEARTBEAT, MessageType.READ_INDEX, MessageType.READ_INDEX_RESP)
+SAID = (MessageType.APP, MessageType.HEARTBEAT, MessageType.READ_INDEX_RESP)
 
 
 def accepted_types(node: MemberNode, peer: int, incarnation: int) -> set[MessageType]:
@@ -131,3 +132,56 @@ def test_a_directory_whose_state_says_that_it_was_replaced_does_not_start() -> N
     own = OwnMember(CLUSTER_ID, other.id, 1, f"n{other.id}", "h:1", "h:2")
     with pytest.raises(FailedPreconditionError, match=r"was replaced: this directory is of incarnation 1"):
         PeerAccess(leader.driver, own, Mock(), Mock())
+
+
+def test_a_replaced_node_s_question_does_not_confirm_a_deposed_leader() -> None:
+    """The predecessor voted in a later term. The blank node doesn't know that, and follows the old leader."""
+    cluster = MemberCluster(3, 1)
+    deposed = cluster.elect()
+    cluster.run_for(0.2)
+    deposed.pause()
+    cluster.cut = {way for id in range(1, 5) for way in ((id, deposed.id), (deposed.id, id))}
+    cluster.run_until(lambda: cluster.leader() not in (None, deposed))
+    leader = cluster.elect()
+    (lost,) = set(cluster.ids) - {deposed.id, leader.id}
+    cluster.changed(leader.id, RemoveMembers([f"n{deposed.id}"]))
+    cluster.add(4)
+    cluster.run_until_voters(*sorted((leader.id, lost, 4)))
+    cluster.crash(lost)
+    members = cluster.changed(leader.id, ReplaceMember(f"n{lost}")).members
+    cluster.isolate(lost)
+    cluster.cut -= {(deposed.id, lost), (lost, deposed.id)}
+    cluster.join(next(member for member in members if member.id == lost))
+    sent = set()
+
+    def ask_like_an_older_release(node: MemberNode, _to: int, body: object) -> None:
+        if isinstance(body, Message):
+            sent.add(body.type)
+            if body.type is MessageType.READ_INDEX:
+                body.log_term = node.driver.raw.raft.term
+
+    cluster.on_send = ask_like_an_older_release
+    deposed.resume()
+    cluster.put(deposed.id, "k")
+    cluster.read(lost)
+    cluster.run_for(0.3)
+    assert MessageType.READ_INDEX in sent
+    assert MessageType.READ_INDEX_RESP not in sent
+
+
+def test_a_new_incarnation_counts_only_when_the_core_knows_of_the_replacement() -> None:
+    """A rebuilt state may be ahead of the core, which still takes the predecessor for a voter."""
+    cluster = MemberCluster(5, 7, log_margin=1)
+    leader = cluster.elect()
+    behind, lost, *_ = (node for node in cluster.nodes.values() if node is not leader)
+    cluster.isolate(behind.id)
+    cluster.changed(leader.id, ReplaceMember(f"n{lost.id}"))
+    behind.membership.peer_access.applied(leader.driver.applied)
+    assert accepted_types(behind, lost.id, 2) == set(MessageType) - set(COUNTED)
+
+    cluster.run_until(lambda: leader.storage.first_index() > behind.storage.last_index() + 1)
+    cluster.cut.clear()
+    cluster.run_until(lambda: behind.driver.applied_index == leader.driver.applied_index)
+    assert behind.installed
+    assert accepted_types(behind, lost.id, 2) == set(MessageType)
+    assert accepted_types(behind, lost.id, 1) == set()
