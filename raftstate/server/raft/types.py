@@ -113,7 +113,8 @@ class Message(msgspec.Struct, array_like=True):
     In STORAGE_APPEND, `term`, `vote` and `commit` carry the hard state. The receiver sends the `responses` to
     their targets once the write is durable (STORAGE_APPEND) or the entries are applied (STORAGE_APPLY). In
     READ_INDEX, `log_term` is the term in which the sender asked. In vote requests and refusals, `commit` and
-    `commit_term` name the sender's last committed entry.
+    `commit_term` name the sender's last committed entry. Heartbeats and their answers carry measurements in
+    fields that the core ignores there (`node.consensus.heartbeat_codec`).
     """
 
     type: MessageType

@@ -62,7 +62,7 @@ MUTANTS = (
         "followers send their clients away although the leader is no further",
         Edit(
             "raftstate/server/node/consensus/pace.py",
-            "message.reject_hint or self._driver.committed_index",
+            "Heartbeat(message).applied_index or self._driver.committed_index",
             "self._driver.committed_index",
         ),
         caught_by="test_a_long_apply_on_all_nodes_is_no_alarm",

@@ -10,11 +10,7 @@ delays, so they must not count. The lag is therefore the sum of two times, each 
 The longest times of a few heartbeats are added, although they may belong to different writes. So the sum errs
 on the high side.
 
-A follower reports in fields of its answers to heartbeats that the core doesn't use. That costs no messages,
-and older releases ignore it:
-
-    `commit`        its applied index; 0: no report
-    `reject_hint`   its longest time for applying since the previous answer (us)
+A follower reports its applied index and its time for applying when it answers heartbeats (`heartbeat_codec`).
 
 The lag shows in status and metrics, and paces background work (`pacer`). No guarantee depends on it.
 """
@@ -28,6 +24,7 @@ from typing import TYPE_CHECKING
 
 from raftstate.server.machine.types import EntryResult
 from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.consensus.heartbeat_codec import HeartbeatAnswer
 from raftstate.server.node.consensus.replication import LogAges
 from raftstate.server.node.environment import LAZY_S
 from raftstate.server.raft.progress import ProgressState
@@ -134,8 +131,9 @@ class LagMeter(DriverPart):
         """Add this node's report to the answer to a heartbeat, unless this node refuses reads."""
         if message.type is MessageType.HEARTBEAT_RESP and self._driver.health.may_read:
             waiting_ns = self._now_ns() - self._due[0][1] if self._due else 0
-            message.commit = self._driver.applied_index
-            message.reject_hint = max(self._applying_ns, waiting_ns) // 1_000
+            report = HeartbeatAnswer(message)
+            report.applied_index = self._driver.applied_index
+            report.applying_ns = max(self._applying_ns, waiting_ns)
             self._applying_ns = 0
 
     # -- on the leader
@@ -155,23 +153,23 @@ class LagMeter(DriverPart):
             before, follower.match_index = follower.match_index, raft.tracker.progress[peer].match
             follower.note_delivery(self._age_ns(self._now_ns(), before))
         elif message.type is MessageType.HEARTBEAT_RESP:
-            self._take_report(follower, message)
+            self._take_report(peer, HeartbeatAnswer(message))
 
-    def _take_report(self, follower: _Follower, report: Message) -> None:
-        now_ns = self._now_ns()
+    def _take_report(self, peer: int, report: HeartbeatAnswer) -> None:
+        follower, now_ns = self._followers[peer], self._now_ns()
         was_behind = self._elected_index <= follower.applied_index < self._driver.applied_index
-        if was_behind and report.index:  # when the heartbeat was sent: see `round_trips`
+        if was_behind and report.echo_ns:
             age_ns = self._age_ns(now_ns, follower.applied_index)
-            follower.note_delivery(min(age_ns, now_ns - report.index * 1_000))
+            follower.note_delivery(min(age_ns, now_ns - report.echo_ns))
         if was_behind or follower.delivery_ns:
-            lag_ns = self._lag_ns(report.from_, now_ns, report.reject_hint * 1_000)
+            lag_ns = self._lag_ns(peer, now_ns, report.applying_ns)
             follower.note_lag(now_ns, lag_ns)
-            if self._raft.tracker.progress[report.from_].state is ProgressState.REPLICATE:
-                distance_ns = self._driver.round_trips.to_ns(report.from_) // 2
+            if self._raft.tracker.progress[peer].state is ProgressState.REPLICATE:
+                distance_ns = self._driver.round_trips.to_ns(peer) // 2
                 self._peak_ns = max(self._peak_ns, lag_ns - distance_ns)
-        follower.applied_index = report.commit
-        follower.reported_ns = now_ns if report.commit >= self._elected_index else None
-        if report.commit >= follower.delivery_index or follower.reported_ns is None:
+        follower.applied_index = report.applied_index
+        follower.reported_ns = now_ns if report.applied_index >= self._elected_index else None
+        if report.applied_index >= follower.delivery_index or follower.reported_ns is None:
             follower.delivery_ns = 0
 
     def _lag_ns(self, peer: int, now_ns: int, applying_ns: int) -> int:

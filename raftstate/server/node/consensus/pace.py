@@ -1,12 +1,7 @@
 """Compares a node's progress with that of the others.
 
 A node with a hung disk still answers heartbeats, and no fixed time tells a slow node from a slow cluster. So
-nodes tell each other how far they are, in fields that the core doesn't use and that older releases ignore:
-
-    heartbeat   `reject_hint`: the leader's applied index; 0: no report
-    its answer  `commit`, `reject_hint`: the follower's applied index and its time for applying (see `lag`)
-                `vote`: the longest of its last log writes (us), at least 1; 0: no report
-                `reject`: it would decline leadership because of its health
+nodes tell each other how far they are, in heartbeats and their answers (`heartbeat_codec`).
 
 A follower that stays far behind its leader is *stuck*, and sends its clients away. A leader hands over to a
 voter that is clearly faster (`leadership`). Safety never depends on these figures.
@@ -18,6 +13,7 @@ from collections import defaultdict, deque
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftstate._util.logs import get_logger
+from raftstate.server.node.consensus.heartbeat_codec import TIME_UNIT_NS, Heartbeat, HeartbeatAnswer
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import NONE, Message, MessageType
 
@@ -112,22 +108,24 @@ class Pace:
     def sending(self, message: Message) -> None:
         """Add this node's report to a heartbeat, or to the answer to one."""
         if message.type is MessageType.HEARTBEAT:
-            message.reject_hint = self._driver.applied_index
+            Heartbeat(message).applied_index = self._driver.applied_index
         elif message.type is MessageType.HEARTBEAT_RESP:
-            message.vote = max(1, self._driver.disk.log.longest_ns // 1_000)
-            message.reject = not self._driver.health.may_lead or self.is_apply_stalled
+            answer = HeartbeatAnswer(message)
+            answer.log_write_ns = max(TIME_UNIT_NS, self._driver.disk.log.longest_ns)
+            answer.may_lead = self._driver.health.may_lead and not self.is_apply_stalled
 
     def received(self, message: Message) -> None:
         """Learn from a heartbeat or the answer to one, after the core has handled it."""
         if message.type is MessageType.HEARTBEAT:
-            applied = message.reject_hint or self._driver.committed_index
+            applied = Heartbeat(message).applied_index or self._driver.committed_index
         elif message.type is MessageType.HEARTBEAT_RESP:
-            applied = message.commit
-            if not message.vote and self._driver.disk.verdict != "ok":
+            answer = HeartbeatAnswer(message)
+            applied = answer.applied_index
+            if not answer.log_write_ns and self._driver.disk.verdict != "ok":
                 applied = self._driver.committed_index  # an older release gets the benefit of the doubt
-            report = _Report(applied, message.vote * 1_000, not message.reject, self._driver.ticked_ns)
+            report = _Report(applied, answer.log_write_ns, answer.may_lead, self._driver.ticked_ns)
             self._reports[message.from_] = report
-            self._applying[message.from_].note(report.ticked_ns, message.reject_hint * 1_000)
+            self._applying[message.from_].note(report.ticked_ns, answer.applying_ns)
         else:
             return
         self._applied_elsewhere = max(self._applied_elsewhere, applied)

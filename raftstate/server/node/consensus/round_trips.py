@@ -1,14 +1,7 @@
 """Measures the round trips between a leader and its followers.
 
-The measurements travel in fields of heartbeats that the core doesn't use. So they cost no messages, and older
-releases ignore them:
-
-    heartbeat   `index`: when it was sent (us, the leader's clock); 0: it is not timed
-                `log_term`: the least time in which the leader can confirm a read at this follower (us)
-    its answer  `index`: the heartbeat's
-                `log_term`: how late the follower's event loop has been recently (us)
-
-Safety never depends on them. They choose a successor, and tell which bounded reads have no chance.
+The measurements travel in heartbeats and their answers (`heartbeat_codec`). Safety never depends on them.
+They choose a successor, and tell which bounded reads have no chance.
 """
 
 from __future__ import annotations
@@ -16,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable
 
+from raftstate.server.node.consensus.heartbeat_codec import Heartbeat, HeartbeatAnswer
 from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.reads import is_quorum_with
 from raftstate.server.raft.roles import Role
@@ -48,7 +42,7 @@ class RoundTrips:
         """Forget everything, because the leader has changed."""
         self._samples_ns: dict[int, deque[int]] = defaultdict(lambda: deque(maxlen=SAMPLES))
         self._due_ns: dict[int, int] = {}
-        self._echo_us: dict[int, int] = {}
+        self._echo_ns: dict[int, int] = {}
         self._told_ns = 0
 
     def note_tick(self, late_ns: int) -> None:
@@ -59,30 +53,39 @@ class RoundTrips:
         """Add this node's part to a message, if it is a heartbeat or the answer to one."""
         peer = message.to
         if message.type is MessageType.HEARTBEAT_RESP:
-            message.index = self._echo_us.pop(peer, 0)
-            message.log_term = max(self._late_ns) // 1_000 if message.index else 0
+            answer = HeartbeatAnswer(message)
+            answer.echo_ns = self._echo_ns.pop(peer, 0)
+            answer.late_ns = max(self._late_ns) if answer.echo_ns else 0
         elif message.type is MessageType.HEARTBEAT:
             now_ns = self._now_ns()
             if now_ns >= self._due_ns.get(peer, 0):
                 self._due_ns[peer] = now_ns + SAMPLE_NS
-                message.index = now_ns // 1_000
+                heartbeat = Heartbeat(message)
+                heartbeat.sent_ns = now_ns
                 heartbeats_ns = 0 if is_quorum_with(self._raft, peer) else self._to_quorum_ns()
-                message.log_term = (self._steady_ns(peer) + heartbeats_ns) // 1_000
+                heartbeat.confirmation_ns = self._steady_ns(peer) + heartbeats_ns
 
     def received(self, message: Message) -> None:
         """Learn from a heartbeat or the answer to one, after the core has handled it."""
-        if not message.index or message.term != self._raft.term:
+        if message.term != self._raft.term:
             return
         if message.type is MessageType.HEARTBEAT:
-            self._echo_us[message.from_] = message.index
-            self._told_ns = message.log_term * 1_000
+            heartbeat = Heartbeat(message)
+            if heartbeat.sent_ns:
+                self._echo_ns[message.from_] = heartbeat.sent_ns
+                self._told_ns = heartbeat.confirmation_ns
         elif message.type is MessageType.HEARTBEAT_RESP:
-            sample_ns = max(1, self._now_ns() - message.index * 1_000)
-            late_ns = message.log_term * 1_000 + max(self._late_ns)
-            is_distance = sample_ns > LATE_FACTOR * late_ns  # load can't explain it
-            is_short = sample_ns < max(NEAR_NS, self.to_ns(message.from_))
-            if is_distance or is_short:
-                self._samples_ns[message.from_].append(sample_ns)
+            answer = HeartbeatAnswer(message)
+            if answer.echo_ns:
+                self._take_sample(message.from_, answer)
+
+    def _take_sample(self, peer: int, answer: HeartbeatAnswer) -> None:
+        sample_ns = max(1, self._now_ns() - answer.echo_ns)
+        late_ns = answer.late_ns + max(self._late_ns)
+        is_distance = sample_ns > LATE_FACTOR * late_ns  # load can't explain it
+        is_short = sample_ns < max(NEAR_NS, self.to_ns(peer))
+        if is_distance or is_short:
+            self._samples_ns[peer].append(sample_ns)
 
     def to_ns(self, peer: int) -> int:
         """On a leader: return the round trip to a member; 0: unknown."""
