@@ -134,6 +134,7 @@ def test_a_directory_whose_state_says_that_it_was_replaced_does_not_start() -> N
         PeerAccess(leader.driver, own, Mock(), Mock())
 
 
+@pytest.mark.gate
 def test_a_replaced_node_s_question_does_not_confirm_a_deposed_leader() -> None:
     """The predecessor voted in a later term. The blank node doesn't know that, and follows the old leader."""
     cluster = MemberCluster(3, 1)
@@ -169,6 +170,7 @@ def test_a_replaced_node_s_question_does_not_confirm_a_deposed_leader() -> None:
     assert MessageType.READ_INDEX_RESP not in sent
 
 
+@pytest.mark.gate
 def test_a_new_incarnation_counts_only_when_the_core_knows_of_the_replacement() -> None:
     """A rebuilt state may be ahead of the core, which still takes the predecessor for a voter."""
     cluster = MemberCluster(5, 7, log_margin=1)
