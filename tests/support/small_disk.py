@@ -45,7 +45,9 @@ class SmallDisk:
                 try:
                     os.posix_fallocate(file.fileno(), 0, taken + wanted)
                 except OSError:
-                    wanted -= 4096
+                    # Others may have taken space meanwhile.
+                    got = self._ballast.stat().st_blocks * 512 - taken
+                    wanted = min(wanted - 4096, got + self.free_bytes())
                 else:
                     return
 

@@ -118,11 +118,6 @@ class Inside:
 
     def read(self, node: ObservedNode, committed: int) -> None:
         """A read is confirmed. `committed`: the last committed entry when the read began."""
-        if node.applier.full is not None and len(node.driver.applied.members) == 1:
-            # Its reads go on without the entries that no node could apply, and so nobody has seen.
-            committed = min(
-                committed, max(each.driver.applied_index for each in self._cluster.nodes.values())
-            )
         self._reads.confirmed(node.id, committed, node.machine.applied_index)
 
     def began(self, node: ObservedNode) -> None:

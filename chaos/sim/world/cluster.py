@@ -199,6 +199,7 @@ class SimNode:
         )
         self.events = ApplierEvents(
             damaged=lambda error: self.integrity.damaged(error),
+            is_logged=lambda index: index <= self.storage.last_index(),
             log_needed_from=lambda: 0 if self.log_is_held else self.driver.snapshots.log_needed_from(),
         )
         return StateApplier(

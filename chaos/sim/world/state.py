@@ -69,8 +69,10 @@ class SimState:
     def write(self, budget: object = None) -> Iterator[BufferedTables]:
         node = self._node
         with self.tables.write() as tables:
+            tables.in_memory = False
             yield tables
-            if node.state_is_full or (node.disk_is_full and node.cluster.random.random() < 0.7):
+            lacks_room = not tables.in_memory and node.disk_is_full
+            if node.state_is_full or (lacks_room and node.cluster.random.random() < 0.7):
                 raise _full()
 
     @contextmanager

@@ -178,6 +178,7 @@ class Node(DriverPart):
                 damaged=lambda error: self.integrity.damaged(error),
                 needs_before=lambda revision: self.service.watch_hub.groups.needs_before(revision),
                 log_needed_from=self._log_needed_from,
+                is_logged=lambda index: index <= stores.log.last_index(),
                 may_cut=lambda: self._scrubber.may_cut_log(),
                 sleep_s=self._pacer.sleep_s,
             ),

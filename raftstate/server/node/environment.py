@@ -194,8 +194,6 @@ class StateSync(NamedTuple):
 class Applier(Protocol):
     """Applies committed entries, in order."""
 
-    full: str | None
-    """The disk's error, while it has no room for the state. None: there is room."""
     apply_time: ApplyTime
     """During a call of `done`: the share of its entries in their transaction's time."""
 

@@ -43,6 +43,7 @@ class RaftLog:
         "_applying_bytes",
         "_max_applying_bytes",
         "applied",
+        "applies_unstable",
         "applying",
         "applying_paused",
         "committed",
@@ -61,6 +62,10 @@ class RaftLog:
         self.readable_to = NO_LIMIT
         """No entry after this index is handed out to be applied. The application sets it while the storage
         can't read the next entry.
+        """
+        self.applies_unstable = False
+        """Whether committed entries are handed out before they are durable here. They are durable on a
+        quorum. The application must not make its state durable beyond its own log.
         """
         self._max_applying_bytes = max_applying_bytes
         self._applying_bytes = 0
@@ -383,5 +388,6 @@ class RaftLog:
             self.applying_paused = self._applying_bytes >= self._max_applying_bytes
 
     def _max_appliable(self, allow_unstable: bool) -> int:
+        allow_unstable = allow_unstable or self.applies_unstable
         stable = self.committed if allow_unstable else min(self.committed, self.unstable.offset - 1)
         return min(stable, self.readable_to)

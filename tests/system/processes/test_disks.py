@@ -138,6 +138,8 @@ async def test_a_disk_filled_by_other_programs_stops_no_node_and_loses_no_write(
             assert isinstance(refusal, ResourceExhaustedError | IndefiniteError), refusal
             pair = await client.get("load/0/000000", consistency="local")
             assert pair is not None
+            assert await client.get("load/0/000000", timeout=60) == pair
+            assert await missing(client, stored) == []
             disk.free()
             await until_taken(client, "again")
             before = load.total

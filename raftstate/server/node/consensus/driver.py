@@ -80,8 +80,6 @@ class Driver:
         self.history_retention_ns = history_retention_ns
         """The age from which a revision's history may be deleted; 0: never."""
         self.raw = raw
-        self.seen_elsewhere_index = raw.raft.raft_log.last_index()
-        """The last entry that an earlier run or a former member may have shown to a client."""
         self.machine = machine
         self.world = world
         self._clock = world.clock
@@ -256,10 +254,6 @@ class Driver:
             done(self._refusal())
             return
         index = self.raw.read_index_if_alone()
-        is_alone = len(self.applied.members) == len(self.raw.raft.tracker.progress) == 1
-        if index is not None and is_alone and self.world.applier.full is not None:
-            # Nobody has seen later entries, so reads need not wait while a full disk keeps them unapplied.
-            index = min(index, self.seen_elsewhere_index)
         if index is not None and index <= self.applied_index:
             done(self._clock.boot_ns())
             return

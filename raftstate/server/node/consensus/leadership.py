@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from raftstate._util.logs import get_logger
 from raftstate.server.node.consensus.disk_meter import WRITE_NS_PER_BYTE
 from raftstate.server.node.consensus.round_trips import NEAR_NS
+from raftstate.server.node.consensus.write_gate import Writes
 from raftstate.server.node.peers.messages import TransferLeader
 from raftstate.server.raft.progress import ProgressState
 from raftstate.server.raft.quorum import VoteResult
@@ -152,7 +153,8 @@ class Leadership:
 
         Returns whether it still leads. False: it stepped down, because nobody took leadership for too long.
         """
-        if len(self._driver.applied.conf_state.voters) <= 1:
+        if len(self._driver.applied.conf_state.voters) <= 1 or self._stays_for_reads():
+            self._outrun_since_ns = None
             return True
         faster, now_ns = self._faster_voters(), self._clock.monotonic_ns()
         if not faster:
@@ -198,6 +200,25 @@ class Leadership:
         )
         self._driver.guard(self._raw.step_down)
         return False
+
+    @property
+    def applies_unstable(self) -> bool:
+        """Whether to apply committed entries for which this leader's own log has no room. Clients read at the
+        leader, and it must show what its followers may have shown.
+        """
+        return self._raw.raft.state is Role.LEADER and self._stays_for_reads() and self._log_stalled_ns() > 0
+
+    def _stays_for_reads(self) -> bool:
+        """Whether this leader has no room, and an election might not end before there is room again.
+
+        Confirming reads takes no write, but an election takes one on a majority. On a full disk, a vote waits
+        behind entries that don't fit. Only a log that is all committed shows that a majority has none.
+        """
+        driver, raft_log = self._driver, self._raw.raft.raft_log
+        if driver.requests.gate.writes is not Writes.NONE or not driver.health.may_lead_as_last_resort:
+            return False
+        voters = driver.pace.answering().intersection(driver.applied.conf_state.voters)
+        return raft_log.committed < raft_log.last_index() or not any(map(driver.pace.may_lead, voters))
 
     def transfer(self, target: int, *, knows_users: bool = True) -> None:
         """Hand leadership over, or ask the leader to do so. `target`: NONE lets the leader choose.

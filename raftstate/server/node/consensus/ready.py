@@ -265,7 +265,6 @@ class ReadyWork:
 
     def _membership_changed(self) -> None:
         driver = self._driver
-        driver.seen_elsewhere_index = self._raw.raft.raft_log.last_index()
         before, self._at_last_member_change = self._at_last_member_change, driver.applied
         log.info("members", members=[f"{m.name}{' (learner)' * m.learner}" for m in driver.applied.members])
         driver.snapshots.own.membership_changed(driver.applied_index)

@@ -70,6 +70,7 @@ class Ticker:
         driver.pace.judge()
         driver.pending_vote.hold_timer()
         self._raw.raft.may_campaign = driver.leadership.may_campaign
+        self._raw.raft.raft_log.applies_unstable = driver.leadership.applies_unstable
         driver.guard(self._raw.tick)
         if self._raw.raft.election_elapsed >= self._raw.raft.randomized_election_ticks:
             # The core keeps a silent leader if this node may not stand for election, as a learner.

@@ -5,8 +5,13 @@ slower, because it would compete with the loop for the interpreter at each call 
 a transaction is long, if pages are cold (`storage.waits`), or if the disk is slow. All other users of the
 state take turns with these transactions: see `state_queue`.
 
-If the disk has no room for a transaction, its entries are kept and applied again later. No answer has left by
-then, and reads go on.
+**Applying never waits for somebody to free disk space**, because linearizable reads wait for applying. If a
+transaction finds no room, a checkpoint may free pages for it. If none can, entries are applied in memory,
+until a checkpoint has succeeded. A leader takes no new writes meanwhile (`disk_space`).
+
+Reads stay linearizable, because they make no exception for a full disk: each waits for its read index, and
+sees the rows in memory like all buffered rows. A crash loses no write, because an entry is applied only when
+it is durable in the logs of a majority, and a log keeps all entries after the last checkpoint.
 """
 
 from __future__ import annotations
@@ -24,12 +29,13 @@ from raftstate.errors import DataLossError, RaftstateError
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.types import BatchResult, EntryResult, LongApply
 from raftstate.server.node.environment import LAZY_S, ApplyTime, Clock, Done, StateSync, Thread, Timer
-from raftstate.server.node.files.checkpoints import FULL_RETRY_S, Checkpoints
+from raftstate.server.node.files.checkpoints import FULL_RETRY_S, WAIT_BYTES, Checkpoints
 from raftstate.server.node.files.log_compaction import LogCompaction
 from raftstate.server.node.files.state_queue import StateQueue
 from raftstate.server.node.files.sweep import Sweep
 from raftstate.server.raft.storage import payload_bytes
 from raftstate.server.raft.types import ConfState, Entry
+from raftstate.server.storage.files import is_full
 from raftstate.server.storage.log.writer import LogWriter
 from raftstate.server.storage.state.state import StateStore
 from raftstate.server.storage.waits import ColdError, WaitBudget
@@ -42,6 +48,9 @@ turns, and would otherwise wait for a transaction in each of them."""
 KEYS_ON_LOOP_MAX = 2_000
 """The most keys that ranges and revoked leases may cover in a transaction on the event loop. Four operations
 of client transactions count as one key. This takes about 20 ms. A longer transaction runs on a thread."""
+IN_MEMORY_BYTES_MAX = WAIT_BYTES
+"""The limit for applying in memory, in dirtied bytes. A start may have to replay this much. A follower whose
+log still has room would otherwise fill its memory; beyond the limit, it sends its clients away (`pace`)."""
 
 
 class _Batch(msgspec.Struct, frozen=True):
@@ -75,6 +84,9 @@ class ApplierEvents:
     sweep deletes nothing for the moment."""
     log_needed_from: Callable[[], int | None] = lambda: None
     """Returns the index up to which the log may be cut at most. None: there is no such limit."""
+    is_logged: Callable[[int], bool] = lambda _: True
+    """Returns whether this node's log has an applied entry. No checkpoint may be ahead of the log, but
+    applying may be: see `Leadership.applies_unstable`."""
     may_cut: Callable[[], bool] = lambda: True
     """Returns whether the log may be cut now. Not asked while disk space is short."""
     sleep_s: Callable[[float], float] = lambda _: 0.0
@@ -135,6 +147,8 @@ class StateApplier:
             checkpoint_thread,
             finished=self._checkpointed,
             damaged=self._stall,
+            no_room=self._go_on_in_memory,
+            is_logged=lambda index: self._events.is_logged(index),
             is_cold=self._budget.is_cold,
             on_halt=self._fail,
         )
@@ -143,7 +157,7 @@ class StateApplier:
             state,
             clock,
             self._queue,
-            may_write=self._may_write,
+            may_write=lambda: self._memory_limit_bytes is None and self._may_write(),
             is_disk_slow=self.checkpoints.is_slow,
             needs_before=lambda revision: self._events.needs_before(revision),
             sleep_s=lambda step_s: self._events.sleep_s(step_s),
@@ -164,6 +178,8 @@ class StateApplier:
         self.full: str | None = None
         """The disk's error, while it has no room for the state. None: there is room."""
         self._waits_for_room = False
+        self._memory_limit_bytes: int | None = None
+        """While entries are applied in memory: the state's `dirtied_bytes` at which that pauses."""
         self._failed = False
         self.apply_time = ApplyTime(0, 0)
         """See `environment.Applier.apply_time`."""
@@ -228,6 +244,7 @@ class StateApplier:
             return
         try:
             with self._state.write(self._budget) as tables:
+                tables.in_memory = self._memory_limit_bytes is not None
                 results = self._machine.apply(
                     tables, transaction.entries, transaction.conf_states, keys_at_once_max=KEYS_ON_LOOP_MAX
                 )
@@ -246,6 +263,7 @@ class StateApplier:
                 # This undoes the attempt on the loop. With many leases, that takes long, too.
                 self._reload_machine()
             with self._state.write(self._budget) as tables:
+                tables.in_memory = self._memory_limit_bytes is not None
                 return self._machine.apply(tables, transaction.entries, transaction.conf_states)
 
         self._queue.end_on_thread(apply, lambda result: self._finish(transaction, began_ns, result))
@@ -257,7 +275,11 @@ class StateApplier:
 
     def _may_write(self) -> bool:
         """Return whether a transaction may begin now. If not, `_resume` is called when that changes."""
-        return not self.is_stalled and not self._waits_for_room and self.checkpoints.may_write()
+        if self.is_stalled or self._waits_for_room:
+            return False
+        if self._memory_limit_bytes is not None:
+            return self._state.dirtied_bytes <= self._memory_limit_bytes
+        return self.checkpoints.may_write()
 
     def _resume(self) -> None:
         self.apply_now()
@@ -322,6 +344,7 @@ class StateApplier:
         self._queue.put(job)
 
     def _checkpointed(self) -> None:
+        self._return_to_disk()
         self.log.cut()
         self._resume()
 
@@ -353,6 +376,7 @@ class StateApplier:
             if catch_up is None:
                 self.log.restart(self._machine.applied_index)
             self.is_stalled = False
+            self._return_to_disk()
             self.checkpoints.restart()
             done(None)
             self._notify()
@@ -395,14 +419,31 @@ class StateApplier:
         except RaftstateError as load_error:
             self._fail(load_error)
             return
-        if self.full is None:
-            log.error("no room to apply", reason=str(error))
-        self.full = str(error)
+        self._note_full(error)
         self._waits_for_room = True
         self._clock.call_later(FULL_RETRY_S, self._try_again)
         # Pages freed within the file can be used only after a checkpoint is finished.
         if self._state.dirtied_bytes:
             self.checkpoints.take()
+        elif self._waiting and is_full(error):
+            self._go_on_in_memory(error)
+
+    def _go_on_in_memory(self, error: BaseException) -> None:
+        """This is the last resort, because the next checkpoint then needs pages before it frees any."""
+        self._note_full(error)
+        if self._memory_limit_bytes is None:
+            self._memory_limit_bytes = self._state.dirtied_bytes + IN_MEMORY_BYTES_MAX
+            self.apply_now()
+
+    def _return_to_disk(self) -> None:
+        if self._memory_limit_bytes is not None:
+            self._memory_limit_bytes = None
+            self._clear_full()
+
+    def _note_full(self, error: BaseException) -> None:
+        if self.full is None:
+            log.error("no room to apply", reason=str(error))
+        self.full = str(error)
 
     def _try_again(self) -> None:
         self._waits_for_room = False
@@ -414,9 +455,10 @@ class StateApplier:
             self._clear_full()
 
     def _clear_full(self) -> None:
-        if self.full is not None:
+        needs_checkpoint = self._memory_limit_bytes is not None and self._state.dirtied_bytes
+        if self.full is not None and not needs_checkpoint:
             log.info("there is room again", node_applied=self._machine.applied_index)
-            self.full = None
+            self.full = self._memory_limit_bytes = None
 
     def _fail(self, error: BaseException) -> None:
         self._failed = True
@@ -430,6 +472,8 @@ class StateApplier:
         for thread in self._threads:
             await thread.end()
         if self._failed or self.is_stalled or self.checkpoints.is_under_way or not self._state.is_settled:
+            return False
+        if not self._events.is_logged(self._machine.applied_index):
             return False
         if self._state.dirtied_bytes:
             # This may block the event loop, because nobody waits for it any more.

@@ -7,16 +7,18 @@ beginning writes the buffered rows. That happens on the event loop only while th
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 
 from raftstate._util.histogram import Histogram
 from raftstate._util.logs import get_logger
 from raftstate._util.shortages import is_shortage
-from raftstate.errors import DataLossError, ResourceExhaustedError
+from raftstate.errors import DataLossError, ResourceExhaustedError, StorageError
 from raftstate.server.machine.machine import Machine
 from raftstate.server.node.environment import Clock, StateSync, Thread
 from raftstate.server.node.files.state_queue import Job, StateQueue
+from raftstate.server.storage.files import is_full
 from raftstate.server.storage.state.checkpoint import Checkpoint
 from raftstate.server.storage.state.state import StateStore
 
@@ -38,6 +40,14 @@ FULL_RETRY_S = 0.2
 """Delay before the next attempt when the disk had no room."""
 
 
+def log_behind_error() -> StorageError:
+    """Return the error for work that needs applied entries which are not in the log yet."""
+    return StorageError(
+        "the log has no room for the last entries: free or add space, and the node continues by itself",
+        detail={"errno": errno.ENOSPC},
+    )
+
+
 @dataclass(eq=False, repr=False)
 class Checkpoints:
     """Decides when a checkpoint is due, and takes one at a time. Use it within jobs of the queue.
@@ -47,6 +57,8 @@ class Checkpoints:
         thread: waits for the disk.
         finished: called after each checkpoint, in the same job.
         damaged: called if damage keeps a checkpoint from beginning.
+        no_room: called each time that a full disk holds a checkpoint up.
+        is_logged: see `ApplierEvents.is_logged`.
         is_cold: returns whether applying waits for pages.
         on_halt: called with an error after which the node can't go on.
     """
@@ -59,6 +71,8 @@ class Checkpoints:
     _: KW_ONLY
     finished: Callable[[], None]
     damaged: Callable[[DataLossError], None]
+    no_room: Callable[[BaseException], None]
+    is_logged: Callable[[int], bool]
     is_cold: Callable[[], bool]
     on_halt: Callable[[BaseException], None]
 
@@ -67,6 +81,8 @@ class Checkpoints:
         self._pending_switch: Job | None = None
         """The switch to another state. It waits for the checkpoint in progress, and no other one begins."""
         self._check_scheduled = False
+        self._is_postponed = False
+        """Whether the next attempt waits for the timer, because each one flushes all buffered rows."""
         self._commands = 0
         self._began_ns = self._durable_as_of_ns = self._applied_ns = self.clock.monotonic_ns()
         self._was_slow = False
@@ -101,7 +117,7 @@ class Checkpoints:
     def take_if_due(self) -> None:
         """Begin a checkpoint if one is due. If not, look again later, even if nothing more is applied."""
         dirtied_bytes = self.state.dirtied_bytes
-        if self.is_under_way or not dirtied_bytes:
+        if self.is_under_way or self._is_postponed or not dirtied_bytes:
             return
         if (
             self.clock.monotonic_ns() - self._began_ns >= CHECKPOINT_NS
@@ -114,7 +130,7 @@ class Checkpoints:
 
     def _check_later(self) -> None:
         def check() -> None:
-            self._check_scheduled = False
+            self._check_scheduled = self._is_postponed = False
             self.queue.put(self.take_if_due)
 
         if not self._check_scheduled:
@@ -126,6 +142,9 @@ class Checkpoints:
         stopping and will take the last one itself.
         """
         if self.is_under_way or self._pending_switch is not None or self.queue.is_closed:
+            return
+        if not self.is_logged(self.machine.applied_index):
+            self._handle_begin_error(log_behind_error())
             return
         self.is_under_way = True
         if self._was_slow or self.is_cold() or self.clock.monotonic_ns() - self._applied_ns > QUIET_NS:
@@ -157,7 +176,10 @@ class Checkpoints:
             # No reader slot is free, or the disk has no room for the buffered rows. The log keeps everything
             # until a later checkpoint.
             log.warning("checkpoint postponed", reason=str(error))
+            self._is_postponed = True
             self._check_later()
+            if is_full(error):
+                self.no_room(error)
         elif isinstance(error, DataLossError):
             self.damaged(error)
         else:
@@ -200,6 +222,8 @@ class Checkpoints:
             return
         log.warning("checkpoint waits for room", reason=str(error))
         self.clock.call_later(FULL_RETRY_S, lambda: self.queue.put(lambda: self._sync(checkpoint)))
+        if is_full(error):
+            self.no_room(error)
 
     def end(self, switch: Job) -> None:
         """Begin no more checkpoints of this state. Put `switch` into the queue when none is in progress."""

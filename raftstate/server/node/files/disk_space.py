@@ -11,6 +11,19 @@
 The room is the free space of the file system, plus free pages within the files. An entry takes pages in both
 the log's file and the state's, and each can use only its own. So the file with fewer free pages counts.
 
+Reads go on because nothing that they wait for needs new disk space. If the disk fills at a write of
+
+    the state (applying, flush, checkpoint)   entries are applied in memory (`applier`)
+    entries in the log                        they wait; a read index only covers what a majority has stored
+    a vote, a leader's first entry            it uses space that the log has allocated ahead
+    the sweep, a cut of the log, a snapshot,  it waits or fails, and no read depends on it
+      a copy of the state, the members' file
+    the switch to a copy of the state         the node starts again, and replays its log in memory
+
+A vote can't overtake entries that wait, so a leader stays while a majority may have such entries. It then
+also applies committed entries that only its followers could store (`leadership`). A follower that could not
+store them falls behind, and sends its clients away (`pace`).
+
 Limits are lifted automatically. Each ends only when there is clearly more room than where it began,
 so that the node does not switch back and forth.
 
@@ -274,6 +287,18 @@ class DiskWatch(DriverPart):
     def check_disk_space(self) -> None:
         """See `DriverPart.check_disk_space`."""
         self._measure_now()
+
+    def ticked(self) -> None:
+        """See `DriverPart.ticked`. A write without room must be known before it looks like a slow disk."""
+        known = self.measured
+        is_known = known is None or known.log_full or known.state_full
+        if not is_known and (self.log_writer.full or self.applier.full):
+            self._measure_now()
+
+    def leader_changed(self, leader: int) -> None:
+        """See `DriverPart.leader_changed`. Reads wait for a new leader's first entry, so a write that can't
+        fit must not join it. The gate measures before it takes the next one."""
+        self.driver.requests.gate.left_bytes = 0
 
     def _measure_now(self) -> Measured | None:
         """Measure on the event loop, because the result is needed at once."""

@@ -26,9 +26,10 @@ from raftstate.errors import ClosedError, DataLossError, FailedPreconditionError
 from raftstate.server.machine.machine import Machine
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.files.applier import StateApplier
+from raftstate.server.node.files.checkpoints import log_behind_error
 from raftstate.server.node.snapshots.build import ADOPT_S, adopt
 from raftstate.server.raft.conf_change import decode_conf_change
-from raftstate.server.raft.errors import Compacted
+from raftstate.server.raft.errors import Compacted, Unavailable
 from raftstate.server.raft.membership import ConfChangeError, next_conf_state
 from raftstate.server.raft.types import ConfState, Entry, EntryType
 from raftstate.server.storage.directory import raise_format
@@ -117,6 +118,8 @@ class Replay:
                 yield self._log.stored(first, to_index + 1, bytes_max)
             except Compacted as error:
                 raise FailedPreconditionError(f"entry {first} is needed, and cut from the log") from error
+            except Unavailable as error:
+                raise log_behind_error() from error
 
     def _apply(self, entries: list[Entry]) -> None:
         conf_states: dict[int, ConfState] = {}
@@ -245,6 +248,8 @@ class StateRebuilder:
                 "a newer copy is needed"
             )
         await self._wait_until_applied(meta.index)
+        if meta.index > self.log_store.last_index():
+            raise log_behind_error()
         term = self.log_store.term(meta.index)
         if term != meta.term:
             raise DataLossError(

@@ -53,8 +53,8 @@ def open_environment(path: Path, map_bytes: int, *, create: bool = False) -> lmd
     return open_lmdb(path, map_size=map_bytes, create=create, mode=FOLDER_MODE, lib_version=LMDB_VERSION)
 
 
-def allocate(path: Path, size_bytes: int) -> bool:
-    """Give the data file disk space for its first `size_bytes`. Return False during a shortage.
+def allocate(path: Path, start: int, end: int) -> bool:
+    """Give the data file disk space between two offsets. Return False during a shortage.
 
     Raises OSError.
     """
@@ -62,7 +62,7 @@ def allocate(path: Path, size_bytes: int) -> bool:
         return True  # it has no such call
     try:
         with open(path / DATA_FILE, "r+b", buffering=0) as file:
-            os.posix_fallocate(file.fileno(), 0, size_bytes)
+            os.posix_fallocate(file.fileno(), start, end - start)
     except OSError as error:
         if error.errno not in SHORTAGES:
             raise

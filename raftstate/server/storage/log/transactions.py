@@ -33,9 +33,10 @@ from raftstate.server.storage.log.unverified import UnverifiedPart
 from raftstate.server.storage.space import Space, environment_space, pages_bytes
 
 BULK_BYTES = 16 << 10
-"""Smaller writes are made as long as there is any room: a vote, a leader's first entry, a deletion."""
+"""Smaller writes are made while the file has room for them, even on a full disk."""
 AHEAD_BYTES = 128 << 10
-"""While there is room, the file gets disk space this far ahead, for small writes on a full disk."""
+"""While there is room, the file gets disk space this far ahead, for small writes on a full disk. Half of it
+is kept for tree pages and elections."""
 BULK_MARGIN_BYTES = 1 << 20
 """Additional free space for larger writes: for tree pages, and for what others write at the same moment."""
 
@@ -165,8 +166,8 @@ class LogTransactions:
     # -- writing: the log thread
 
     def require_room(self, entries: Sequence[Entry]) -> None:
-        """Refuse a large write if the disk may only have room for a part of it. For small ones, which a node
-        must make even to start on a full disk, allocate room in advance.
+        """Allocate room for a write, so that no other program can take it. Refuse the write if only a part
+        may fit. A vote and a leader's first entry are always tried, because reads need them.
 
         LMDB reports such a partial write as EIO, like a failed sync. The log would then have to be copied,
         for which there is no room, and the node could serve nothing until there is. A refused write is simply
@@ -178,20 +179,25 @@ class LogTransactions:
         Raises:
             StorageError: there may not be enough room (`files.is_full`).
         """
-        wanted_bytes = payload_bytes(entries)
+        size_bytes = payload_bytes(entries)
         with disk_errors("writing the log", self._path):
-            if wanted_bytes < BULK_BYTES:
-                self._allocate_ahead()
-                return
-            system = os.fstatvfs(self._data_file)
-            if system.f_bavail * system.f_frsize < 2 * wanted_bytes + BULK_MARGIN_BYTES:
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            if size_bytes >= BULK_BYTES:
+                self._require_free(size_bytes)
+            end = (self._environment.info()["last_pgno"] + 1) * self._page_bytes + 2 * size_bytes
+            if self._allocated_bytes < end + AHEAD_BYTES:
+                self._allocate(end + 2 * AHEAD_BYTES)
+            if size_bytes and not self._allocate(end + AHEAD_BYTES // 2):
+                self._require_free(size_bytes)
 
-    def _allocate_ahead(self) -> None:
-        used_bytes = (self._environment.info()["last_pgno"] + 1) * self._page_bytes
-        wanted_bytes = used_bytes + 2 * AHEAD_BYTES
-        if self._allocated_bytes < used_bytes + AHEAD_BYTES and allocate(self._path, wanted_bytes):
-            self._allocated_bytes = wanted_bytes
+    def _require_free(self, size_bytes: int) -> None:
+        system = os.fstatvfs(self._data_file)
+        if system.f_bavail * system.f_frsize < 2 * size_bytes + BULK_MARGIN_BYTES:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def _allocate(self, end: int) -> bool:
+        if self._allocated_bytes < end and allocate(self._path, self._allocated_bytes, end):
+            self._allocated_bytes = end
+        return self._allocated_bytes >= end
 
     def write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> LogWrite:
         """Append entries and save the hard state in one transaction, which is durable when this returns.
@@ -389,7 +395,7 @@ class LogTransactions:
             old.close()
         os.close(old_file)
         self._main = self._environment.open_db()
-        self._meta = copy.meta
+        self._meta, self._allocated_bytes = copy.meta, 0
         return LogWrite((), self._hard_state, copy.meta, in_new_files=True)
 
     def _require_no_failure(self) -> None:

@@ -38,7 +38,7 @@ Writable = TypeVar("Writable", bound=WriteTables)
 class Buffer:
     """The rows of one table that differ from the stored ones."""
 
-    __slots__ = ("added", "keys", "removed", "rows", "size_bytes")
+    __slots__ = ("added", "is_mixed", "keys", "removed", "rows", "size_bytes")
 
     def __init__(self) -> None:
         self.rows: dict[bytes, bytes | None] = {}
@@ -51,11 +51,13 @@ class Buffer:
         """The keys whose stored row is deleted, in order."""
         self.size_bytes = 0
         """About the size of the rows."""
+        self.is_mixed = False
+        """Whether it has taken a kind of write that its table usually stores at once: see `APPENDED`."""
 
     def copy(self) -> Buffer:
         """Return a buffer with the same rows."""
         copy = Buffer()
-        copy.rows, copy.size_bytes = self.rows.copy(), self.size_bytes
+        copy.rows, copy.size_bytes, copy.is_mixed = self.rows.copy(), self.size_bytes, self.is_mixed
         copy.keys, copy.added, copy.removed = self.keys.copy(), self.added.copy(), self.removed.copy()
         return copy
 
@@ -188,11 +190,14 @@ class BufferedWrites(BufferedReads[Writable]):
     and drop this.
     """
 
-    __slots__ = ("_copied", "_known", "_rows_max")
+    __slots__ = ("_copied", "_known", "_rows_max", "in_memory")
 
     def __init__(self, stored: Writable, buffers: Buffers, rows_max: int = ROWS_MAX) -> None:
         super().__init__(stored, dict(buffers))
         self._rows_max = rows_max
+        self.in_memory = False
+        """Set this before the first write to buffer all rows, of any number and kind. The commit then needs
+        no disk space."""
         self._copied: set[Table] = set()
         """The tables whose buffers nobody else sees."""
         self._known: dict[Table, dict[bytes, bool]] = defaultdict(dict)
@@ -223,7 +228,7 @@ class BufferedWrites(BufferedReads[Writable]):
         buffer = self._buffer_for(table, len(rows), size_bytes, append=append)
         if buffer is None:
             self._stored.put_many(table, rows, append=append)
-        elif append:
+        elif append and not buffer.is_mixed:
             buffer.append(rows, size_bytes)
         else:
             buffer.put(self._stored, table, rows, self._known[table])
@@ -260,12 +265,13 @@ class BufferedWrites(BufferedReads[Writable]):
         is_wrong_kind = append != (
             table is APPENDED
         )  # only that table's buffer takes appends, and only those
-        if is_full or is_wrong_kind:
+        if (is_full or is_wrong_kind) and not self.in_memory:
             self._flush(table)
             return None
         if table not in self._copied:
             self._copied.add(table)
             buffer = buffer.copy()
+        buffer.is_mixed |= is_wrong_kind
         self._buffers[table] = buffer
         return buffer
 
@@ -281,7 +287,7 @@ class BufferedWrites(BufferedReads[Writable]):
             buffered = buffer.rows
             self._stored.delete_many(table, buffer.removed)
             rows = [(key, row) for key in buffer.keys if (row := buffered[key]) is not None]
-            self._stored.put_many(table, rows, append=table is APPENDED)
+            self._stored.put_many(table, rows, append=table is APPENDED and not buffer.is_mixed)
 
     def freeze(self) -> Buffers:
         """Return the buffers, for readers and later transactions. They will not change any more."""

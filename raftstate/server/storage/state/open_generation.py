@@ -195,7 +195,8 @@ class WriteTransaction(BufferedWrites[WritableRows]):
             rows = 1 if table is APPENDED else rows
             pages, page_bytes = self._stored.pages_for(table, rows, buffer.size_bytes)
             flush_bytes += pages * page_bytes
-        if buffers and (flush_bytes > FLUSH_BYTES_MAX or not self._target._has_room(written_bytes)):
+        is_too_much = flush_bytes > FLUSH_BYTES_MAX or not self._target._has_room(written_bytes)
+        if buffers and is_too_much and not self.in_memory:
             self.flush()
             return BufferVersion({}, 0), self._stored.dirtied_bytes()
         return BufferVersion(buffers, flush_bytes), written_bytes

@@ -122,17 +122,6 @@ def test_a_sole_voter_confirms_a_read_at_once_unless_committed_entries_wait() ->
     assert Reader(node.tables).get(b"a") is not None
 
 
-def test_a_sole_member_reads_while_a_full_disk_keeps_an_unanswered_write_unapplied() -> None:
-    cluster = SimCluster(1, 3)
-    node = cluster.elect()
-    acknowledged(cluster, node.id, "x", "1")
-    node.state_is_full = True
-    written = cluster.put(node.id, "a")
-    cluster.run_for(0.5)
-    assert (written, node.driver.committed_index > node.driver.applied_index) == ([], True)
-    assert cluster.read(node.id) == [node.driver.world.clock.boot_ns()]
-
-
 @pytest.mark.case(70)
 def test_an_answer_to_a_request_from_before_a_restart_confirms_no_read() -> None:
     cluster = SimCluster(3, 1)

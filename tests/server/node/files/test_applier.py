@@ -211,7 +211,7 @@ async def test_entries_that_meet_a_full_disk_are_applied_and_answered_once_when_
     disk.full = False
     results = [*await first, *await second]
     assert [(result.index, result.revision) for result in results] == [(2, 3), (3, 4)]
-    assert rig.applier.full is None
+    await until_async(lambda: rig.applier.full is None)  # after a checkpoint
     with rig.state.read() as tables:
         pair = Reader(tables).get(b"a")
         assert pair is not None
@@ -275,6 +275,25 @@ async def test_a_checkpoint_without_room_for_the_buffered_rows_begins_later(
     disk.full = False
     await until_durable(rig, 1)
     assert rig.halts == []
+
+
+async def test_applying_in_memory_ends_at_its_limit_and_goes_on_after_a_checkpoint(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(applier_module, "IN_MEMORY_BYTES_MAX", 100_000)
+    disk = FullDisk(rig, monkeypatch)
+    monkeypatch.setattr(rig.state._opened, "_commit", disk._commit)  # only the checkpoint's file has no room
+    rig.applier.checkpoints.take()
+    await until_async(lambda: rig.applier.full)
+    size_bytes = rig.state.size_bytes()
+    await rig.apply(rig.entry(rig.puts(["a"], bytes(300_000))))
+    second = asyncio.ensure_future(rig.apply(rig.entry(rig.puts(["b"], b"1"))))
+    await until_async(lambda: rig.log.last_index() == 2)
+    await disk.until_refused(disk.refused + 3)
+    assert (state_of(rig), rig.state.size_bytes()) == ((1, 1, 1), size_bytes)
+    disk.full = False
+    await second
+    assert (state_of(rig), rig.applier.full) == ((2, 2, 2), None)
 
 
 async def test_damage_that_a_checkpoint_meets_is_repaired_like_any_other(

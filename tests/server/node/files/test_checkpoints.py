@@ -54,6 +54,8 @@ class CheckpointRig:
             self.disk,
             finished=lambda: None,
             damaged=self.halts.append,
+            no_room=lambda error: pytest.fail(str(error)),
+            is_logged=lambda _index: True,
             is_cold=lambda: False,
             on_halt=self.halts.append,
         )

@@ -129,6 +129,20 @@ async def test_many_writes_between_two_regular_checks_start_a_check_of_the_disk(
     assert 18 * MB < node.free_bytes < 22 * MB
 
 
+async def test_a_write_without_room_and_a_new_leader_start_a_check_of_the_disk(
+    node: Watched, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("POLL_S", "POLL_NEAR_S"):
+        monkeypatch.setattr(disk_space, name, 1_000)
+    node.watch.start()
+    node.applier.full = "the disk is full"
+    node.watch.ticked()
+    assert node.writes is Writes.NONE
+    node.applier.full = None
+    node.watch.leader_changed(1)
+    assert node.driver.requests.gate.is_open
+
+
 async def test_the_reserve_is_made_while_there_is_room_and_made_again_after_its_use(node: Watched) -> None:
     node.watch.start()
     assert node.reserve.held

@@ -87,10 +87,11 @@ def test_old_and_new_readers_see_their_commit_through_aborts_and_flushes(
         for index in range(1, 150):
             changed = copy_model(model)
             with suppress(InterruptedError), state.write() as tables:
-                tables._rows_max = rows_max
+                tables._rows_max, tables.in_memory = rows_max, index % 20 > 9
                 for _ in range(random.randint(1, 4)):
                     change(tables, changed, random)
                 compare(tables, changed, random)
+                assert not (tables.in_memory and tables._stored.dirtied_bytes())
                 if random.random() < 0.2:
                     raise InterruptedError
                 model = changed

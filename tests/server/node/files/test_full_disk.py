@@ -1,0 +1,190 @@
+"""Reads go on, at whichever write the disks of a simulated cluster fill.
+
+tests/server/app/test_full_disk.py does the same with real nodes, and with a real disk.
+"""
+
+from __future__ import annotations
+
+from itertools import count
+
+import pytest
+
+from chaos.sim.world.cluster import SimCluster, SimNode, was_applied
+from chaos.sim.world.log_disk import LogDisk
+from raftstate.server.machine.rows.tables import Table
+from raftstate.server.node.consensus.write_gate import UNLIMITED, Writes
+from raftstate.server.node.files.disk_space import POLL_S
+
+
+class FillingNode(SimNode):
+    """Counts its writes: each one asks whether the disk is full."""
+
+    uses_space_ahead = False
+    later_writes = 0
+    """How many writes it still takes after the first disk is full."""
+
+    @property
+    def disk_is_full(self):
+        cluster = self.cluster
+        if self not in cluster.filling or self.uses_space_ahead:
+            return False
+        if cluster.writes_left < 0 and self.later_writes > 0:
+            self.later_writes -= 1
+            return False
+        cluster.writes_left -= 1
+        if cluster.writes_left == -1:
+            for node in cluster.filling:
+                cluster.time.call_later(POLL_S, node.measure)
+        if cluster.writes_left < 0:
+            cluster.time.call_later(cluster.timing.heartbeat_ms / 1e3, self.measure)
+        return cluster.writes_left < 0
+
+    @disk_is_full.setter
+    def disk_is_full(self, is_full):
+        assert not is_full
+
+    @property
+    def state_is_full(self):
+        return self in self.cluster.filling and self.cluster.writes_left < 0 and not self.tables.in_memory
+
+    @state_is_full.setter
+    def state_is_full(self, is_full):
+        assert not is_full
+
+    def measure(self):
+        """Stands for `DiskWatch`."""
+        is_full = self in self.cluster.filling
+        self.driver.requests.gate.set(Writes.NONE if is_full else Writes.ALL, "no room", UNLIMITED)
+        if is_full:
+            self.driver.health.limit("room", "none", may_lead=len(self.cluster.ids) == 1, as_last_resort=True)
+        else:
+            self.driver.health.lift("room")
+
+    def keys(self):
+        return {key.decode() for key, _ in self.tables.scan(Table.INDEX)}
+
+
+class Filling(SimCluster):
+    def __init__(self, size, seed):
+        self.filling, self.writes_left = [], 0
+        self.puts, self.seen = {}, set()
+        super().__init__(size, seed, log_margin=1)
+
+    def make_node(self, node_id):
+        return FillingNode(self, node_id)
+
+    def read_everywhere(self):
+        """Return the nodes that answer. Each must show all keys that were acknowledged or read before."""
+        self.seen |= {key for key, outcomes in self.puts.items() if was_applied(outcomes)}
+        found = {}
+        for node in self.nodes.values():
+
+            def done(outcome, node=node):
+                found[node] = node.keys() if isinstance(outcome, int) else None
+
+            node.driver.read(1_000_000_000, done)
+        self.run_until(lambda: len(found) == len(self.nodes))
+        answers = {node: keys for node, keys in found.items() if keys is not None}
+        assert all(keys >= self.seen for keys in answers.values())
+        self.seen.update(*answers.values())
+        return set(answers)
+
+
+@pytest.fixture(autouse=True)
+def space_ahead(monkeypatch):
+    """Like a real log, take votes and empty entries on a full disk, unless they wait behind other entries."""
+    sync = LogDisk._sync
+
+    def sync_with_space_ahead(disk):
+        node = disk._node
+        has_data = any(entry.data for entry in node.driver.raw.raft.raft_log.unstable.entries)
+        if has_data and node.disk_is_full:
+            node.cluster.time.call_later(0.2, disk._sync)
+        elif not has_data and not disk._under_way[0].is_append and node.disk_is_full:
+            disk._end(may_write=False)  # a cut of the log holds nothing up
+        else:
+            node.uses_space_ahead = True
+            sync(disk)
+
+    end = LogDisk._end
+
+    def end_write(disk, *, may_write):
+        disk._node.uses_space_ahead = False
+        end(disk, may_write=may_write)
+
+    monkeypatch.setattr(LogDisk, "_sync", sync_with_space_ahead)
+    monkeypatch.setattr(LogDisk, "_end", end_write)
+
+
+def survive(size, full, seed, write, full_s):
+    """Fill the disks at their nth write. Return whether there was such a write. `full`: 0 is the leader."""
+    cluster = Filling(size, seed)
+    leader = cluster.elect()
+    cluster.run_for(0.4)
+    nodes = sorted(cluster.nodes.values(), key=lambda node: node is not leader)
+    cluster.filling, cluster.writes_left = [nodes[each] for each in full], write
+    for node in nodes[1:]:
+        node.later_writes = seed % 2
+    for key in "abc":
+        cluster.puts[key] = cluster.put(leader.id, key, timeout_s=60)
+        cluster.run_for(0.003)
+    for pause_s in (0, 1.2, full_s):
+        cluster.run_for(pause_s)
+        answering = cluster.read_everywhere()
+        committed = max(node.driver.committed_index for node in nodes)
+        assert answering >= {node for node in nodes if node.storage.last_index() >= committed}, write
+        assert len(answering) > size // 2, write
+        assert cluster.leader() in answering, write  # clients ask the leader
+        assert all(node.state.durable_applied_index <= node.storage.last_index() for node in nodes)
+    cluster.filling = []
+    for node in nodes:
+        node.measure()
+    if write % 2:
+        cluster.crash(leader.id)
+        leader.start()
+    cluster.run_for(0.5)
+    last = cluster.puts["last"] = cluster.put(cluster.elect().id, "last")
+    cluster.run_until(lambda: last and not any(node.applier.full for node in nodes))
+    assert was_applied(last)
+    assert cluster.read_everywhere() == set(nodes)
+    assert not any(node.failures for node in nodes)
+    return cluster.writes_left < 0
+
+
+@pytest.mark.parametrize(
+    ("size", "full"),
+    [
+        pytest.param(1, [0], id="alone"),
+        pytest.param(3, [0, 1, 2], id="all"),
+        pytest.param(3, [0], id="leader", marks=pytest.mark.slow),
+        pytest.param(3, [1], id="follower", marks=pytest.mark.slow),
+        pytest.param(3, [0, 1], id="leader and follower", marks=pytest.mark.slow),
+        pytest.param(3, [1, 2], id="followers", marks=pytest.mark.slow),
+    ],
+)
+@pytest.mark.parametrize(
+    ("seed", "full_s"),
+    [pytest.param(1, 1, marks=pytest.mark.gate), pytest.param(2, 7, marks=pytest.mark.slow)],
+)
+def test_reads_go_on_at_whichever_write_the_disks_fill(size, full, seed, full_s):
+    writes = next(write for write in count() if not survive(size, full, seed, write, full_s))
+    assert writes >= 3 * len(full)
+
+
+@pytest.mark.gate
+def test_a_state_that_is_ahead_of_its_log_gets_no_checkpoint_until_the_log_has_caught_up():
+    cluster = SimCluster(3, 1, log_margin=0)
+    leader = cluster.elect()
+    cluster.run_for(0.4)
+    leader.disk_delay_ms = 20_000  # a write takes at least 4 s
+    written = cluster.put(leader.id, "a")
+    cluster.run_for(0.01)
+    leader.disk_delay_ms = 1
+    for node in cluster.nodes.values():
+        node.driver.requests.gate.set(Writes.NONE, "no room", UNLIMITED)
+        node.driver.health.limit("room", "none", may_lead=False, as_last_resort=True)
+    cluster.run_for(3)
+    assert was_applied(written)
+    assert leader.state.durable_applied_index <= leader.storage.last_index() < leader.driver.applied_index
+    cluster.run_until(lambda: leader.state.durable_applied_index == leader.driver.applied_index, seconds=40)
+    assert (leader.applier.full, leader.failures) == (None, [])
