@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from chaos.checker import command as check
+from chaos.explore import command as explore
 from chaos.live import command as live
 from chaos.sim.run import command as sim
 
@@ -24,6 +25,7 @@ class Command(NamedTuple):
 
 COMMANDS: dict[str, Command] = {
     "sim": Command(sim.HELP, sim.add_arguments, sim.run),
+    "explore": Command(explore.HELP, explore.add_arguments, explore.run),
     "list": Command(live.LIST_HELP, live.add_list_arguments, live.list_scenarios),
     "run": Command(live.HELP, live.add_arguments, live.run),
     "check": Command(check.HELP, check.add_arguments, check.run),
