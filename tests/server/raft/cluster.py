@@ -57,6 +57,8 @@ class Member:
     synced: HardState = field(default_factory=HardState)
     """The hard state that a crash leaves: a write that needed no sync may be lost."""
     raw: RawNode | None = None
+    led_term: int | None = None
+    """The term that this node led at the last check; None: it did not lead."""
     applied: list[Entry] = field(default_factory=list)
     conf_state: ConfState = field(default_factory=ConfState)
     append_work: list[Message] = field(default_factory=list)
@@ -117,7 +119,7 @@ class Cluster:
         )
         for name, value in member.options.items():
             setattr(config, name, value)
-        member.raw = RawNode(config)
+        member.raw, member.led_term = RawNode(config), None
 
     def crash(self, node_id: int) -> None:
         """Stop a node. Its unsynced writes are lost, and the messages that it has sent stay under way."""
@@ -339,11 +341,16 @@ class Cluster:
             previous_term = entry.term
 
     def _check_leader(self, node_id: int) -> None:
-        raft = self.members[node_id].node.raft
-        if raft.state is not Role.LEADER or self.leaders.get(raft.term) == node_id:
+        member = self.members[node_id]
+        raft = member.node.raft
+        led_term, member.led_term = member.led_term, raft.term if raft.state is Role.LEADER else None
+        if member.led_term in (None, led_term):
             return
-        known = self.leaders.setdefault(raft.term, node_id)
-        assert known == node_id, f"election safety: {known} and {node_id} both lead term {raft.term}"
+        # Also the same node: if it wins twice, it can append different entries with one index and term.
+        assert raft.term not in self.leaders, (
+            f"election safety: {node_id} wins term {raft.term}, which {self.leaders[raft.term]} has led"
+        )
+        self.leaders[raft.term] = node_id
         log = raft.raft_log
         for index, entry in self.committed.items():
             assert index < log.first_index() or log.match_term(index, entry.term), (

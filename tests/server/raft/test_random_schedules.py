@@ -173,6 +173,23 @@ def test_a_cluster_whose_members_change_stays_safe(seed: int) -> None:
     assert cluster.committed
 
 
+def test_the_checker_notices_a_node_that_wins_one_term_twice() -> None:
+    cluster = Cluster(0)
+
+    def win_without_a_write() -> None:
+        raft = cluster.members[1].node.raft
+        raft.become_candidate()
+        raft.become_leader()
+        cluster.tick(1)
+
+    win_without_a_write()
+    cluster.tick(1)
+    cluster.crash(1)
+    cluster.start(1)
+    with pytest.raises(AssertionError, match="election safety: 1 wins term 1, which 1 has led"):
+        win_without_a_write()
+
+
 def test_the_schedules_reach_what_they_are_meant_to_test() -> None:
     """Safety checks prove nothing on runs in which nothing happens."""
     snapshots = reads = leaders = 0
