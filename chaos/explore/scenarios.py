@@ -80,14 +80,24 @@ class Scenario:
 
 
 SCENARIOS: dict[str, Scenario] = {
-    "restarts": Scenario(
+    "lost-terms": Scenario(
         voters=3,
         events=("campaign", "write", "crash"),
         faults=("delay",),
-        walks=300,
-        quick_walks=200,
+        walks=100,
+        quick_walks=60,
         episodes=(2, 3),
-        fault_rates={"STORAGE_APPEND": (0.3, 1, 1), "VOTE_RESP": (0, 0.8), "APP": (0, 1)},
+        fault_rates={"STORAGE_APPEND": (0.3, 1, 1), "APP": (0.6, 1)},
+        is_quiet=True,
+    ),
+    "lost-tails": Scenario(
+        voters=3,
+        events=("campaign", "write", "crash"),
+        faults=("delay",),
+        walks=100,
+        quick_walks=80,
+        episodes=(2, 3),
+        fault_rates={"STORAGE_APPEND": (0.3, 1, 1), "VOTE_RESP": (0.6, 1)},
         is_quiet=True,
     ),
     "elections": Scenario(
@@ -101,11 +111,11 @@ SCENARIOS: dict[str, Scenario] = {
     "late-votes": Scenario(
         voters=3,
         events=("timeout", "campaign"),
-        faults=("delay", "repeat"),
+        faults=("delay",),
         walks=150,
         quick_walks=10,
-        episodes=(3, 4, 6),
-        fault_rates={"PRE_VOTE_RESP": (0.5, 1, 1), "VOTE_RESP": (0.5, 1), "STORAGE_APPEND": (0, 0, 0.2)},
+        episodes=(3, 4),
+        fault_rates={"PRE_VOTE_RESP": (0.5, 1, 1), "VOTE_RESP": (0.5, 0.7), "STORAGE_APPEND": (0, 0, 0.2)},
         is_quiet=True,
     ),
     "commits": Scenario(

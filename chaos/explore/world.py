@@ -127,6 +127,9 @@ class World:
         nodes, work, waiting = state.nodes, state.work, state.waiting
         stalled, history = state.stalled, state.history
         cause: bytes | Event | None = None
+        if move == "repeat":  # the original arrives in this move, or it could be repeated for ever
+            delayed, stalled = self._hit("delay", work, stalled)
+            work, move = (work[0], *delayed), None
         if move is None:
             node, cause, work = work[0].node, work[0].message, work[1:]
         elif isinstance(move, str):
@@ -159,9 +162,9 @@ class World:
             return work, stalled | {first.lane}
         if fault == "lose":
             return work[1:], stalled
-        if fault in ("delay", "repeat"):
+        if fault == "delay":
             late = first._replace(lane=f"late {first.lane}")
-            return (late, *(work[1:] if fault == "delay" else work)), stalled | {late.lane}
+            return (late, *work[1:]), stalled | {late.lane}
         side = {first.sender} if fault == "isolate" else {first.sender, first.node}
         ids = self.scenario.ids
         return work, stalled | {f"{a}>{b}" for a in ids for b in ids if (a in side) != (b in side)}

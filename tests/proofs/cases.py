@@ -177,6 +177,18 @@ TITLES: dict[int, str] = {
     133: "a follower's question confirms no other read",
     134: "the short way for a batch of puts runs no serial twice",
     135: "a checkpoint contains the changes that waited in memory",
+    # Schedules of the core
+    171: "no schedule lets a restarted voter elect a second leader",
+    172: "no schedule lets a follower's crash take an acknowledged entry",
+    173: "no schedule lets a leader's crash take a committed entry",
+    174: "no schedule lets the votes of one election decide another",
+    175: "no schedule overwrites a committed entry of an earlier term",
+    176: "no schedule lets a minority confirm a read",
+    177: "no schedule gets a stale read index from a new leader",
+    178: "no schedule lets an election commit an abandoned change",
+    179: "no schedule lets former voters elect a leader",
+    180: "no schedule elects a node that knows of its removal",
+    181: "no schedule lets a snapshot take acknowledged entries",
     # Cold pages
     153: "the event loop leaves reads of cold pages to threads",
     154: "a busy CPU is not taken for a cold disk",
