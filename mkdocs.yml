@@ -121,5 +121,6 @@ nav:
       - evidence/guarantees.md
       - evidence/performance.md
       - evidence/chaos.md
+      - evidence/exploration.md
       - evidence/why-own-consensus.md
   - development.md

@@ -159,7 +159,7 @@ SCENARIOS: dict[str, Scenario] = {
         voters=3,
         events=("campaign", "demote", "promote", "write", "crash"),
         faults=("lose", "isolate", "split"),
-        walks=300,
+        walks=400,
         quick_walks=20,
         single_entries=True,
     ),

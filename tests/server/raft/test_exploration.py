@@ -7,7 +7,7 @@ import pytest
 from chaos.explore.scenarios import SCENARIOS
 from chaos.explore.walks import walk
 
-pytestmark = pytest.mark.prove
+pytestmark = [pytest.mark.prove, pytest.mark.timeout(1_800)]
 
 WALKS = 1_000
 
