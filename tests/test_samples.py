@@ -58,10 +58,11 @@ def test_a_test_of_each_critical_function_and_of_each_file_is_required():
     assert sample(ids=ids, mark="slow", keep_required=True) == ["b.py::test_a[slow]"]
 
 
-def test_the_tests_of_a_guarantee_are_required_with_one_of_the_slow_ones():
+def test_the_tests_of_a_guarantee_are_required_or_else_one_of_its_slow_ones():
     name = min(samples.cited_tests())
     ids = [f"{name}[{mark}-{number}]" for mark in ("gate", "slow", "prove") for number in range(2)]
-    assert sample(ids=ids, keep_required=True) in (ids[:3], [*ids[:2], ids[3]])
+    assert sample(ids=ids, keep_required=True) == ids[:2]
+    assert sample(ids=ids[2:], keep_required=True) in ([ids[2]], [ids[3]])
     with pytest.raises(pytest.UsageError, match="without the mark `prove`"):
         sample(ids=ids[4:], keep_required=True)
 

@@ -81,8 +81,8 @@ def _required(collected: list[pytest.Item]) -> set[pytest.Item]:
     for name in cited_tests() & _groups(collected, "function").keys():
         if name not in functions:
             raise pytest.UsageError(f"a guarantee cites {name}, so give it a case without the mark `prove`")
-        slow = [item for item in functions[name] if _has(item, "slow")]
-        required |= set(functions[name]).difference(slow) | _covering(slow, "function", set())
+        quicker = {item for item in functions[name] if not _has(item, "slow")}
+        required |= quicker | _covering(functions[name], "function", quicker)
     required |= _covering(filter(_is_critical, items), "function", required)
     return required | _covering(items, "file", required)
 

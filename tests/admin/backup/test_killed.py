@@ -26,7 +26,6 @@ from raftstate.cli import main
 main()
 """
 KEYS = 800
-KILLS = 12
 
 
 @pytest.fixture
@@ -48,14 +47,14 @@ def written(catalog: Catalog, ignored: str) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize("seed", [1])
-def test_a_killed_backup_is_completed_by_the_next(place: str, url: str, seed: int) -> None:
-    draw = random.Random(seed)
+@pytest.mark.parametrize("kills", [3, pytest.param(12, marks=pytest.mark.prove)])
+def test_a_killed_backup_is_completed_by_the_next(place: str, url: str, kills: int) -> None:
+    draw = random.Random(1)
     catalog = Catalog(open_place(place))
     with connect(url, timeout=60) as store:
         store.put_many((f"k{number:05}", b"x" * 200) for number in range(KEYS))
         whole = 0
-        for number in range(KILLS):
+        for number in range(kills):
             ignored = draw.choice((".json", ".new"))
             before = written(catalog, ignored)
             process = begin(place, url)
@@ -84,5 +83,5 @@ def test_a_killed_backup_is_completed_by_the_next(place: str, url: str, seed: in
     assert held == read
     named = {chain.path(part) for chain in catalog.chains() for part in chain.parts}
     left = {path for path in catalog.files.list() if not path.endswith(".json")}
-    print(f"{whole} of {KILLS} kills came after a whole backup")
+    print(f"{whole} of {kills} kills came after a whole backup")
     assert named <= left

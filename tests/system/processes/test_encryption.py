@@ -140,9 +140,10 @@ def test_a_move_under_load_leaves_no_text_in_any_file(cluster):
         assert list(store.scan(prefix=b"\x07log")) == []
 
 
-@pytest.mark.timeout(900)  # its 30,000 writes take over five minutes on a busy machine
-async def test_one_owner_among_ten_thousand_is_forgotten_and_all_others_keep_their_history(tmp_path):
-    owners = [f"owner {number}" for number in range(10_000)]
+@pytest.mark.timeout(900)  # 30,000 writes take over five minutes on a busy machine
+@pytest.mark.parametrize("count", [400, pytest.param(10_000, marks=pytest.mark.prove)])
+async def test_one_owner_among_many_is_forgotten_and_all_others_keep_their_history(tmp_path, count):
+    owners = [f"owner {number}" for number in range(count)]
 
     async def save(owner):
         workflow = store.workflow(owner, owner=owner)
