@@ -66,6 +66,10 @@ class RaftLog:
         self.applies_unstable = False
         """Whether committed entries are handed out before they are durable here. They are durable on a
         quorum. The application must not make its state durable beyond its own log.
+
+        Only a leader may set this, and it ends with the role. A leader's storage is a prefix of its log,
+        because its own vote was written after all replacements. A follower's storage may still have another
+        entry at an applied index.
         """
         self._max_applying_bytes = max_applying_bytes
         self._applying_bytes = 0

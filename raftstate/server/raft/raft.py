@@ -349,6 +349,7 @@ class Raft:
         self.read_only.drop()
         self.postponed_reads = []
         self.late_votes = None
+        self.raft_log.applies_unstable = False
         tracker = self.tracker
         tracker.reset_votes()
         last = self.raft_log.last_index()

@@ -217,8 +217,22 @@ class Leadership:
         driver, raft_log = self._driver, self._raw.raft.raft_log
         if driver.requests.gate.writes is not Writes.NONE or not driver.health.may_lead_as_last_resort:
             return False
+        if driver.pace.apply_hangs:
+            return False  # it answers no reads either
+        if raft_log.unstable.entries and not self._can_be_spared(driver.pace.answering()):
+            return True  # a successor would wait for this node's vote
+        return raft_log.committed < raft_log.last_index() or not self.wants_successor_with_room
+
+    @property
+    def wants_successor_with_room(self) -> bool:
+        """Whether this leader has no room, and another voter would lead. Its upkeep then pauses, because the
+        handover waits until the whole log is committed.
+        """
+        driver = self._driver
+        if driver.requests.gate.writes is not Writes.NONE:
+            return False
         voters = driver.pace.answering().intersection(driver.applied.conf_state.voters)
-        return raft_log.committed < raft_log.last_index() or not any(map(driver.pace.may_lead, voters))
+        return any(map(driver.pace.may_lead, voters))
 
     def transfer(self, target: int, *, knows_users: bool = True) -> None:
         """Hand leadership over, or ask the leader to do so. `target`: NONE lets the leader choose.

@@ -105,6 +105,11 @@ class Pace:
         self.why_stuck = ""
         """A sentence for operators and clients; empty: this node is not stuck."""
 
+    @property
+    def apply_hangs(self) -> bool:
+        """See `APPLY_HUNG_NS`."""
+        return self._apply_wait_ns > APPLY_HUNG_NS
+
     def sending(self, message: Message) -> None:
         """Add this node's report to a heartbeat, or to the answer to one."""
         if message.type is MessageType.HEARTBEAT:
@@ -149,12 +154,11 @@ class Pace:
         """
         report = self._reports[peer]
         disk_hangs = self._is_far_behind and self._driver.disk.verdict == "hung"
-        apply_hangs = self._apply_wait_ns > APPLY_HUNG_NS
-        if not (report.may_lead or disk_hangs or apply_hangs):
+        if not (report.may_lead or disk_hangs or self.apply_hangs):
             return False
         if self.is_apply_stalled:
             # If all nodes have long transactions, they take turns at being ahead.
-            write_ns = self._applying[peer].took_ns + (0 if apply_hangs else report.log_write_ns)
+            write_ns = self._applying[peer].took_ns + (0 if self.apply_hangs else report.log_write_ns)
             is_quicker = FASTER_FACTOR * write_ns < self._apply_wait_ns
             return is_quicker and report.applied_index > self._driver.applied_index
         has_more = self._raft.tracker.progress[peer].match >= self._raft.raft_log.unstable.offset
@@ -168,7 +172,8 @@ class Pace:
         now_ns, applied = driver.ticked_ns, driver.applied_index
 
         # Is applying stalled? Only entries count that another node has applied, and that this one could.
-        applicable = min(self._applied_elsewhere, raft_log.committed, raft_log.unstable.offset - 1)
+        available = max(raft_log.unstable.offset - 1, raft_log.applying)
+        applicable = min(self._applied_elsewhere, raft_log.committed, available)
         unapplied_ns = self._unapplied.measure_ns(now_ns, applicable, applied)
         self.is_apply_stalled = unapplied_ns > self._unapplied.limit_ns
         if applied != self._progress[0] or applicable <= applied:

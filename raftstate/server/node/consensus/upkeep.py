@@ -10,6 +10,7 @@ ages at first, and compacts later than it could.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -20,6 +21,7 @@ from raftstate.server.machine.types import (
     CompactTo,
     Expire,
     GiveBirth,
+    Item,
     MoveTo,
 )
 from raftstate.server.node.consensus.flow.expiry import Expiry
@@ -98,7 +100,7 @@ class Upkeep:
         self._is_check_missed = False
         """Whether a thread was applying at the last tick. On a cold disk, that may be so at every tick."""
         self._lease_clock = driver.lease_clock
-        self._propose = driver.requests.propose_own
+        self._driver = driver
         self._longest_wait_ns = driver.requests.held.longest_wait_ns
         self._draw_number = partial(driver.world.random.getrandbits, 64)
         retention_ns = driver.history_retention_ns
@@ -201,6 +203,10 @@ class Upkeep:
         # Processes may take turns running an embedded node, each for less than the grace. So the grace is
         # measured on the lease clock, which goes on from one process to the next.
         return max(0, clock_ms - GRACE_NS // 1_000_000)
+
+    def _propose(self, items: Sequence[Item]) -> int | None:
+        driver = self._driver
+        return None if driver.leadership.wants_successor_with_room else driver.requests.propose_own(items)
 
     def _propose_tick(self, now_ns: int) -> None:
         # The last tick must be applied before this. Otherwise the same sessions would expire again.

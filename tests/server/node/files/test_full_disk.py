@@ -8,12 +8,15 @@ from __future__ import annotations
 from itertools import count
 
 import pytest
+from msgspec.structs import replace
 
 from chaos.sim.world.cluster import SimCluster, SimNode, was_applied
 from chaos.sim.world.log_disk import LogDisk
+from chaos.sim.world.throttle import HUNG
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.node.consensus.write_gate import UNLIMITED, Writes
 from raftstate.server.node.files.disk_space import POLL_S
+from raftstate.server.raft.types import ConfChange, ConfChangeType
 
 
 class FillingNode(SimNode):
@@ -97,7 +100,8 @@ def space_ahead(monkeypatch):
 
     def sync_with_space_ahead(disk):
         node = disk._node
-        has_data = any(entry.data for entry in node.driver.raw.raft.raft_log.unstable.entries)
+        unstable = node.driver.raw.raft.raft_log.unstable
+        has_data = unstable.snapshot is not None or any(entry.data for entry in unstable.entries)
         if has_data and node.disk_is_full:
             node.cluster.time.call_later(0.2, disk._sync)
         elif not has_data and not disk._under_way[0].is_append and node.disk_is_full:
@@ -171,6 +175,32 @@ def test_reads_go_on_at_whichever_write_the_disks_fill(size, full, seed, full_s)
     assert writes >= 3 * len(full)
 
 
+def lack_room(*nodes):
+    for node in nodes:
+        node.driver.requests.gate.set(Writes.NONE, "no room", UNLIMITED)
+        node.driver.health.limit("room", "none", may_lead=False, as_last_resort=True)
+
+
+def regain_room(*nodes):
+    for node in nodes:
+        node.driver.requests.gate.set(Writes.ALL, "", UNLIMITED)
+        node.driver.health.lift("room")
+
+
+def three_nodes():
+    """Return a cluster, its leader and its followers."""
+    cluster = SimCluster(3, 1, log_margin=10)
+    leader = cluster.elect()
+    cluster.run_for(0.4)
+    return cluster, leader, [node for node in cluster.nodes.values() if node is not leader]
+
+
+def answers_read(cluster, node):
+    outcomes = cluster.read(node.id, 1)
+    cluster.run_until(lambda: outcomes)
+    return isinstance(outcomes[0], int)
+
+
 @pytest.mark.gate
 def test_a_state_that_is_ahead_of_its_log_gets_no_checkpoint_until_the_log_has_caught_up():
     cluster = SimCluster(3, 1, log_margin=0)
@@ -180,11 +210,135 @@ def test_a_state_that_is_ahead_of_its_log_gets_no_checkpoint_until_the_log_has_c
     written = cluster.put(leader.id, "a")
     cluster.run_for(0.01)
     leader.disk_delay_ms = 1
-    for node in cluster.nodes.values():
-        node.driver.requests.gate.set(Writes.NONE, "no room", UNLIMITED)
-        node.driver.health.limit("room", "none", may_lead=False, as_last_resort=True)
+    lack_room(*cluster.nodes.values())
     cluster.run_for(3)
     assert was_applied(written)
     assert leader.state.durable_applied_index <= leader.storage.last_index() < leader.driver.applied_index
     cluster.run_until(lambda: leader.state.durable_applied_index == leader.driver.applied_index, seconds=40)
     assert (leader.applier.full, leader.failures) == (None, [])
+
+
+@pytest.mark.gate
+def test_a_deposed_leader_applies_no_entry_while_its_log_has_another_one_at_that_index():
+    cluster, leader, followers = three_nodes()
+    cluster.isolate(leader.id)
+    cluster.put(leader.id, "stored")
+    cluster.run_for(0.02)
+    leader.log_throttle.set(HUNG)
+    cluster.put(leader.id, "waits")
+    cluster.run_for(0.02)
+    lack_room(leader)
+    cluster.run_until(lambda: leader.driver.raw.raft.raft_log.applies_unstable)
+    for node in followers:
+        node.driver.link_lost(leader.id)
+    late = []
+    cluster.on_send = lambda node, to, body: late.append((node.id, body)) if to == leader.id else None
+    leader.pause()
+    cluster.run_until(
+        lambda: all(node.driver.applied_index > leader.driver.applied_index for node in followers)
+    )
+    # Its successor's entry and the commit index arrive before its next tick.
+    sender, append = next((sender, body) for sender, body in late if getattr(body, "entries", None))
+    leader.driver.receive(sender, replace(append, commit=append.entries[-1].index))
+    leader.driver.turn()
+    leader.resume()
+    cluster.run_for(0.2)
+    assert leader.driver.committed_index == leader.storage.last_index()
+    assert leader.storage.term(leader.machine.applied_index) == leader.machine.applied_term
+
+
+@pytest.mark.slow
+def test_a_leader_without_room_stays_if_a_successor_would_wait_for_its_vote():
+    cluster, leader, (healthy, lost) = three_nodes()
+    lack_room(healthy, lost)
+    cluster.run_for(0.3)
+    leader.log_throttle.set(HUNG)
+    cluster.put(leader.id, "a")
+    cluster.run_for(0.02)
+    lack_room(leader)
+    cluster.crash(lost.id)
+    cluster.run_for(2)
+    regain_room(healthy)
+    cluster.run_for(1)
+    assert answers_read(cluster, leader)
+    assert answers_read(cluster, healthy)
+
+
+@pytest.mark.slow
+def test_a_leader_without_room_hands_over_while_leases_keep_expiring():
+    cluster, leader, followers = three_nodes()
+    for lease in range(1, 200):
+        cluster.grant(leader.id, [lease], 2_000 + 30 * lease)
+    cluster.run_for(0.5)
+    cluster.distance_s = lambda _sender, _to: 0.04
+    cluster.run_until(lambda: leader.machine.lease_count < 190)
+    lack_room(leader)
+    cluster.run_until(lambda: cluster.leader() in followers)
+    assert leader.machine.lease_count > 100
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("log_hangs", [False, True])
+def test_a_leader_without_room_makes_way_if_it_applies_nothing(log_hangs):
+    cluster, leader, followers = three_nodes()
+    lack_room(*followers)
+    cluster.run_for(0.3)
+    leader.page_throttle.set(HUNG)
+    leader.log_throttle.set(HUNG if log_hangs else 0)
+    cluster.put(leader.id, "a")
+    cluster.run_for(0.02)
+    lack_room(leader)
+    cluster.run_until(lambda: cluster.leader() in followers, seconds=60)
+    assert answers_read(cluster, cluster.leader())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("demotes_itself", [False, True])
+def test_a_crash_loses_no_write_and_no_change_of_members_that_were_ahead_of_the_log(demotes_itself):
+    cluster, leader, followers = three_nodes()
+    lack_room(*followers)
+    cluster.run_for(0.3)
+    leader.log_throttle.set(HUNG)
+    written = cluster.put(leader.id, "a")
+    cluster.run_for(0.02)
+    demoted = leader if demotes_itself else followers[0]
+    leader.driver.raw.propose_conf_change(ConfChange(ConfChangeType.ADD_LEARNER_NODE, demoted.id))
+    lack_room(leader)
+    cluster.run_for(2)
+    assert was_applied(written)
+    assert leader.driver.applied.conf_state.learners == (demoted.id,)
+    cluster.crash(leader.id)
+    leader.log_throttle.set(0)
+    leader.start()
+    regain_room(*followers)
+    cluster.run_for(4)
+    for node in cluster.nodes.values():
+        assert answers_read(cluster, node)
+        assert node.tables.get(Table.INDEX, b"a") is not None
+        assert (node.driver.applied.conf_state.learners, node.failures) == ((demoted.id,), [])
+
+
+@pytest.mark.slow
+def test_reads_go_on_at_whichever_write_of_a_snapshot_a_disk_fills():
+    for write in count():
+        cluster = Filling(3, 1)
+        leader = cluster.elect()
+        behind = next(node for node in cluster.nodes.values() if node is not leader)
+        cluster.crash(behind.id)
+        for key in "abcd":
+            cluster.puts[key] = cluster.put(leader.id, key)
+            cluster.run_for(0.02)
+        cluster.run_for(2.5)  # both logs are cut
+        cluster.filling, cluster.writes_left = list(cluster.nodes.values()), write
+        behind.start()
+        cluster.run_for(1.5)
+        assert cluster.read_everywhere() | {behind} == set(cluster.nodes.values()), write
+        cluster.filling = []
+        for node in cluster.nodes.values():
+            node.measure()
+        cluster.run_until(lambda behind=behind: behind.installed, seconds=60)
+        cluster.run_for(0.5)
+        assert cluster.read_everywhere() == set(cluster.nodes.values()), write
+        if cluster.writes_left >= 0:
+            break
+    assert write > 2
