@@ -195,7 +195,10 @@ class OwnSnapshots:
             self.retire(self._newest)
 
     def tick(self, now_ns: int) -> None:
-        """Retire the newest file if nobody has needed it for a while."""
+        """Retire the newest file, and lift the alarm, if nobody has needed a snapshot for a while."""
+        if self._cancel is None and 0 < self._retry_ns < now_ns - UNUSED_NS:
+            self._retry_ns = 0
+            self.health.lift(ALARM)
         newest = self._newest
         if newest is not None and not newest.users and now_ns - newest.asked_ns > UNUSED_NS:
             self.retire(newest)

@@ -16,6 +16,8 @@ from chaos.sim.world.throttle import HUNG
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.node.consensus.write_gate import UNLIMITED, Writes
 from raftstate.server.node.files.disk_space import POLL_S
+from raftstate.server.node.snapshots import own
+from raftstate.server.raft.errors import SnapshotTemporarilyUnavailable
 from raftstate.server.raft.types import ConfChange, ConfChangeType
 
 
@@ -342,3 +344,15 @@ def test_reads_go_on_at_whichever_write_of_a_snapshot_a_disk_fills():
         if cluster.writes_left >= 0:
             break
     assert write > 2
+
+
+@pytest.mark.slow
+def test_the_alarm_about_a_failed_snapshot_ends_when_nobody_needs_one():
+    cluster = SimCluster(1, 1)
+    node = cluster.elect()
+    node.disk_is_full = True
+    with pytest.raises(SnapshotTemporarilyUnavailable):
+        node.driver.snapshots.own.snapshot()
+    cluster.run_until(lambda: own.ALARM in node.driver.health.limits)
+    node.disk_is_full = False
+    cluster.run_until(lambda: not node.driver.health.alarms, seconds=2 * (own.RETRY_NS + own.UNUSED_NS) / 1e9)
