@@ -116,7 +116,7 @@ MUTANTS = (
         "a slow leader steps down for a voter that would decline",
         Edit(
             "raftstate/server/node/consensus/pace.py",
-            "if not (report.may_lead or disk_hangs or apply_hangs):",
+            "if not (report.may_lead or disk_hangs or self.apply_hangs):",
             "if False:",
         ),
         caught_by="test_a_slow_leader_stays_if_the_only_fast_voter_may_not_lead",
