@@ -230,7 +230,9 @@ def summary(
     lines = ["== steps"]
     for step in steps:
         result = ended.get(step.name)
-        if result is None:
+        if step.obstacle:
+            lines.append(f"{step.name:24}          SKIPPED, because {step.obstacle}")
+        elif result is None:
             lines.append(
                 f"{step.name:24}          {'ok in an earlier run' if step.name in passed else 'not run'}"
             )
@@ -245,7 +247,9 @@ def summary(
             f"   {line[:400]}" for line in failed_tests(result.output) or result.output.splitlines()[-5:]
         ]
     names = " ".join(result.step.name for result in failed)
-    lines.append(f"== FAILED: {names}" if failed else "== all steps passed")
+    skipped = " ".join(step.name for step in steps if step.obstacle)
+    success = f"== SKIPPED: {skipped}; all other steps passed" if skipped else "== all steps passed"
+    lines.append(f"== FAILED: {names}" if failed else success)
     return "\n".join(lines) + "\n"
 
 
@@ -262,16 +266,17 @@ def run(
 
     Args:
         stages: the steps to run.
-        results: the folder for the results. Those of an earlier run are deleted.
+        results: the folder for the results. Earlier ones stay only if they passed on this tree.
         as_user: the words that run a command as the owner of this clone; empty: as this user.
         copy: where to copy the results of each step when it ends.
-        resume: skip the steps that have passed on this tree, and keep their results.
+        resume: skip the steps that have passed on this tree.
         hash_tree: returns `tree_hash`.
     """
     began, ended, tree = time.monotonic(), {}, hash_tree()
     steps = [step for stage in stages for step in stage]
-    passed = passed_steps(copy or results, tree) if resume else set()
-    stages = chosen(stages, [step.name for step in steps if step.name not in passed])
+    passed = passed_steps(copy or results, tree)
+    done = passed if resume else set()
+    stages = chosen(stages, [step.name for step in steps if step.name not in done and not step.obstacle])
     passed -= {step.name for stage in stages for step in stage}  # installs run again for later steps
     folders = [*filter(None, (results, copy))]
     for folder in folders:
@@ -297,6 +302,8 @@ def run(
         if any(step.is_needed and ended[step.name].code for step in stage):
             break
     text = summary(steps, ended, passed, time.monotonic() - began, copy or results)
+    if hash_tree() != tree:
+        text += "== files have changed during this run, so run it again\n"
     for folder in folders:
         (folder / "summary.txt").write_text(text)
     print(text, end="", flush=True)
@@ -312,16 +319,12 @@ def main() -> int:
     parser.add_argument("--as-user", type=shlex.split, default=[], help=argparse.SUPPRESS)
     parser.add_argument("--copy-to", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
-    possible = [name for name, step in steps.items() if not step.obstacle]
     for name in options.names:
         if name not in steps:
             parser.error(f"there is no step {name}; there are {', '.join(steps)}")
-        if name not in possible:
+        if steps[name].obstacle:
             parser.error(f"the step {name} can't run, because {steps[name].obstacle}")
-    for step in () if options.names else steps.values():
-        if step.obstacle:
-            print(f"== SKIPPED: the step `{step.name}`, because {step.obstacle}")
-    stages = chosen(STAGES, options.names or possible)
+    stages = chosen(STAGES, options.names or [*steps])
     return run(
         stages,
         ROOT / "out" / "gate",

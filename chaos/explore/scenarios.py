@@ -105,7 +105,7 @@ SCENARIOS: dict[str, Scenario] = {
         events=("campaign", "write", "crash"),
         faults=("stall", "lose"),
         walks=300,
-        quick_walks=20,
+        quick_walks=100,
         is_quiet=True,
     ),
     "late-votes": Scenario(

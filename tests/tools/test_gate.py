@@ -83,11 +83,26 @@ def test_resume_skips_only_the_steps_that_passed_on_the_same_tree(tmp_path: Path
     assert [ran("false"), ran("false"), ran(), ran()] == [(1, "abc"), (1, "ac"), (0, "ac"), (0, "")]
     assert "b ok in an earlier run" in summary(tmp_path / "results")
     assert ran(f"echo edited > {tree}", resume=False) == (0, "abc")
+    assert "files have changed" in summary(tmp_path / "results")[-1]
     tree.write_text("1")
     assert ran() == (0, "ac")
     for other in ("2", "", ""):
         tree.write_text(other)
         assert ran() == (0, "abc")
+
+
+def test_a_single_step_keeps_the_results_of_the_others_that_passed(tmp_path: Path) -> None:
+    for name in "ab":
+        gate.run([[Step(name, "true")]], tmp_path, hash_tree=lambda: "1")
+    assert gate.passed_steps(tmp_path, "1") == {"a", "b"}
+
+
+def test_the_verdict_names_a_step_that_can_not_run_here(tmp_path: Path) -> None:
+    assert gate.run([[Step("test", "true"), Step("root", "false", obstacle="no root")]], tmp_path) == 0
+    assert summary(tmp_path)[2::2] == [
+        "root SKIPPED, because no root",
+        "== SKIPPED: root; all other steps passed",
+    ]
 
 
 def test_the_hash_of_a_tree_changes_with_each_file_that_git_does_not_ignore(tmp_path: Path) -> None:

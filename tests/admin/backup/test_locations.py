@@ -89,7 +89,7 @@ def test_an_unmounted_disk_is_noticed(tmp_path: Path) -> None:
             files.write("b", b"")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can write for others")
+@pytest.mark.root
 def test_files_that_root_writes_belong_to_the_owner_of_the_folder(tmp_path: Path) -> None:
     place = tmp_path / "place"
     place.mkdir()

@@ -46,6 +46,7 @@ async def test_a_leader_that_answers_reads_without_a_quorum_is_found(tmp_path: P
     assert not verdict.lost
 
 
+@pytest.mark.prove
 async def test_a_store_that_applies_a_repeated_write_twice_is_found(tmp_path: Path) -> None:
     verdict = await find(tmp_path, broken.forgets_answers.__name__, "leader-pause", 30)
     assert verdict.duplicated
