@@ -48,6 +48,10 @@ accept the next offer.
 """
 PAUSE_ELECTION_TIMEOUTS_MAX = 20
 """This pause doubles after each unsuccessful round, up to this many election timeouts."""
+DRAIN_ELECTION_TIMEOUTS = 4
+"""A leader without room waits this many election timeouts for its log to be committed, before a handover. By
+then, followers whose disks filled at the same write have reported that.
+"""
 UP_TO_DATE_NS = 100_000_000
 """A voter counts as up to date if it is at most this far behind, besides its round trip. Under load, none has
 the whole log.
@@ -74,6 +78,9 @@ class Leadership:
         self._pause_ns_min = PAUSE_ELECTION_TIMEOUTS * election_timeout_ns
         self._pause_ns_max = PAUSE_ELECTION_TIMEOUTS_MAX * election_timeout_ns
         self._pause_ns = self._pause_ns_min
+        self._drain_ns = DRAIN_ELECTION_TIMEOUTS * election_timeout_ns
+        self._no_successor_ns = 0
+        """When this leader last had no `_successors_with_room`."""
         self.last_leader = NONE
         self.leader_heard_ns = self._clock.monotonic_ns()
         self.leader_changes = 0
@@ -96,6 +103,7 @@ class Leadership:
         self._asked.clear()
         self._offered = NONE
         self._declined.clear()
+        self._no_successor_ns = self._clock.monotonic_ns()
         self._outrun_since_ns = None
         self._next_round_ns = 0
         self._pause_ns = self._pause_ns_min
@@ -153,6 +161,8 @@ class Leadership:
 
         Returns whether it still leads. False: it stepped down, because nobody took leadership for too long.
         """
+        if not self._successors_with_room():
+            self._no_successor_ns = self._clock.monotonic_ns()
         if len(self._driver.applied.conf_state.voters) <= 1 or self._stays_for_reads():
             self._outrun_since_ns = None
             return True
@@ -212,7 +222,8 @@ class Leadership:
         """Whether this leader has no room, and an election might not end before there is room again.
 
         Confirming reads takes no write, but an election takes one on a majority. On a full disk, a vote waits
-        behind entries that don't fit. Only a log that is all committed shows that a majority has none.
+        behind entries that don't fit. A majority has none if the log is all committed, or if it keeps
+        reporting that it has room.
         """
         driver, raft_log = self._driver, self._raw.raft.raft_log
         if driver.requests.gate.writes is not Writes.NONE or not driver.health.may_lead_as_last_resort:
@@ -221,18 +232,29 @@ class Leadership:
             return False  # it answers no reads either
         if raft_log.unstable.entries and not self._can_be_spared(driver.pace.answering()):
             return True  # a successor would wait for this node's vote
-        return raft_log.committed < raft_log.last_index() or not self.wants_successor_with_room
+        successors = self._successors_with_room()
+        if self._can_be_spared(successors) and self._wanted_successor_ns() > self._drain_ns:
+            return False  # one of them may need a snapshot, for which this node has no room
+        return raft_log.committed < raft_log.last_index() or not successors
 
     @property
-    def wants_successor_with_room(self) -> bool:
-        """Whether this leader has no room, and another voter would lead. Its upkeep then pauses, because the
-        handover waits until the whole log is committed.
+    def pauses_upkeep(self) -> bool:
+        """Whether this leader proposes nothing, so that its log gets committed and a node with room can take
+        over. That may never succeed, and leases must still expire. So it pauses only half of the time.
         """
+        return bool(self._successors_with_room()) and self._wanted_successor_ns() // self._drain_ns % 2 == 0
+
+    def _successors_with_room(self) -> set[int]:
+        """Return the voters that would lead, if this leader has no room."""
         driver = self._driver
         if driver.requests.gate.writes is not Writes.NONE:
-            return False
+            return set()
         voters = driver.pace.answering().intersection(driver.applied.conf_state.voters)
-        return any(map(driver.pace.may_lead, voters))
+        return set(filter(driver.pace.may_lead, voters))
+
+    def _wanted_successor_ns(self) -> int:
+        """Return for how long there have been `_successors_with_room`."""
+        return self._clock.monotonic_ns() - self._no_successor_ns
 
     def transfer(self, target: int, *, knows_users: bool = True) -> None:
         """Hand leadership over, or ask the leader to do so. `target`: NONE lets the leader choose.

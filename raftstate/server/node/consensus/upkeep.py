@@ -206,7 +206,7 @@ class Upkeep:
 
     def _propose(self, items: Sequence[Item]) -> int | None:
         driver = self._driver
-        return None if driver.leadership.wants_successor_with_room else driver.requests.propose_own(items)
+        return None if driver.leadership.pauses_upkeep else driver.requests.propose_own(items)
 
     def _propose_tick(self, now_ns: int) -> None:
         # The last tick must be applied before this. Otherwise the same sessions would expire again.

@@ -5,7 +5,9 @@ tests/server/app/test_full_disk.py does the same with real nodes, and with a rea
 
 from __future__ import annotations
 
+import errno
 from itertools import count
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -19,6 +21,7 @@ from raftstate.server.node.files.disk_space import POLL_S
 from raftstate.server.node.snapshots import own
 from raftstate.server.raft.errors import SnapshotTemporarilyUnavailable
 from raftstate.server.raft.types import ConfChange, ConfChangeType
+from raftstate.server.storage.files import disk_failure
 
 
 class FillingNode(SimNode):
@@ -277,6 +280,78 @@ def test_a_leader_without_room_hands_over_while_leases_keep_expiring():
     lack_room(leader)
     cluster.run_until(lambda: cluster.leader() in followers)
     assert leader.machine.lease_count > 100
+
+
+def leave_behind(cluster, leader, follower):
+    """Crash a follower. At its start it needs a snapshot, for which the leader has no room."""
+    cluster.crash(follower.id)
+    for key in range(30):
+        cluster.put(leader.id, str(key))
+        cluster.run_for(0.02)
+    cluster.run_for(2.5)
+    assert leader.storage.first_index() > follower.storage.last_index() + 1
+    error = disk_failure("writing", Path("snapshot"), OSError(errno.ENOSPC, "No space left"))
+    leader.driver.world.snapshot_disk.make = lambda done: (
+        leader.driver.world.clock.call_later(0.01, lambda: done(error)).cancel
+    )
+
+
+@pytest.mark.slow
+def test_leases_expire_although_the_only_node_with_room_cannot_take_over():
+    cluster, leader, (behind, full) = three_nodes()
+    leave_behind(cluster, leader, behind)
+    granted = cluster.grant(leader.id, [1], 2_000)
+    cluster.run_until(lambda: granted)
+    lack_room(full)
+    behind.start()
+    cluster.run_for(0.3)
+    lack_room(leader)
+    cluster.run_until(lambda: not leader.machine.lease_count, seconds=30)
+    assert cluster.leader() is leader
+
+
+@pytest.mark.slow
+def test_a_leader_without_room_makes_way_for_a_healthy_majority_although_it_cannot_commit():
+    cluster, leader, (behind, healthy) = three_nodes()
+    leave_behind(cluster, leader, behind)
+    leader.log_throttle.set(HUNG)
+    cluster.put(leader.id, "waits")
+    cluster.run_for(0.02)
+    lack_room(leader)
+    behind.start()
+    cluster.run_until(lambda: cluster.leader() is healthy, seconds=30)
+    written = cluster.put(healthy.id, "a")
+    cluster.run_until(lambda: written)
+    assert was_applied(written)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("crashes", [False, True])
+def test_a_leader_that_is_deposed_ahead_of_its_log_catches_up_from_a_snapshot(crashes):
+    cluster, leader, followers = three_nodes()
+    lack_room(*followers)
+    cluster.run_for(0.3)
+    leader.log_throttle.set(HUNG)
+    written = cluster.put(leader.id, "a")
+    cluster.run_for(0.02)
+    lack_room(leader)
+    cluster.run_until(lambda: was_applied(written))
+    cluster.isolate(leader.id)
+    regain_room(*followers)
+    cluster.run_until(lambda: cluster.leader() in followers)
+    for key in range(30):
+        cluster.put(cluster.leader().id, str(key))
+        cluster.run_for(0.1)
+    cluster.cut.clear()
+    cluster.run_until(lambda: leader.driver.is_installing)
+    assert leader.driver.applied_index > leader.storage.last_index()
+    if crashes:
+        cluster.crash(leader.id)
+        leader.start()
+    leader.log_throttle.set(0)
+    cluster.run_until(lambda: leader.machine.digest == cluster.elect().machine.digest, seconds=60)
+    assert answers_read(cluster, leader)
+    assert (leader.applier.full, leader.failures) == (None, [])
 
 
 @pytest.mark.slow
