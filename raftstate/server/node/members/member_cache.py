@@ -7,6 +7,7 @@ for addresses to ask, so an old one is better than none.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -24,6 +25,8 @@ from raftstate.server.storage.files import durable_write
 log = get_logger("raftstate.node.members.known")
 
 FILE = "members"
+RETRY_S = 5.0
+"""The delay before a failed write is repeated."""
 
 
 class _Known(msgspec.Struct, array_like=True):
@@ -43,22 +46,31 @@ class MemberCache:
     def __init__(self, data_directory: Path, cluster_id: int) -> None:
         self._write = partial(note_members, data_directory, cluster_id)
         self._thread = Workers("raftstate-members")
+        self._retry: asyncio.TimerHandle | None = None
+        self._is_closed = False
         known = _read(data_directory, cluster_id) or _Known(cluster_id, [])
         self.members, self.birth, self.called_by = known.members, known.birth, known.called_by
 
     def note(self, members: Sequence[Member], birth: Birth | None = None, called_by: int = NONE) -> None:
-        """Like `note_members`, but return at once. The writes keep their order."""
+        """Like `note_members`, but return at once. The writes keep their order, and are retried."""
         self.members, self.birth, self.called_by = list(members), birth or self.birth, called_by
-        self._thread.run(partial(self._write, self.members, self.birth, called_by), _raise_error)
+        self._store()
+
+    def _store(self) -> None:
+        if not self._is_closed:
+            self._thread.run(partial(self._write, self.members, self.birth, self.called_by), self._stored)
+
+    def _stored(self, result: bool | BaseException) -> None:
+        if isinstance(result, BaseException):
+            raise result
+        if self._retry is not None:
+            self._retry.cancel()
+        self._retry = None if result else asyncio.get_running_loop().call_later(RETRY_S, self._store)
 
     async def close(self) -> None:
         """Wait for the writes, and end the thread."""
+        self._is_closed = True
         await self._thread.end()
-
-
-def _raise_error(error: BaseException | None) -> None:
-    if error is not None:
-        raise error
 
 
 def note_members(
@@ -67,8 +79,8 @@ def note_members(
     members: Sequence[Member],
     birth: Birth | None = None,
     called_by: int = NONE,
-) -> None:
-    """Store the members. `birth`: None keeps the stored one. If the disk fails, the node continues."""
+) -> bool:
+    """Store the members. `birth`: None keeps the stored one. Return False if the disk failed."""
     birth = birth or noted_birth(data_directory, cluster_id)
     content = msgspec.msgpack.encode(_Known(cluster_id, list(members), birth, called_by))
     content += xxhash.xxh3_64_digest(content)
@@ -78,6 +90,8 @@ def note_members(
             durable_write(path, content)
     except (OSError, StorageError) as error:
         log.warning("members not noted", reason=str(error))
+        return False
+    return True
 
 
 def noted_members(data_directory: Path, cluster_id: int) -> list[Member]:
