@@ -11,11 +11,18 @@ from itertools import count
 import pytest
 
 import raftstate
+from raftstate.server.machine.types import MACHINE_VERSION
+from raftstate.server.node.consensus import upkeep
 from raftstate.server.node.files import applier, checkpoints, disk_space, erase
-from raftstate.server.storage import files
+from raftstate.server.node.members import member_cache
+from raftstate.server.storage import claim, files
 from raftstate.server.storage.log import writer
+from raftstate.server.storage.log.environment import allocate
 from raftstate.server.storage.log.log import LogStore
+from raftstate.server.storage.log.transactions import AHEAD_BYTES
+from raftstate.server.storage.space import FileSystem
 from raftstate.server.storage.state.open_generation import OpenGeneration
+from tests.compat import held, releases
 from tests.support.small_disk import small_disk
 from tests.support.waiting import until_async
 
@@ -167,3 +174,49 @@ async def test_a_folder_that_opens_on_a_full_disk_shows_the_writes_that_only_its
         disk.free()
         await until_async(lambda: program.put(SIZES[-1]))
         await program.read()
+
+
+@pytest.mark.slow
+async def test_a_folder_of_an_older_release_is_read_on_a_full_disk_and_upgraded_later(disk, monkeypatch):
+    async def is_upgraded():
+        [node] = await store.status()
+        return node.machine_version == MACHINE_VERSION
+
+    folder = held.unpack(releases.FOLDER / "ec38c40/embedded.tar.xz", disk.path)
+    if disk.real:  # an archive lacks the space that a log keeps for elections
+        data_file = folder / "data/log/data.mdb"
+        assert allocate(data_file.parent, 0, data_file.stat().st_size + 2 * AHEAD_BYTES)
+    else:
+        measure = disk_space.file_system
+        full = FileSystem(total_bytes=1 << 30, free_bytes=0)
+        monkeypatch.setattr(disk_space, "file_system", lambda path: full if disk.is_full else measure(path))
+    disk.count_write()
+    async with raftstate.connect_async(f"embedded:{folder}", timeout=30) as store:
+        for _ in range(10):  # over several checks of the leader's upkeep
+            assert await store.get("missing") is None
+            await asyncio.sleep(upkeep.CHECK_NS / 4e9)
+        disk.free()
+        await until_async(is_upgraded)
+
+
+@pytest.mark.slow
+async def test_the_members_and_the_claim_are_written_once_there_is_room(disk, monkeypatch):
+    def open_claim(path, flags):
+        if disk.is_full:  # a real disk may still have an inode for an empty file
+            raise OSError(errno.ENOSPC, "No space left")
+        return files.data_opener(path, flags)
+
+    monkeypatch.setattr(claim, "data_opener", open_claim)
+    monkeypatch.setattr(member_cache, "RETRY_S", 0.02)
+    url, data = f"embedded:{disk.path}/store", disk.path / "store/data"
+    async with raftstate.connect_async(url, timeout=30) as store:
+        program = Program(store)
+        assert await program.put(10)
+    (data / member_cache.FILE).unlink()
+    disk.count_write()
+    async with raftstate.connect_async(url, timeout=30) as program.store:
+        await program.read()
+        assert not any(map(claim.is_claim, os.listdir(data)))
+        disk.free()
+        await until_async(lambda: any(map(claim.is_claim, os.listdir(data))))
+        await until_async((data / member_cache.FILE).exists)

@@ -16,7 +16,7 @@ from raftstate.server.raft.types import HardState
 from raftstate.server.storage.directory import read_eio
 from raftstate.server.storage.files import is_full
 from raftstate.server.storage.log.renewal import renew_log
-from raftstate.server.storage.log.writer import LogWriter
+from raftstate.server.storage.log.writer import COMPACTION_SLICE_ENTRIES, LogWriter
 from raftstate.server.storage.state.state import StateStore
 from tests.server.storage.log_helpers import content, entry, new_log, put, reopen, run
 from tests.support.small_disk import SmallDisk, small_disk
@@ -178,4 +178,24 @@ def test_a_log_on_a_full_disk_takes_the_small_writes_of_a_start(disk: SmallDisk)
         disk.fill()
     assert told == [None] * 10
     writer.close()
+    log.close()
+
+
+@pytest.mark.slow
+@pytest.mark.case(51)
+def test_a_log_on_a_full_disk_is_cut_at_both_ends(disk: SmallDisk) -> None:
+    log = new_log(disk.path / "log")
+    entries = [entry(index, data=bytes(300)) for index in range(1, 3_001)]
+    for start in range(0, len(entries), 20):
+        log.require_room(entries[start : start + 20])
+        put(log, entries[start : start + 20], HardState(1, 1, 0))
+    disk.fill()
+    successor = [entry(2_001, term=2, data=b"")]
+    log.require_room(successor)
+    put(log, successor, HardState(2, 2, 2_000))
+    while (write := log.compact(1_999, COMPACTION_SLICE_ENTRIES)) is not None:
+        log.publish(write)
+    log.close()
+    log = reopen(disk.path / "log")
+    assert content(log) == (HardState(2, 2, 2_000), 2_000, [entries[1_999], *successor])
     log.close()

@@ -25,6 +25,7 @@ from raftstate.server.machine.types import (
     MoveTo,
 )
 from raftstate.server.node.consensus.flow.expiry import Expiry
+from raftstate.server.node.consensus.write_gate import Writes
 from raftstate.server.raft.types import NONE
 
 if TYPE_CHECKING:
@@ -230,6 +231,9 @@ class Upkeep:
         """
         known = min([MACHINE_VERSION, *(self._versions.get(peer, 0) for peer in self._other_members())])
         machine = self._machine
+        if self._driver.requests.gate.writes is Writes.NONE:
+            # Applying a new version rewrites a file (`raise_format`), and reads would wait for that.
+            known = machine.machine_version
         if known > machine.machine_version:
             self._move_index = self._propose([MoveTo(known)]) or 0
             if not self._move_index:

@@ -19,6 +19,7 @@ Reads go on because nothing that they wait for needs new disk space. If the disk
     the sweep, a cut of the log, a snapshot,  it waits or fails, and no read depends on it
       a copy of the state, the members' file
     the switch to a copy of the state         the node starts again, and replays its log in memory
+    the identity, for a new machine version   reads do wait, so a leader without room proposes no version
 
 A vote can't overtake entries that wait, so a leader stays while a majority may have such entries. It then
 also applies committed entries that only its followers could store (`leadership`). A follower that could not

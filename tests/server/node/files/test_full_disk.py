@@ -326,6 +326,29 @@ def test_a_leader_without_room_makes_way_for_a_healthy_majority_although_it_cann
 
 
 @pytest.mark.slow
+def test_a_follower_goes_on_from_a_snapshot_that_is_ahead_of_the_leaders_log():
+    cluster = SimCluster(5, 1, log_margin=0)
+    leader = cluster.elect()
+    behind, *others = (node for node in cluster.nodes.values() if node is not leader)
+    cluster.crash(behind.id)
+    lack_room(*others)
+    cluster.put(leader.id, "cut")
+    cluster.run_for(2.5)
+    leader.log_throttle.set(HUNG)
+    written = cluster.put(leader.id, "a")
+    cluster.run_for(0.02)
+    lack_room(leader)
+    cluster.run_until(lambda: was_applied(written))
+    behind.start()
+    lack_room(behind)
+    cluster.run_until(lambda: behind.installed)
+    assert behind.installed[0] > leader.storage.last_index()
+    assert answers_read(cluster, behind)
+    assert behind.machine.digest == leader.machine.digest
+    assert not any(node.failures for node in cluster.nodes.values())
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("crashes", [False, True])
 def test_a_leader_that_is_deposed_ahead_of_its_log_catches_up_from_a_snapshot(crashes):
     cluster, leader, followers = three_nodes()
