@@ -190,8 +190,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "the list of members is synced on the event loop",
         Edit(
             "raftstate/server/node/members/member_cache.py",
-            "self._thread.run(partial(self._write, self.members, self.birth, called_by), _raise_error)",
-            "self._write(self.members, self.birth, called_by)",
+            "self._thread.run(partial(self._write, self.members, self.birth, self.called_by), self._stored)",
+            "self._write(self.members, self.birth, self.called_by)",
         ),
         caught_by="test_a_running_node_writes_the_members_in_order_on_a_thread",
     ),

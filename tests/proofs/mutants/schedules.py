@@ -40,8 +40,8 @@ MUTANTS = (
         "late votes outlast their election",
         Edit(
             "raftstate/server/raft/raft.py",
-            "        self.late_votes = None\n        tracker",
-            "        tracker",
+            "        self.late_votes = None\n        self.raft_log",
+            "        self.raft_log",
         ),
         caught_by="test_late_votes_are_safe",
     ),
