@@ -74,7 +74,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     # random ones, and etcd's transcripts.
     if (
         item.nodeid.startswith(("tests/server/raft/", "tests/proofs/transcripts/"))
-        and item.path.name not in ("test_random_schedules.py", "test_transcripts.py")
+        and item.path.name not in ("test_exploration.py", "test_random_schedules.py", "test_transcripts.py")
         and not is_hypothesis_test(item.obj)
     ):
         item.add_marker("core")
