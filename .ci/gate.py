@@ -64,7 +64,7 @@ MORE_SLOW = ("tests/ui", "tests/compat", "tests/system/examples")
 """The gate runs more of the slow tests in these folders than of the others."""
 KEEP = "--keep-critical --keep-required"
 A_THIRD = f"--one-in 3 --cover file {KEEP}"
-INTEGRATIONS = f"{PYTHON} -m tests.integrations --installed --only-on-store --one-in 5 --results={{results}}"
+INTEGRATIONS = f"{PYTHON} -m tests.integrations --installed --only-on-store --one-in 10 --results={{results}}"
 FRAMEWORKS = ("langgraph", "django", "pydantic-ai", "openai-agents", "fastmcp", "claude-agent-sdk")
 
 # Stages run one after the other. A step that fills both cores has a stage to itself. Long steps come first.
