@@ -21,6 +21,8 @@ SESSION_WINDOW = 4_096
 """How far a serial may be above its session's floor."""
 FILES_FIELD, MEMORY_FIELD = "open_files", "client_memory_bytes"
 """If a node has no room for a client, the `field` of its refusal names the limit."""
+SPACE_FIELD = "space"
+"""The `field` of a refusal for a full disk or quota."""
 
 MESSAGE_BYTES_MAX = 20 << 20
 COMMAND_BYTES_MAX = VALUE_BYTES_MAX + (16 << 10)

@@ -292,6 +292,10 @@ class LocalService(DriverPart):
             return outcome.index, outcome.revision, outcome.result
         raise self._error(outcome)
 
+    async def wait_until_applied(self, index: int, timeout_s: float) -> None:
+        """Wait until this node has applied a log entry. Raises `DeadlineError` or `ClosedError`."""
+        await self._wait_for(index, self._clock.boot_ns() + int(timeout_s * 1e9))
+
     def _error(self, rejected: Rejected) -> RaftstateError:
         lead, address = self.leader()
         detail: dict[str, object] = {

@@ -16,6 +16,8 @@ from collections.abc import Sequence
 from contextlib import closing
 from itertools import chain, takewhile
 
+from google.protobuf.message import Message
+
 from raftstate.errors import ClosedError, InvalidArgumentError, NoLeaderError
 from raftstate.pb.v1 import watch_pb2
 from raftstate.server.machine.types import covers
@@ -23,7 +25,7 @@ from raftstate.server.machine.users import Need, Rights
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.service import TIMEOUT_S_DEFAULT, WatchNews, WatchSpec
 from raftstate.server.node.watch.stream import Watches
-from raftstate.server.rpc.access import current_caller, missing_right
+from raftstate.server.rpc.access import Caller, current_caller, missing_right
 from raftstate.server.rpc.conversion import canceled_message, watch_message
 from raftstate.server.rpc.required_rights import METHODS
 from raftstate.server.rpc.stream import Stream
@@ -115,6 +117,44 @@ class _Heartbeats:
             self._timer = loop.call_later(max(wait_s, _SWEEP_S), self._send_due)
 
 
+class WatchRights:
+    """Ends a stream if its caller loses the right to one of its watches."""
+
+    def __init__(self, caller: Caller) -> None:
+        self._caller = caller
+        self._needs: dict[int, Sequence[Need]] = {}
+        """The rights that each watch requires, by watch id."""
+        self._rights: Rights | None = None
+        """The rights against which `_needs` were last checked."""
+        if not caller.is_program:
+            caller.recheck = self.check
+
+    def add(self, watch_id: int, create: Message) -> None:
+        """Take note of a watch, given its request."""
+        self._needs[watch_id] = tuple(METHODS["Watch/Watch"](create))
+        self._rights = None  # they may have changed since the request was checked
+
+    def remove(self, watch_id: int) -> None:
+        """Take note that a watch has ended."""
+        self._needs.pop(watch_id, None)
+
+    async def check(self) -> None:
+        """Check that the caller may still watch these keys.
+
+        Raises `UnauthenticatedError` if it is no user any more. If only some watches are now forbidden,
+        raises `NoLeaderError`: the client then creates all of them again, and only the forbidden ones are
+        refused.
+        """
+        # If an election or a slow leader ended the streams, all their clients would connect again.
+        rights = await self._caller.rights(confirm_s=LEADER_SILENT_MS_MAX / 1_000)
+        if rights is self._rights or rights is None:
+            return
+        fault = missing_right(rights, chain.from_iterable(self._needs.values()))
+        if fault is not None:
+            raise NoLeaderError(f"rights have changed: {fault.message}")
+        self._rights = rights
+
+
 class _WatchStream:
     """One stream: a reader and a writer."""
 
@@ -137,13 +177,8 @@ class _WatchStream:
         self._open = 0
         """The number of active watches."""
         self._all_read = False
-        self._needs: dict[int, Sequence[Need]] = {}
-        """The rights that each watch requires, by watch id."""
         self._caller = current_caller.get()
-        if not self._caller.is_program:
-            self._caller.recheck = self._check_rights
-        self._rights: Rights | None = None
-        """The rights against which `_needs` were last checked."""
+        self._rights = WatchRights(self._caller)
         self._require_leader: set[int] = set()
         """The ids of the watches that end when this node is cut off."""
         self._checks_leader = False
@@ -203,8 +238,7 @@ class _WatchStream:
             )
             await self._watches.create(spec, timeout_s=TIMEOUT_S_DEFAULT)
             # Not earlier: if the id is taken, `create` raises, and the needs of the other watch must stay.
-            self._needs[create.watch_id] = tuple(METHODS["Watch/Watch"](create))
-            self._rights = None  # they may have changed meanwhile
+            self._rights.add(create.watch_id, create)
             if create.require_leader:
                 self._require_leader.add(create.watch_id)
                 if not self._checks_leader:
@@ -236,30 +270,14 @@ class _WatchStream:
         while not self._all_read or self._open:
             news = await self._watches.next()
             for end in news.ended:  # before any wait, after which another watch may have the id
-                self._needs.pop(end.watch_id, None)
+                self._rights.remove(end.watch_id)
                 self._require_leader.discard(end.watch_id)
             if not self._service.users.is_open:
-                await self._check_rights()
+                await self._rights.check()
             self._open -= len(news.ended)
             writing = self._write(self._messages.of(news))
             del news  # the message has a copy of them while it is written
             await writing
-
-    async def _check_rights(self) -> None:
-        """Check that the caller may still watch these keys.
-
-        Raises `UnauthenticatedError` if it is no user any more. If only some watches are now forbidden,
-        raises `NoLeaderError`: the client then creates all of them again, and only the forbidden ones are
-        refused.
-        """
-        # If an election or a slow leader ended the streams, all their clients would connect again.
-        rights = await self._caller.rights(confirm_s=LEADER_SILENT_MS_MAX / 1_000)
-        if rights is self._rights or rights is None:
-            return
-        self._rights = rights
-        fault = missing_right(rights, chain.from_iterable(self._needs.values()))
-        if fault is not None:
-            raise NoLeaderError(f"rights have changed: {fault.message}")
 
     async def _write(self, message: watch_pb2.WatchResponse) -> None:
         if self._wants_heartbeats:

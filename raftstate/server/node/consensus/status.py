@@ -30,6 +30,7 @@ def consensus_status(driver: Driver) -> cluster_pb2.StatusResponse:
         members=map(member_message, applied.members),
         progress=peer_progress(driver),
         alarms=alarms,
+        short_of_space=driver.requests.gate.is_short_of_space,
         disk=driver.disk.verdict,
         disk_wait_ms=driver.disk.wait_ns // 1_000_000,
         incarnation=member.incarnation if member is not None else 0,

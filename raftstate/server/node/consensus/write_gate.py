@@ -14,6 +14,7 @@ from enum import IntEnum
 
 from msgspec.structs import replace
 
+from raftstate.protocol.limits import SPACE_FIELD
 from raftstate.server.machine.commands.space_needs import split_by_need
 from raftstate.server.machine.types import Answer, Batch, BatchResult, ByUser, Code, Fault, Item, plain
 from raftstate.server.node.peers.messages import Executed, Outcome, Reply
@@ -77,6 +78,11 @@ class Gate:
             self._check_space()
         return self.writes is Writes.ALL
 
+    @property
+    def is_short_of_space(self) -> bool:
+        """Whether some writes are refused, or would be if this node led."""
+        return self.writes is not Writes.ALL
+
     def set(self, writes: Writes, reason: str, left_bytes: int) -> None:
         """Set which writes are accepted, and for how many bytes of entries this holds."""
         self.writes, self.reason, self.left_bytes = writes, reason, left_bytes
@@ -85,7 +91,7 @@ class Gate:
         """Return the part of an item that may be proposed, or the reason if there is none."""
         if self.writes is Writes.ALL:
             return Admitted(item)
-        fault = Fault(Code.RESOURCE_EXHAUSTED, self.reason)
+        fault = Fault(Code.RESOURCE_EXHAUSTED, self.reason, SPACE_FIELD)
         if self.writes is Writes.NONE:
             return fault
         batch = plain(item)

@@ -35,16 +35,18 @@ class ClientFiles:
     Args:
         limit: how many files the process may open.
         files_each: how many files a gRPC connection takes.
+        has_gateway: whether etcd's JSON gateway needs a share. Its connections count as clients.
     """
 
-    def __init__(self, limit: int, files_each: int = 1) -> None:
+    def __init__(self, limit: int, files_each: int = 1, *, has_gateway: bool = False) -> None:
         self._limit = limit
         self._files_each = files_each
         shared = limit - min(max(limit // 8, RESERVE_MIN), RESERVE_MAX, limit // 2)
         self.count_streams: Callable[[], int] = lambda: 0
         """Counts the connections of the port for streams."""
         self.streams_max = shared // 4
-        self.connections_max = (shared - self.streams_max) // files_each
+        self.gateway_max = shared // 4 if has_gateway else 0
+        self.connections_max = (shared - self.streams_max - self.gateway_max) // files_each
         """The limit of gRPC connections, with the margin."""
         self.clients_max = self.connections_max - self.connections_max // 8
         self.refused = 0

@@ -11,7 +11,7 @@ Waiting for room would be kinder, but clients that read nothing could then stop 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 from raftstate._util.logs import get_logger
 from raftstate.errors import ResourceExhaustedError
@@ -57,8 +57,7 @@ class ClientMemory:
         self._accounts: dict[Account, str] = {}
         """The open accounts, each with its client's address."""
 
-    @contextmanager
-    def counting(self, account: Account, address: str) -> Iterator[None]:
+    def counting(self, account: Account, address: str) -> AbstractContextManager[None]:
         """Count an account while its stream is served. Raises `ResourceExhaustedError` at the limit."""
         if 2 * len(self._accounts) * STREAM_BYTES >= self.limit_bytes:
             self.refused += 1
@@ -68,7 +67,12 @@ class ClientMemory:
             )
             log.warning("a new stream is refused", reason=message)
             raise ResourceExhaustedError(message, field=MEMORY_FIELD)
-        self._accounts[account], account.memory = address, self
+        return self.holding(account, address)
+
+    @contextmanager
+    def holding(self, account: Account, address: str) -> Iterator[None]:
+        """Count an account for a short time, without the limit of streams."""
+        self._accounts[account], account.memory, account.held_bytes = address, self, 0
         try:
             account.add(STREAM_BYTES)
             yield

@@ -22,6 +22,7 @@ import grpc
 from raftstate._util.private_names import PrivateNames, missing_name_error, require
 from raftstate._util.threads import OwnThread
 from raftstate.errors import InvariantError
+from raftstate.server.rpc.port.call import Metadata
 
 try:
     from grpc._cython import cygrpc
@@ -48,19 +49,12 @@ _CYGRPC = PrivateNames(
     " Server.shutdown Server.start ServerShutdownEvent.tag",
 )
 
-Metadata = Sequence[tuple[str, str | bytes]]
 _Completed = Callable[[Any], None]
 """The tag of a request to the core. It gets the event that completes the request."""
 
 
 class Call:
-    """One call of a client. It is open until its status is sent, or either side cancels it.
-
-    Attributes:
-        path: the method, as in "/raftstate.v1.KV/Put".
-        peer: the client's address. Calls over one connection have the same.
-        on_closed: called once the call is closed, with whether it was cancelled.
-    """
+    """Implements `PortCall`."""
 
     def __init__(self, server: CoreServer, event: Any) -> None:
         self._server = server
@@ -77,39 +71,37 @@ class Call:
 
     @property
     def is_open(self) -> bool:
-        """Whether the client may still get an answer."""
+        """See `PortCall`."""
         return self._core is not None
 
     def remaining_s(self) -> float | None:
-        """Return how many more seconds the client waits; None: it has set no deadline."""
+        """See `PortCall`."""
         remaining_s = self._deadline - time.time()
         return None if remaining_s > _NO_DEADLINE_S else max(0.0, remaining_s)
 
     def until_spent_s(self, fraction: float) -> float:
-        """Return in how many seconds the call will have spent this fraction of its time at this node.
-        Negative: it has spent more. Without a deadline, this is many years.
-        """
+        """See `PortCall`."""
         return self._accepted + (self._deadline - self._accepted) * fraction - time.time()
 
     def certificate_name(self) -> str:
-        """Return the common name in the client's certificate; empty: it has shown none."""
+        """See `PortCall`."""
         if self._core is None or not self._server.has_tls:
             return ""
         names = (cygrpc.auth_context(self._core) or {}).get(b"x509_common_name") or (b"",)
         return str(names[0].decode(errors="replace"))
 
     async def read(self) -> bytes | None:
-        """Return the client's next message; None: it sends no more. Raises `ConnectionResetError`."""
+        """See `PortCall`."""
         event = await self._complete((cygrpc.ReceiveMessageOperation(_NO_FLAGS),))
         message: bytes | None = event.batch_operations[0].message()
         return message
 
     async def send_headers(self) -> None:
-        """Tell the client that the call has begun. Raises `ConnectionResetError`."""
+        """See `PortCall`."""
         await self._complete(self._headers())
 
     async def write(self, message: bytes) -> None:
-        """Send a message, and wait until the core takes another. Raises `ConnectionResetError`."""
+        """See `PortCall`."""
         await self._complete((*self._headers(), cygrpc.SendMessageOperation(message, _NO_FLAGS)))
 
     def finish(
@@ -120,7 +112,7 @@ class Call:
         *,
         message: bytes | None = None,
     ) -> None:
-        """End the call with a status, after a last message if there is one. A closed call is left alone."""
+        """See `PortCall`."""
         if self._core is None:
             return
         operations = [*self._headers()]
@@ -132,9 +124,14 @@ class Call:
         self._start(operations, _ignore)
 
     def cancel(self) -> None:
-        """End the call without an answer."""
+        """See `PortCall`."""
         if self._core is not None:
             self._core.cancel()
+
+    def abort(self, status: grpc.StatusCode, details: str) -> None:
+        """See `PortCall`."""
+        if self._core is not None:
+            self._core.cancel(status.value[0], details.encode())
 
     def _headers(self) -> tuple[object, ...]:
         if self._has_sent_headers:

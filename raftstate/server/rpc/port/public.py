@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError, Message
 from grpc_health.v1 import health, health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
-from raftstate.server.rpc.port.core import Call
+from raftstate.server.rpc.port.call import PortCall
 from raftstate.server.rpc.port.serving import Handler
 
 ARRIVING_MAX = 8
@@ -81,18 +81,18 @@ class PublicServices:
         self._changed.set()
         self._changed.clear()
 
-    async def _check(self, call: Call) -> None:
+    async def _check(self, call: PortCall) -> None:
         service = await self._service_of(call)
         if service not in self._statuses:
             raise _AbortError(grpc.StatusCode.NOT_FOUND)
         await call.write(_Health(status=self._statuses[service]).SerializeToString())
 
-    async def _list(self, call: Call) -> None:
+    async def _list(self, call: PortCall) -> None:
         await self._read(call, health_pb2.HealthListRequest)
         statuses = {name: _Health(status=status) for name, status in self._statuses.items()}
         await call.write(health_pb2.HealthListResponse(statuses=statuses).SerializeToString())
 
-    async def _watch(self, call: Call) -> None:
+    async def _watch(self, call: PortCall) -> None:
         service, sent = await self._service_of(call), None
         while True:
             status = self._statuses.get(service, _Health.SERVICE_UNKNOWN)
@@ -102,13 +102,13 @@ class PublicServices:
                 sent = status
                 await call.write(_Health(status=status).SerializeToString())
 
-    async def _service_of(self, call: Call) -> str:
+    async def _service_of(self, call: PortCall) -> str:
         request: Any = await self._read(call, health_pb2.HealthCheckRequest)
         if request is None:
             raise _AbortError(grpc.StatusCode.INVALID_ARGUMENT, "the call has no request")
         return str(request.service)
 
-    async def _reflect(self, call: Call) -> None:
+    async def _reflect(self, call: PortCall) -> None:
         async def requests() -> AsyncIterator[Message]:
             while (request := await self._read(call, reflection_pb2.ServerReflectionRequest)) is not None:
                 yield request
@@ -116,7 +116,7 @@ class PublicServices:
         async for response in self._reflection.ServerReflectionInfo(requests(), None):
             await call.write(response.SerializeToString())
 
-    async def _read(self, call: Call, kind: type[Message]) -> Message | None:
+    async def _read(self, call: PortCall, kind: type[Message]) -> Message | None:
         if len(self._arriving) >= ARRIVING_MAX:
             oldest = next(iter(self._arriving))
             del self._arriving[oldest]
@@ -149,7 +149,7 @@ class PublicServices:
             arriving.reschedule(0)
 
 
-async def _serve(handler: Handler, call: Call) -> None:
+async def _serve(handler: Handler, call: PortCall) -> None:
     try:
         await handler(call)
     except _AbortError as error:

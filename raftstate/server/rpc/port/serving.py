@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import grpc
@@ -25,7 +26,7 @@ from raftstate.server.rpc.budgets.memory import Account
 from raftstate.server.rpc.meter import CallKind, Meter
 from raftstate.server.rpc.methods import PACKAGE, Method, StreamMethod, UnaryMethod
 from raftstate.server.rpc.pace import Pace
-from raftstate.server.rpc.port.core import Call, Metadata
+from raftstate.server.rpc.port.call import Metadata, PortCall
 from raftstate.server.rpc.port.timeouts import Timeouts
 from raftstate.server.rpc.port.turns import START_WAIT_FRACTION, Turns
 from raftstate.server.rpc.refusals import TRAILER, Refusal, RefusedError, refusal_of_error, status_text
@@ -55,13 +56,27 @@ URGENT_PATHS = (
 """Calls with these path prefixes don't wait behind the others of their connection."""
 OPERATORS_PATHS = ("/grpc.health.v1.Health/", f"/{PACKAGE}.Cluster/")
 """These are answered even if the node has no room for another client."""
+ETCD_PATHS = ("/etcdserverpb.", "/v3lockpb.", "/v3electionpb.")
 FIRST_MESSAGE_S = 1.0
 """If the node has no room for a stream, the refusal waits this long for the stream's first message. grpc.aio
 drops a status that arrives while it sends, and the client could then not know that nothing was written.
 """
 
-Handler = Callable[[Call], Coroutine[None, None, None]]
+Handler = Callable[[PortCall], Coroutine[None, None, None]]
 """Serves a call, and finishes it."""
+
+
+class Route(NamedTuple):
+    """How the calls of one method are served."""
+
+    handler: Handler
+    refuse: Callable[[PortCall, Refusal], None]
+    """Finishes a call with an error."""
+    kind: CallKind | None
+    """None: its calls are not counted."""
+    is_urgent: bool
+    needs_room: bool
+    """Whether the port refuses its calls if the node has no room for their client."""
 
 
 class Handlers:
@@ -83,54 +98,71 @@ class Handlers:
         self._large_requests = Pace(LARGE_BYTES_A_TURN)
         self._large_lines: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._timeouts = Timeouts()
-        self._tasks: dict[Call, asyncio.Task[None]] = {}
-        self._handlers = dict(public)
-        self._stream_paths: set[str] = set()
-        self._kinds: dict[str, CallKind] = {}
+        self._tasks: dict[PortCall, asyncio.Task[None]] = {}
+        self._routes: dict[str, Route] = {}
+        for path, handler in public.items():
+            self._add_own(path, handler)
         for method in node_methods.values():
             kind, path = kind_of(method), f"/{PACKAGE}.{method.name}"
-            meter.add(kind)
-            self._kinds[path] = kind
             if isinstance(method, UnaryMethod):
-                self._handlers[path] = partial(self._answer, method, kind)
+                self._add_own(path, partial(self._answer, method, kind), kind)
             else:
-                self._handlers[path] = partial(self._stream, method, kind)
-                self._stream_paths.add(path)
+                self._add_own(path, partial(self._stream, method, kind), kind, is_stream=True)
 
-    def accept(self, call: Call) -> None:
+    def _add_own(
+        self, path: str, handler: Handler, kind: CallKind | None = None, *, is_stream: bool = False
+    ) -> None:
+        needs_room = not is_stream and not path.startswith(OPERATORS_PATHS)  # `_stream` refuses streams
+        self.add(path, Route(handler, _refuse, kind, path.startswith(URGENT_PATHS), needs_room))
+
+    def add(self, path: str, route: Route) -> None:
+        """Serve a method."""
+        self._routes[path] = route
+        if route.kind is not None:
+            self._meter.add(route.kind)
+
+    def accept(self, call: PortCall) -> None:
         """Take a new call."""
-        if call.path not in self._handlers:
-            call.finish(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+        route = self._routes.get(call.path)
+        if route is None:
+            call.finish(grpc.StatusCode.UNIMPLEMENTED, self._why_unknown(call.path))
             return
         files = self._gate.files
-        is_stream = call.path in self._stream_paths  # `_stream` refuses these
-        if not files.admits(call.peer) and not is_stream and not call.path.startswith(OPERATORS_PATHS):
+        if not files.admits(call.peer) and route.needs_room:
             self._refuse_unread(call, refusal_of_error(files.refuse(), write=True))
             return
         call.on_closed = partial(self._closed, call)
-        self._turns.add(call, is_urgent=call.path.startswith(URGENT_PATHS))
+        self._turns.add(call, is_urgent=route.is_urgent)
+
+    def _why_unknown(self, path: str) -> str:
+        if path.startswith(ETCD_PATHS) and not any(each.startswith(ETCD_PATHS) for each in self._routes):
+            return (
+                "this raftstate node serves etcd's API only with etcd_api = true, or `raftstate dev --etcd`"
+            )
+        return "Method not found!"
 
     async def wait_ended(self) -> None:
         """Wait for the tasks of calls that are closed."""
         if self._tasks:
             await asyncio.wait(self._tasks.values())
 
-    def _start(self, call: Call) -> None:
-        task = self._tasks[call] = asyncio.create_task(self._handlers[call.path](call), name="raftstate-call")
+    def _start(self, call: PortCall) -> None:
+        handler = self._routes[call.path].handler
+        task = self._tasks[call] = asyncio.create_task(handler(call), name="raftstate-call")
         task.add_done_callback(partial(self._ended, call))
 
-    def _closed(self, call: Call, is_cancelled: bool) -> None:
+    def _closed(self, call: PortCall, is_cancelled: bool) -> None:
         self._turns.remove(call)
         if is_cancelled and call in self._tasks:
             self._tasks[call].cancel()
 
-    def _ended(self, call: Call, task: asyncio.Task[None]) -> None:
+    def _ended(self, call: PortCall, task: asyncio.Task[None]) -> None:
         del self._tasks[call]
         error = None if task.cancelled() else task.exception()
         if task.cancelled() or isinstance(error, ConnectionResetError):
             call.cancel()
         elif isinstance(error, RefusedError):
-            _refuse(call, error.refusal)
+            self._routes[call.path].refuse(call, error.refusal)
         elif error is not None:
             log.error("call failed", method=call.path, error=repr(error))
             call.finish(grpc.StatusCode.UNKNOWN, f"unexpected {type(error).__name__}")
@@ -142,32 +174,30 @@ class Handlers:
         )
         return RefusedError(refusal_of_error(error, write=True))
 
-    def _refuse_overload(self, call: Call, reason: str) -> None:
+    def _refuse_overload(self, call: PortCall, reason: str) -> None:
         self._refuse_unread(call, self._overload(reason).refusal)
 
-    def _refuse_unread(self, call: Call, refusal: Refusal) -> None:
-        if call.path in self._kinds:
-            self._meter.count_refused(self._kinds[call.path], refusal.status)
-        _refuse(call, refusal)
+    def _refuse_unread(self, call: PortCall, refusal: Refusal) -> None:
+        route = self._routes[call.path]
+        if route.kind is not None:
+            self._meter.count_refused(route.kind, refusal.status)
+        route.refuse(call, refusal)
 
-    def _caller_of(self, call: Call) -> Caller:
-        """Return the caller, as identified by the call's metadata and the certificate of its connection."""
+    def caller_of(self, call: PortCall, token: str) -> Caller:
+        """Return the caller, as identified by a token and the certificate of its connection."""
         address = self._gate.origins.get(call.peer, call.peer)
-        proof = Proof(token_in(call.metadata), call.certificate_name(), address)
+        proof = Proof(token, call.certificate_name(), address)
         caller = Caller(self._gate, proof, Account(call.cancel))
         caller.is_admitted = self._gate.files.admits(call.peer)
         return caller
 
-    async def _answer(self, method: UnaryMethod, kind: CallKind, call: Call) -> None:
+    async def _answer(self, method: UnaryMethod, kind: CallKind, call: PortCall) -> None:
         with self._meter.counting(kind):
-            caller = self._caller_of(call)
+            caller = self.caller_of(call, token_in(call.metadata))
             try:
                 # Read nothing from a caller who is no user, because gRPC would keep up to 20 MiB of it.
                 await caller.rights(max_age_ms=None)  # `methods.call` checks the rights themselves
-                timeout_s = call.until_spent_s(START_WAIT_FRACTION)
-                raw = await self._timeouts.wait_for(self._request(call), timeout_s)
-            except TimeoutError:
-                raise self._overload("the request took most of its time to arrive and get its turn") from None
+                raw = await self.request_of(call)
             except RaftstateError as error:
                 raise RefusedError(refusal_of_error(error, write=False)) from error
             response = await methods.call(method, raw, time_to_answer_s(call.remaining_s()), caller)
@@ -175,8 +205,14 @@ class Handlers:
         self._meter.sent_bytes += len(raw)
         call.finish(message=raw)
 
-    async def _request(self, call: Call) -> bytes:
-        """Read the request of a unary call. If it is large, wait for its turn."""
+    async def request_of(self, call: PortCall) -> bytes:
+        """Read the request of a unary call. If it is large, wait for its turn. Raises `RaftstateError`."""
+        try:
+            return await self._timeouts.wait_for(self._request(call), call.until_spent_s(START_WAIT_FRACTION))
+        except TimeoutError:
+            raise self._overload("the request took most of its time to arrive and get its turn") from None
+
+    async def _request(self, call: PortCall) -> bytes:
         raw = await call.read()
         if raw is None:
             raise InvalidArgumentError("the call has no request")
@@ -186,12 +222,12 @@ class Handlers:
                 await self._large_requests.spend(len(raw))
         return raw
 
-    async def _stream(self, method: StreamMethod, kind: CallKind, call: Call) -> None:
+    async def _stream(self, method: StreamMethod, kind: CallKind, call: PortCall) -> None:
         with self._meter.counting(kind):
-            caller = self._caller_of(call)
+            caller = self.caller_of(call, token_in(call.metadata))
             await call.send_headers()  # some clients wait for them before they send
             try:
-                await methods.serve(method, _CallStream(call, self._meter, caller.memory), caller)
+                await methods.serve(method, CallStream(call, self._meter, caller.memory), caller)
             except RefusedError as error:
                 if error.refusal.error.field in (FILES_FIELD, MEMORY_FIELD):
                     with suppress(TimeoutError):
@@ -230,26 +266,31 @@ def token_in(metadata: Metadata) -> str:
     return token
 
 
-class _CallStream:
-    """A gRPC call as a `Stream`."""
+class CallStream:
+    """A call as a `Stream`."""
 
-    def __init__(self, call: Call, meter: Meter, memory: Account) -> None:
+    def __init__(self, call: PortCall, meter: Meter, memory: Account) -> None:
         self._call = call
         self._memory = memory
         self._meter = meter
 
     async def read(self) -> bytes | None:
+        """See `Stream.read`."""
         raw = await self._call.read()
         self._meter.received_bytes += len(raw or b"")
         return raw
 
     async def write(self, message: Message) -> None:
-        raw: bytes = message.SerializeToString()
+        """See `Stream.write`."""
+        await self.write_serialized(message.SerializeToString())
+
+    async def write_serialized(self, raw: bytes) -> None:
+        """Do the same as `write` with a message's bytes."""
         self._meter.sent_bytes += len(raw)
         self._memory.add(len(raw))
         await self._call.write(raw)
         self._memory.add(-len(raw))
 
 
-def _refuse(call: Call, refusal: Refusal) -> None:
+def _refuse(call: PortCall, refusal: Refusal) -> None:
     call.finish(refusal.status, status_text(refusal.error), ((TRAILER, refusal.error.SerializeToString()),))

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from raftstate.server.rpc.port.core import Call
+from raftstate.server.rpc.port.call import PortCall
 
 STARTS_A_TURN = 64
 """This many calls take 10 to 20 ms of the event loop."""
@@ -33,14 +33,14 @@ START_WAIT_FRACTION = 0.75
 @dataclass(slots=True)
 class _Connection:
     open_calls: int = 0
-    waiting: deque[tuple[Call, float]] = field(default_factory=deque)
+    waiting: deque[tuple[PortCall, float]] = field(default_factory=deque)
     """Calls, each with the time of its arrival on the loop's clock."""
 
 
 class Turns:
     """The calls of one port. Each one goes either to `start`, or to `refuse` with the reason."""
 
-    def __init__(self, start: Callable[[Call], None], refuse: Callable[[Call, str], None]) -> None:
+    def __init__(self, start: Callable[[PortCall], None], refuse: Callable[[PortCall, str], None]) -> None:
         self._start = start
         self._refuse = refuse
         self._loop = asyncio.get_running_loop()
@@ -52,7 +52,7 @@ class Turns:
         self._started = 0
         """Calls started in this turn of the loop."""
 
-    def add(self, call: Call, *, is_urgent: bool) -> None:
+    def add(self, call: PortCall, *, is_urgent: bool) -> None:
         """Take a new call. An urgent one passes the others of its connection. Call `remove` at its end."""
         connection = self._connections.get(call.peer)
         if connection is None:
@@ -71,7 +71,7 @@ class Turns:
         else:
             self._refuse(call, "the calls of this connection wait too long for their turn")
 
-    def remove(self, call: Call) -> None:
+    def remove(self, call: PortCall) -> None:
         """Take note that a call is closed."""
         connection = self._connections[call.peer]
         self._counted_calls -= connection.open_calls > FEW_CALLS_MAX
@@ -79,14 +79,14 @@ class Turns:
         if not connection.open_calls:
             del self._connections[call.peer]
 
-    def _is_in_time(self, call: Call, connection: _Connection) -> bool:
+    def _is_in_time(self, call: PortCall, connection: _Connection) -> bool:
         remaining_s = call.remaining_s()
         if remaining_s is None or not connection.waiting:
             return True
         _, arrived_s = connection.waiting[0]
         return self._loop.time() - arrived_s <= remaining_s * ADMIT_WAIT_FRACTION
 
-    def _begin(self, call: Call) -> None:
+    def _begin(self, call: PortCall) -> None:
         if not self._started:
             self._loop.call_soon(self._next_turn)
         self._started += 1

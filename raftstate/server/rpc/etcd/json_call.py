@@ -1,0 +1,181 @@
+"""A request of the JSON gateway, as a call of the port."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable
+from http import HTTPStatus
+from itertools import chain
+
+from grpc import StatusCode
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.pb.etcd import rpc_pb2 as pb
+from raftstate.server.rpc.etcd import json_codec
+from raftstate.server.rpc.etcd.errors import Status
+from raftstate.server.rpc.etcd.http import HttpConnection
+from raftstate.server.rpc.etcd.methods import Form, Method
+from raftstate.server.rpc.etcd.serving import LOGIN_BYTES_MAX
+from raftstate.server.rpc.etcd.stream import REQUEST_BYTES_MAX
+from raftstate.server.rpc.pace import Pace
+from raftstate.server.rpc.port.call import Metadata
+
+BODY_BYTES_MAX = REQUEST_BYTES_MAX * 3 // 2
+"""base64 adds a third."""
+STEP_PIECES = 1_024
+STEP_BYTES = 256 << 10
+"""An answer is converted in steps of at most about this size."""
+_PARSE_BYTES = 16
+"""Parsing this much JSON may take as long as converting a pair."""
+_HTTP_STATUS = {
+    StatusCode.INVALID_ARGUMENT: HTTPStatus.BAD_REQUEST,
+    StatusCode.OUT_OF_RANGE: HTTPStatus.BAD_REQUEST,
+    StatusCode.FAILED_PRECONDITION: HTTPStatus.BAD_REQUEST,
+    StatusCode.UNAUTHENTICATED: HTTPStatus.UNAUTHORIZED,
+    StatusCode.PERMISSION_DENIED: HTTPStatus.FORBIDDEN,
+    StatusCode.NOT_FOUND: HTTPStatus.NOT_FOUND,
+    StatusCode.RESOURCE_EXHAUSTED: HTTPStatus.TOO_MANY_REQUESTS,
+    StatusCode.UNIMPLEMENTED: HTTPStatus.NOT_IMPLEMENTED,
+    StatusCode.UNAVAILABLE: HTTPStatus.SERVICE_UNAVAILABLE,
+}
+
+
+def compact_json(content: object) -> bytes:
+    """Return JSON without spaces, as etcd writes it."""
+    return json.dumps(content, separators=(",", ":")).encode()
+
+
+async def send_error(http: HttpConnection, status: Status, *, is_stream: bool = False) -> None:
+    """Send an error in the form of etcd's gateway."""
+    code, http_status = status.code.value[0], _HTTP_STATUS.get(status.code, HTTPStatus.INTERNAL_SERVER_ERROR)
+    if is_stream:
+        error = {"grpc_code": code, "http_code": http_status, "message": status.text}
+        body = compact_json({"error": error | {"http_status": http_status.phrase}}) + b"\n"
+    else:
+        body = compact_json({"error": status.text, "code": code, "message": status.text})
+    await (http.send_chunk(body) if http.is_answering else http.respond(http_status, body))
+
+
+class JsonCall:
+    """Implements `PortCall`. `offset`: the distance from each member's port for clients to its gateway."""
+
+    def __init__(
+        self, http: HttpConnection, method: Method, metadata: Metadata, pace: Pace, offset: int
+    ) -> None:
+        self.path, self.peer, self.metadata = method.path, http.peer, metadata
+        self.on_closed: Callable[[bool], object] = lambda _: None
+        self._http, self._method, self._pace, self._offset = http, method, pace, offset
+        self._is_stream = method.form is Form.STREAM
+        self._requests: deque[bytes] | None = None
+        self._is_within_message = False
+        self._end: asyncio.Future[tuple[Status, bytes | None]] = asyncio.get_running_loop().create_future()
+
+    async def wait_and_end(self) -> None:
+        """Wait until the handler finishes the call, and send its last message or its error."""
+        try:
+            status, message = await self._end
+            if self._is_within_message:
+                raise ConnectionResetError("the call has ended within a message")
+            if message is not None:
+                self._http.memory.add(len(message))
+                await self.write(message)
+            if status.code is not StatusCode.OK:
+                await send_error(self._http, status, is_stream=self._is_stream)
+        finally:
+            on_closed, self.on_closed = self.on_closed, lambda _: None
+            on_closed(self._end.cancelled())
+
+    @property
+    def is_open(self) -> bool:
+        """See `PortCall`."""
+        return not self._end.done()
+
+    def remaining_s(self) -> None:
+        """HTTP has no deadlines."""
+
+    def until_spent_s(self, _fraction: float, /) -> float:
+        """HTTP has no deadlines."""
+        return math.inf
+
+    def certificate_name(self) -> str:
+        """See `PortCall`."""
+        return self._http.certificate_name
+
+    async def read(self) -> bytes | None:
+        """See `PortCall`. As in etcd, a stream's requests all come before its first answer."""
+        if self._requests is None:
+            body = await self._http.read_body(
+                LOGIN_BYTES_MAX if self._method.form is Form.LOGIN else BODY_BYTES_MAX
+            )
+            await self._pace.spend(len(body) // _PARSE_BYTES)
+            self._requests = deque(json_codec.parse(self._method.request, body))
+            if len(self._requests) > 1 and not self._is_stream:
+                raise InvalidArgumentError(f"expected one object of JSON, got {len(self._requests)}")
+        else:
+            await asyncio.sleep(0)  # a body may have thousands of requests
+        return self._requests.popleft() if self._requests else None
+
+    async def send_headers(self) -> None:
+        """Do nothing. The head leaves with the first message, so that an early error gets its HTTP status."""
+
+    async def write(self, message: bytes) -> None:
+        """See `PortCall`. Each message of a stream is one chunk, because some clients parse chunks alone."""
+        http, self._is_within_message = self._http, True
+        if self._method.response is pb.MembersResponse:
+            message = self._with_gateways(message)
+        if len(message) <= STEP_BYTES:
+            body = b"".join([step async for step in self._encode(message)])
+            await (http.send_chunk(body) if self._is_stream else http.respond(HTTPStatus.OK, body))
+        elif self._is_stream:
+            size_bytes = sum([len(step) async for step in self._encode(message)])
+            await http.send_large_chunk(size_bytes, self._encode(message))
+        else:
+            async for step in self._encode(message):
+                await http.send_chunk(step)
+        self._is_within_message = False
+
+    async def _encode(self, message: bytes) -> AsyncIterator[bytes]:
+        pieces: Iterable[str] = json_codec.encode(self._method.response, message)
+        if self._is_stream:
+            pieces = chain(['{"result":'], pieces, ["}\n"])
+        step, size_bytes = list[str](), 0
+        for piece in pieces:
+            if len(step) == STEP_PIECES or size_bytes >= STEP_BYTES:
+                yield "".join(step).encode()
+                step, size_bytes = [], 0
+                await self._pace.spend(STEP_PIECES)
+            step.append(piece)
+            size_bytes += len(piece)
+        yield "".join(step).encode()
+
+    def _with_gateways(self, message: bytes) -> bytes:
+        """Name the members' gateways instead of their gRPC ports, because clients connect to them."""
+        response = pb.MembersResponse.FromString(message)
+        for member in response.members:
+            host, _, port = member.clientURLs[0].rpartition(":")
+            member.clientURLs[0] = f"{host}:{int(port) + self._offset}"
+        return response.SerializeToString()
+
+    def finish(
+        self,
+        status: StatusCode = StatusCode.OK,
+        details: str = "",
+        _trailers: Metadata = (),
+        /,
+        *,
+        message: bytes | None = None,
+    ) -> None:
+        """See `PortCall`."""
+        if self.is_open:
+            self._end.set_result((Status(status, details), message))
+
+    def cancel(self) -> None:
+        """See `PortCall`."""
+        self._http.abort()
+
+    def abort(self, _status: StatusCode, _details: str, /) -> None:
+        """See `PortCall`."""
+        self._http.abort()

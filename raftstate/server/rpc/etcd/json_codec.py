@@ -1,0 +1,179 @@
+"""Converts between etcd's JSON and serialized messages.
+
+protobuf's own converter doesn't fit. It takes malformed base64 and unknown enum values in silence, so a
+typing error would write another key. And it converts an answer in one piece, which may take seconds.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from collections.abc import Iterator
+from functools import cache
+from typing import Any, NamedTuple
+
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.server.machine.limits import TXN_OPERATIONS_MAX
+from raftstate.server.rpc.etcd.conversion import signed
+
+ELEMENTS_MAX = 16 * TXN_OPERATIONS_MAX
+"""Parsing takes time for each element, so they are counted before."""
+DEPTH_MAX = 100
+"""The same as for protobuf."""
+_SPACE = re.compile(r"\s*")
+_DECODER = json.JSONDecoder()
+
+
+class _Field(NamedTuple):
+    name: str
+    type: int
+    is_repeated: bool
+    message: type[Message] | None
+    enum: dict[int, str]
+
+
+@cache
+def _fields(kind: type[Message]) -> dict[int | str, _Field]:
+    """Return a message's fields by number, by name, and by name in camel case."""
+    fields: dict[int | str, _Field] = {}
+    each: Any
+    for each in kind.DESCRIPTOR.fields:
+        field = _Field(
+            each.name,
+            each.type,
+            hasattr(getattr(kind(), each.name), "append"),  # descriptors say this differently in each version
+            each.message_type and GetMessageClass(each.message_type),
+            {value.number: value.name for value in each.enum_type.values} if each.enum_type else {},
+        )
+        fields |= {each.number: field, each.name: field, each.json_name: field}
+    return fields
+
+
+def parse(kind: type[Message], body: bytes | bytearray) -> list[bytes]:
+    """Return the requests in a body, serialized. As in etcd, unknown fields are ignored.
+
+    Raises `InvalidArgumentError`.
+    """
+    if sum(map(body.count, b"{[,")) > ELEMENTS_MAX:
+        raise InvalidArgumentError(f"the request has more than {ELEMENTS_MAX:,} elements of JSON")
+    requests, at = [], 0
+    try:
+        text = body.decode("utf-8-sig").strip() or "{}"
+        while at < len(text):
+            content, at = _DECODER.raw_decode(text, at)
+            request = kind()
+            _fill(request, content, 0)
+            requests.append(request.SerializeToString())
+            space = _SPACE.match(text, at)
+            at = space.end() if space else at
+    except RecursionError as error:
+        raise InvalidArgumentError("the request is nested too deeply") from error
+    except (ValueError, TypeError) as error:
+        raise InvalidArgumentError(f"the request is malformed: {error}") from error
+    return requests
+
+
+def _fill(message: Message, content: object, depth: int) -> None:
+    if depth > DEPTH_MAX:
+        raise RecursionError
+    if not isinstance(content, dict):
+        raise TypeError("expected an object")
+    message.SetInParent()
+    fields = _fields(type(message))
+    for name, value in content.items():
+        if name in fields and value is not None:
+            try:
+                _set(message, fields[name], value, depth + 1)
+            except (ValueError, TypeError) as error:
+                raise ValueError(f"{name}: {str(error)[:200]}") from error
+
+
+def _set(message: Message, field: _Field, value: object, depth: int) -> None:
+    if not field.is_repeated and field.message:
+        _fill(getattr(message, field.name), value, depth)
+    elif not field.is_repeated:
+        setattr(message, field.name, _parse_scalar(field, value))
+    elif not isinstance(value, list):
+        raise TypeError("expected a list")
+    elif field.message:
+        for each in value:
+            _fill(getattr(message, field.name).add(), each, depth)
+    else:
+        getattr(message, field.name).extend([_parse_scalar(field, each) for each in value])
+
+
+def _parse_scalar(field: _Field, value: Any) -> object:
+    if field.type == FieldDescriptor.TYPE_BYTES:
+        try:
+            return base64.b64decode(value.replace("\n", "").replace("\r", ""), b"-_", validate=True)
+        except (ValueError, AttributeError):
+            raise ValueError("expected a string in base64") from None
+    if field.type == FieldDescriptor.TYPE_STRING:
+        return value
+    if field.type == FieldDescriptor.TYPE_BOOL:
+        if not isinstance(value, bool):
+            raise TypeError("expected true or false")
+        return value
+    if field.enum and isinstance(value, str):
+        numbers = {name: number for number, name in field.enum.items()}
+        if value not in numbers:
+            raise ValueError(f"expected one of {', '.join(numbers)}")
+        return numbers[value]
+    if type(value) in (int, str) or (isinstance(value, float) and value.is_integer()):
+        return int(value)
+    raise TypeError("expected a whole number")
+
+
+def encode(kind: type[Message], raw: bytes, at: int = 0, end: int | None = None) -> Iterator[str]:
+    """Yield the JSON of a serialized answer in small pieces. The items of each list must be adjacent."""
+    fields, end = _fields(kind), len(raw) if end is None else end
+    text, last = "{", None
+    while at < end:
+        field = fields[raw[at] >> 3]  # the numbers in answers are below 16
+        has_length = raw[at] & 7
+        number, at = _varint(raw, at + 1)
+        if field is last:
+            text += ","
+        else:
+            text += "" if last is None else "]," if last.is_repeated else ","
+            text += f'"{field.name}":[' if field.is_repeated else f'"{field.name}":'
+        last = field
+        if field.message:
+            yield text
+            yield from encode(field.message, raw, at, at + number)
+            text = ""
+        elif has_length:
+            yield text + _encode_bytes(field, raw[at : at + number])
+            text = ""
+        else:
+            text += _encode_number(field, number)
+        at += number if has_length else 0
+    yield text + ("]}" if last is not None and last.is_repeated else "}")
+
+
+def _varint(raw: bytes, at: int) -> tuple[int, int]:
+    """Return the number at a position, and the position after it."""
+    number = shift = 0
+    while raw[at] & 0x80:
+        number |= (raw[at] & 0x7F) << shift
+        at, shift = at + 1, shift + 7
+    return number | raw[at] << shift, at + 1
+
+
+def _encode_bytes(field: _Field, value: bytes) -> str:
+    if field.type == FieldDescriptor.TYPE_STRING:
+        return json.dumps(value.decode())
+    return f'"{base64.b64encode(value).decode()}"'
+
+
+def _encode_number(field: _Field, number: int) -> str:
+    if field.type == FieldDescriptor.TYPE_INT64:
+        return f'"{signed(number)}"'
+    if field.type == FieldDescriptor.TYPE_BOOL:
+        return "true"  # false is left out
+    return f'"{field.enum.get(number, number)}"'

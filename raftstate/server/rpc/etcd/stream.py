@@ -1,0 +1,64 @@
+"""The messages of one call, for etcd's services."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.server.machine.limits import VALUE_BYTES_MAX
+from raftstate.server.rpc.access import Caller
+from raftstate.server.rpc.etcd.answers import SMALL_BYTES_MAX, LargeAnswers, serialized
+from raftstate.server.rpc.etcd.errors import TOO_LARGE
+from raftstate.server.rpc.port.serving import CallStream
+
+REQUEST_BYTES_MAX = VALUE_BYTES_MAX
+
+M = TypeVar("M", bound=Message)
+
+
+def parse_request(kind: type[M], raw: bytes) -> M:
+    """Return the request in `raw`. As in etcd, unknown fields are ignored."""
+    if len(raw) > REQUEST_BYTES_MAX:
+        raise TOO_LARGE.error()
+    try:
+        return kind.FromString(raw)
+    except DecodeError as error:
+        raise InvalidArgumentError("the request is malformed, or nested too deeply") from error
+
+
+class EtcdStream:
+    """Only one task may read, and one may write at a time."""
+
+    def __init__(self, stream: CallStream, caller: Caller, large_answers: LargeAnswers) -> None:
+        self._stream = stream
+        self._caller = caller
+        self._large_answers = large_answers
+
+    async def read(self, kind: type[M]) -> M | None:
+        """Return the client's next request; None: it sends no more."""
+        raw = await self._stream.read()
+        return None if raw is None else parse_request(kind, raw)
+
+    async def write(self, message: Message | bytes) -> None:
+        """Send a message, and wait until the client takes another."""
+        raw = serialized(message)
+        if len(raw) <= SMALL_BYTES_MAX:
+            await self._stream.write_serialized(raw)
+            return
+        with self._large_answers.sending(self._caller, len(raw)):
+            await self._stream.write_serialized(raw)
+
+
+@asynccontextmanager
+async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
+    """Return a group that raises its first error, because a call has only one status."""
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            yield tasks
+    except ExceptionGroup as group:
+        raise group.exceptions[0] from None
