@@ -44,6 +44,8 @@ TESTS = (
     "tests/server/rpc/test_server.py",
     "tests/system/tls/test_clients.py::test_all_clients_work_over_tls",
     "tests/system/tls/test_clients.py::test_the_log_has_the_client_s_address",
+    # h11
+    "tests/server/rpc/etcd/test_gateway.py",
     # grpclib
     "tests/client/test_sync_client.py::"
     "test_a_child_forked_in_a_coroutine_shares_no_connections_and_does_without_grpcio",

@@ -371,7 +371,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     `via`: the node gave no answer at `endpoint`, so a node at this address has passed its status on, as
     behind a load balancer. `heartbeat_ms` and `election_timeout_ms` are its settings. `begins_alone`: it
-    would begin a new cluster if it lost its disk.
+    would begin a new cluster if it lost its disk. `short_of_space`: its disk or its quota is nearly full.
 
     `restricted`: your user may not see the details, so most numbers are 0. `user` and `rights`: who you are
     to this node, and what you may do. Both are empty while the cluster is open.
@@ -435,6 +435,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     heartbeat_ms: int = 0
     election_timeout_ms: int = 0
     begins_alone: bool = False
+    short_of_space: bool = False
     restricted: bool = False
     user: str = ""
     rights: tuple[RightStatus, ...] = ()

@@ -25,7 +25,7 @@ WRITE_S = 60.0
 """How long a client may read nothing."""
 LINGER_S = 1.0
 """Closing a socket with unread data can drop the answer. So a refused request is read for this long."""
-PROBE_S = 30
+PROBE_S, PROBE_AGAIN_S = 30, 5
 """After this much silence, TCP asks whether the client is still there."""
 _READ_BYTES = 64 << 10
 
@@ -48,7 +48,7 @@ class HttpConnection:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         if hasattr(socket, "TCP_KEEPIDLE"):
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_S)
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, int(SILENT_S))
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_AGAIN_S)
 
     @property
     def is_answering(self) -> bool:

@@ -31,23 +31,24 @@ _DECODER = json.JSONDecoder()
 
 class _Field(NamedTuple):
     name: str
-    type: int
+    kind: int
     is_repeated: bool
-    message: type[Message] | None
+    message: Any
+    """The descriptor of its message; None: it is a scalar."""
     enum: dict[int, str]
 
 
 @cache
-def _fields(kind: type[Message]) -> dict[int | str, _Field]:
+def _fields(descriptor: Any) -> dict[int | str, _Field]:
     """Return a message's fields by number, by name, and by name in camel case."""
     fields: dict[int | str, _Field] = {}
-    each: Any
-    for each in kind.DESCRIPTOR.fields:
+    empty = GetMessageClass(descriptor)()
+    for each in descriptor.fields:
         field = _Field(
             each.name,
             each.type,
-            hasattr(getattr(kind(), each.name), "append"),  # descriptors say this differently in each version
-            each.message_type and GetMessageClass(each.message_type),
+            hasattr(getattr(empty, each.name), "append"),  # descriptors say this differently in each version
+            each.message_type,
             {value.number: value.name for value in each.enum_type.values} if each.enum_type else {},
         )
         fields |= {each.number: field, each.name: field, each.json_name: field}
@@ -84,7 +85,7 @@ def _fill(message: Message, content: object, depth: int) -> None:
     if not isinstance(content, dict):
         raise TypeError("expected an object")
     message.SetInParent()
-    fields = _fields(type(message))
+    fields = _fields(message.DESCRIPTOR)
     for name, value in content.items():
         if name in fields and value is not None:
             try:
@@ -108,14 +109,14 @@ def _set(message: Message, field: _Field, value: object, depth: int) -> None:
 
 
 def _parse_scalar(field: _Field, value: Any) -> object:
-    if field.type == FieldDescriptor.TYPE_BYTES:
+    if field.kind == FieldDescriptor.TYPE_BYTES:
         try:
             return base64.b64decode(value.replace("\n", "").replace("\r", ""), b"-_", validate=True)
         except (ValueError, AttributeError):
             raise ValueError("expected a string in base64") from None
-    if field.type == FieldDescriptor.TYPE_STRING:
+    if field.kind == FieldDescriptor.TYPE_STRING:
         return value
-    if field.type == FieldDescriptor.TYPE_BOOL:
+    if field.kind == FieldDescriptor.TYPE_BOOL:
         if not isinstance(value, bool):
             raise TypeError("expected true or false")
         return value
@@ -129,9 +130,13 @@ def _parse_scalar(field: _Field, value: Any) -> object:
     raise TypeError("expected a whole number")
 
 
-def encode(kind: type[Message], raw: bytes, at: int = 0, end: int | None = None) -> Iterator[str]:
+def encode(kind: type[Message], raw: bytes) -> Iterator[str]:
     """Yield the JSON of a serialized answer in small pieces. The items of each list must be adjacent."""
-    fields, end = _fields(kind), len(raw) if end is None else end
+    return _encode(kind.DESCRIPTOR, raw, 0, len(raw))
+
+
+def _encode(descriptor: Any, raw: bytes, at: int, end: int) -> Iterator[str]:
+    fields = _fields(descriptor)
     text, last = "{", None
     while at < end:
         field = fields[raw[at] >> 3]  # the numbers in answers are below 16
@@ -145,7 +150,7 @@ def encode(kind: type[Message], raw: bytes, at: int = 0, end: int | None = None)
         last = field
         if field.message:
             yield text
-            yield from encode(field.message, raw, at, at + number)
+            yield from _encode(field.message, raw, at, at + number)
             text = ""
         elif has_length:
             yield text + _encode_bytes(field, raw[at : at + number])
@@ -166,14 +171,14 @@ def _varint(raw: bytes, at: int) -> tuple[int, int]:
 
 
 def _encode_bytes(field: _Field, value: bytes) -> str:
-    if field.type == FieldDescriptor.TYPE_STRING:
+    if field.kind == FieldDescriptor.TYPE_STRING:
         return json.dumps(value.decode())
     return f'"{base64.b64encode(value).decode()}"'
 
 
 def _encode_number(field: _Field, number: int) -> str:
-    if field.type == FieldDescriptor.TYPE_INT64:
+    if field.kind == FieldDescriptor.TYPE_INT64:
         return f'"{signed(number)}"'
-    if field.type == FieldDescriptor.TYPE_BOOL:
+    if field.kind == FieldDescriptor.TYPE_BOOL:
         return "true"  # false is left out
     return f'"{field.enum.get(number, number)}"'

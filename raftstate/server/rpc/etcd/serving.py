@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
+from weakref import WeakValueDictionary
 
 from raftstate.errors import RaftstateError
 from raftstate.server.rpc import methods as our_methods
@@ -26,6 +27,8 @@ URGENT_PATHS = (*OPERATORS_PATHS, "/etcdserverpb.Lease/LeaseKeepAlive")
 LOGIN_BYTES_MAX = 4 << 10
 LOGIN_S_MAX = 5.0
 """Anybody may log in, so that request must be small and prompt."""
+LOGIN_READS_MAX = 16
+"""gRPC takes a whole request before its size can be checked. A connection gets one of these places."""
 
 
 class EtcdHandlers:
@@ -35,6 +38,8 @@ class EtcdHandlers:
         self, port: Handlers, own: Mapping[str, our_methods.Method], meter: Meter, gate: Gate, scheme: str
     ) -> None:
         self._port, self._meter, self._gate = port, meter, gate
+        self._login_reads = asyncio.Semaphore(LOGIN_READS_MAX)
+        self._login_lines: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.node = Node(gate, own)
         self.methods = [*methods_of(self.node, scheme), *refused_methods()]
         for method in self.methods:
@@ -90,8 +95,9 @@ class EtcdHandlers:
         call.finish()
 
     async def _login_request(self, call: PortCall) -> bytes:
+        line = self._login_lines.setdefault(call.peer, asyncio.Lock())
         try:
-            async with asyncio.timeout(LOGIN_S_MAX):
+            async with asyncio.timeout(LOGIN_S_MAX), line, self._login_reads:
                 raw = await call.read() or b""
         except TimeoutError:
             raise TIMED_OUT.error() from None

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from weakref import WeakValueDictionary
 
@@ -15,14 +15,13 @@ from raftstate.server.machine.limits import TXN_OPERATIONS_MAX
 from raftstate.server.machine.types import Code
 from raftstate.server.rpc.etcd.answers import Buffer
 from raftstate.server.rpc.etcd.conversion import Operation, fill_pair, interval, our_compare, our_operation
-from raftstate.server.rpc.etcd.errors import COMPACTED, FUTURE, TIMED_OUT, TOO_MANY, code_of
+from raftstate.server.rpc.etcd.errors import COMPACTED, TIMED_OUT, TOO_MANY, code_of
 from raftstate.server.rpc.etcd.node import Node
 from raftstate.server.rpc.etcd.ranges import Ranges, fill_range
 from raftstate.server.rpc.etcd.txn_checks import Part, checked_parts, keeps_something, operations
 from raftstate.server.rpc.etcd.txn_plan import Plan, Planner
 from raftstate.server.rpc.refusals import RefusedError
 
-_OPERATION_FIELD = re.compile(r"(success|failure)\[(\d+)\]")
 _PART_COST = 8
 """Converting a compare or an operation takes about as long as this many pairs."""
 
@@ -45,7 +44,7 @@ class Transactions:
             if not (ranges and all(each.serializable for each in ranges)):
                 await self._node.confirm(timeout_s)
             return await self._node.large_answers.build(partial(self._read, request, parts, timeout_s))
-        if pb.TxnRequest in kinds or any(map(keeps_something, parts)):
+        if any(map(_needs_plan, parts)):
             return await self._plan_and_commit(request, parts, deadline_s)
         success, failure = operations(request.success), operations(request.failure)
         ours = await self._commit(list(map(our_compare, request.compare[:])), success, failure, timeout_s)
@@ -71,11 +70,12 @@ class Transactions:
             while time.monotonic() < deadline_s:
                 await node.confirm(deadline_s - time.monotonic())
                 async with node.reader("KV/Txn", rights, deadline_s - time.monotonic()) as reader:
-                    planner = Planner(Ranges(reader, node.pace))
+                    ranges = Ranges(reader, node.pace)
+                    planner = Planner(ranges)
                     plan = await planner.plan(request)
-                ours = await self._commit(
-                    planner.guards, [*plan.operations()], [], deadline_s - time.monotonic()
-                )
+                steps = list(plan.operations())
+                with _naming_bad_revisions(ranges, steps):
+                    ours = await self._commit(planner.guards, steps, [], deadline_s - time.monotonic())
                 if ours.result.succeeded:
                     return self._response(plan, ours)
         raise TIMED_OUT.error()
@@ -92,15 +92,7 @@ class Transactions:
         txn = txn_pb2.TxnCommand(
             compares=compares, success=map(our_operation, success), failure=map(our_operation, failure)
         )
-        try:
-            ours: kv_pb2.TxnResponse = await self._node.write("KV/Txn", kv_pb2.TxnRequest(txn=txn), left_s)
-        except RefusedError as error:
-            place = _OPERATION_FIELD.search(error.field)
-            if code_of(error) != Code.OUT_OF_RANGE or place is None:
-                raise
-            revision = getattr(txn, place[1])[int(place[2])].range.revision
-            is_compacted = revision < await self._node.compacted_revision(left_s)
-            raise (COMPACTED if is_compacted else FUTURE).error() from error
+        ours: kv_pb2.TxnResponse = await self._node.write("KV/Txn", kv_pb2.TxnRequest(txn=txn), left_s)
         return ours
 
     def _response(self, plan: Plan, ours: kv_pb2.TxnResponse) -> bytes:
@@ -113,6 +105,27 @@ class Transactions:
             response, plan, ((each, revision - (at < first_change)) for at, each in enumerate(results))
         )
         return response.SerializeToString()
+
+
+def _needs_plan(part: Part) -> bool:
+    """Return whether the machine can't run a part, or wouldn't say what is wrong with its revision."""
+    if isinstance(part, pb.RangeRequest):
+        return part.revision > 0
+    return isinstance(part, pb.TxnRequest) or keeps_something(part)
+
+
+@contextmanager
+def _naming_bad_revisions(planned: Ranges, steps: list[Operation]) -> Iterator[None]:
+    """The machine has one code for compacted and future revisions. The plan's state tells them apart."""
+    try:
+        yield
+    except RefusedError as error:
+        if code_of(error) != Code.OUT_OF_RANGE:
+            raise
+        for step in steps:
+            if isinstance(step, pb.RangeRequest):
+                planned.check_revision(step)
+        raise COMPACTED.error() from error  # since the plan
 
 
 def _with_same_rights(parts: list[Part]) -> kv_pb2.TxnRequest:

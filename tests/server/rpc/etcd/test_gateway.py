@@ -1,0 +1,127 @@
+"""The HTTP and the JSON of etcd's gateway."""
+
+import json
+import re
+import ssl
+
+import httpx
+import pytest
+
+from raftstate.server.rpc.etcd import http
+from tests.server.rpc.etcd.doors import running
+from tests.support.waiting import until_async
+from tests.system.tls.conftest import Authority
+
+PUT = b"POST /v3/kv/put HTTP/1.1\r\nHost: h\r\n"
+
+
+async def test_bad_json_is_refused_with_its_cause(rig):
+    for body, cause in [
+        ('{"compare": [{"key": "foo"}]}', "compare: key: expected a string in base64"),
+        ('{"compare": [{"key": "a b="}]}', "base64"),
+        ('{"compare": [{"key": 5}]}', "base64"),
+        ('{"compare": [{"key": "aw==", "target": "MODIFIED"}]}', "expected one of VERSION"),
+        ('{"compare": [{"version": 1.5}]}', "whole number"),
+        ('{"compare": [{"version": 1e30}]}', "version"),
+        ('{"success": [{"request_put": {"prev_kv": "no"}}]}', "true or false"),
+        ('{"success": {}}', "expected a list"),
+        ("[]", "expected an object"),
+        ("{} {}", "one object"),
+        ("{", "malformed"),
+        (b"\xff", "malformed"),
+        ("[" * 15_000, "deeply|malformed"),
+        ('{"success": [{"request_txn":' * 60 + "{}" + "}]}" * 60, "nested too deeply"),
+        ('{"success": [' + "{}," * 100_000, "elements"),
+    ]:
+        response = await rig.http.post("/v3/kv/txn", content=body)
+        assert (response.status_code, response.json()["code"]) == (400, 3)
+        assert re.search(cause, response.json()["message"])
+
+
+async def test_the_forms_that_clients_send_are_understood(rig):
+    body = '\ufeff{"key": "aw==\\n", "value": "-_8=", "lease": "0", "prevKv": null, "unknown": [1]}\r\n'
+    assert (await rig.http.post("/v3beta/kv/put", content=body)).status_code == 200
+    assert (await rig.json.range(key=b"k")).kvs[0].value == b"\xfb\xff"
+    assert (await rig.http.post("/v3/kv/lease/timetolive", json={"ID": 1.0})).json()["TTL"] == "-1"
+    assert (await rig.http.get("/version")).json()["etcdcluster"] == "3.5.0"
+    assert (await rig.http.head("/health")).status_code == 200
+    [member] = (await rig.json.call("MemberList")).members
+    [same] = (await rig.grpc.call("MemberList")).members
+    ports = [httpx.URL(each.clientURLs[0]).port for each in (member, same)]
+    assert ports[0] - ports[1] == rig.http.base_url.port - rig.server.port
+
+
+async def test_a_web_page_cant_write(rig):
+    for origin in "http://127.0.0.1:1", "null", str(rig.http.base_url):
+        response = await rig.http.post("/v3/kv/put", content='{"key": "aw=="}', headers={"Origin": origin})
+        assert response.status_code == 403
+    assert (await rig.http.request("GET", "/v3/kv/put", content='{"key": "aw=="}')).status_code == 501
+    assert rig.service.revision == 1
+
+
+async def test_bad_http_gets_a_refusal_and_is_closed(rig, monkeypatch):
+    monkeypatch.setattr(http, "LINGER_S", 0.01)
+    for sent, cause, silent_s in [
+        (b"nonsense\r\n\r\n", b"not valid HTTP", 60),
+        (PUT + b"X: " + b"x" * 20_000, b"not valid HTTP", 60),
+        (PUT + b"Content-Length: 99999999999\r\n\r\n", b"too large", 60),
+        (PUT + b"Transfer-Encoding: chunked\r\n\r\nzz\r\n", b"not valid HTTP", 60),
+        (PUT, b"too long to arrive", 0.05),
+        (PUT + b"Content-Length: 9\r\n\r\n{", b"too long to arrive", 0.05),
+    ]:
+        monkeypatch.setattr(http, "SILENT_S", silent_s)
+        async with rig.socket() as (reader, writer):
+            writer.write(sent)
+            answer = await reader.read()
+        assert answer.startswith(b"HTTP/1.1 400 ")
+        assert cause in answer
+    assert not rig.server.gate.memory.used_bytes
+
+
+async def test_a_body_is_asked_for_only_from_a_user(rig):
+    await rig.add_users()
+    for token, status in (b"wrong", b" 401 "), (b"app", b" 100 "):
+        async with rig.socket() as (reader, writer):
+            writer.write(
+                PUT + b"Authorization: %s\r\nExpect: 100-continue\r\nContent-Length: 9\r\n\r\n" % token
+            )
+            assert status in await reader.readline()
+
+
+async def test_each_message_of_a_stream_is_one_chunk(rig):
+    await rig.fill(b"a", 10, bytes(100_000))
+    body = b'{"create_request": {"key": "AA==", "range_end": "AA==", "start_revision": 1}}'
+    async with rig.socket() as (reader, writer):
+        writer.write(
+            b"POST /v3/watch HTTP/1.1\r\nHost: h\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
+        )
+        await reader.readuntil(b"\r\n\r\n")
+        for count in 0, 10:
+            chunk = await reader.readexactly(int(await reader.readline(), 16) + 2)
+            assert len(json.loads(chunk)["result"].get("events", ())) == count
+    await until_async(lambda: not rig.service.watch_hub.watch_count)
+
+
+async def test_connections_beyond_the_gateways_share_are_closed(rig):
+    rig.server.gate.files.gateway_max = 1
+    await rig.json.put(b"k")
+    async with httpx.AsyncClient(trust_env=False, verify=False) as other:
+        with pytest.raises(httpx.TransportError):
+            await other.get(rig.http.base_url.join("/version"))
+    await rig.grpc.put(b"k")
+
+
+async def test_the_gateway_has_the_nodes_tls_and_takes_certificates_as_users(tmp_path):
+    authority = Authority(tmp_path / "certs")
+    app = authority.issue("app")
+    async with running(tmp_path, tls=authority.issue("n1", "127.0.0.1")) as rig:
+        await rig.add_users()
+        context = ssl.create_default_context(cafile=app / "ca.crt")
+        url = rig.http.base_url.copy_with(scheme="https")
+        async with httpx.AsyncClient(base_url=url, verify=context, trust_env=False) as client:
+            with pytest.raises((httpx.TransportError, ssl.SSLError)):
+                await client.get("/version")
+            context.load_cert_chain(app / "tls.crt", app / "tls.key")
+            for key, status in ("YS8x", 200), ("Yi8x", 403):
+                assert (await client.post("/v3/kv/put", json={"key": key}, timeout=60)).status_code == status
+        assert "Use https" in (await rig.http.get("/version")).text

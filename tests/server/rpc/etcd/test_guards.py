@@ -1,0 +1,171 @@
+"""Each guard of our own contract, tried through all three doors."""
+
+import asyncio
+
+import httpx
+import pytest
+
+from raftstate.pb.etcd import rpc_pb2 as pb
+from raftstate.protocol import wrapped_keys
+from raftstate.server.machine.limits import VALUE_BYTES_MAX
+from raftstate.server.machine.rows.user_records import PutRole, Right
+from raftstate.server.rpc.etcd.methods import Form
+from raftstate.server.rpc.port import turns
+from tests.server.rpc.etcd.doors import Refused, running, under
+from tests.support.waiting import until_async
+
+DENIED = "permission denied$|lacks the right"
+
+
+def refused(door, ours, etcds):
+    return pytest.raises(Refused, match=ours if door is door.rig.own else etcds)
+
+
+async def test_a_caller_needs_a_user_and_the_right_to_its_keys(rig, door):
+    await door.put(b"b/1")
+    await rig.add_users()
+    with refused(door, "^UNAUTHENTICATED", "^INVALID_ARGUMENT: etcdserver: user name is empty$"):
+        await door.range(key=b"a/1")
+    door.token = "wrong"
+    with refused(door, "^UNAUTHENTICATED", "^UNAUTHENTICATED: etcdserver: invalid auth token$"):
+        await anext(door.watch(key=b"a/1"))
+    door.token = "app"
+    await door.put(b"a/1")
+    forbidden = [
+        door.put(b"b/1"),
+        door.range(key=b"b/1"),
+        door.range(key=b"a/", range_end=b"c", count_only=True),
+        door.delete(**under(b"b")),
+        door.compact(2),
+        anext(door.watch(key=b"b/1", start_revision=1)),
+    ]
+    for call in forbidden:
+        with pytest.raises(Refused, match=DENIED):
+            await call
+    assert rig.service.revision == 3
+    assert rig.server.gate.refusals == {"unauthenticated": 2, "permission_denied": len(forbidden)}
+
+
+async def test_a_watch_ends_with_its_right(rig, door):
+    await rig.add_users()
+    door.token = "app"
+    messages = door.watch(key=b"a/1")
+    await anext(messages)
+    await rig.change_users(PutRole("app", [Right("rw", b"c/")]))
+    door.token = "root"
+    await door.put(b"a/1")
+    with pytest.raises(Refused, match=r"^UNAVAILABLE: rights have changed"):
+        await anext(messages)
+
+
+async def test_encryption_keys_are_protected(rig, door):
+    await door.put(wrapped_keys.REQUIRED)
+    with pytest.raises(Refused, match="holds encryption keys"):
+        await door.delete(key=b"\0", range_end=b"\0")
+    with pytest.raises(Refused, match="is encrypted"):
+        await door.put(b"clear")
+    await rig.add_users()
+    await rig.change_users(PutRole("app", [Right("rw", b"")]))
+    door.token = "app"
+    with pytest.raises(Refused, match=DENIED):
+        await door.delete(key=wrapped_keys.REQUIRED)
+    assert rig.service.revision == 2
+
+
+async def test_the_node_admits_only_the_clients_and_streams_that_it_has_room_for(rig, door, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(rig.server.gate.files, "clients_max", 0)
+        with pytest.raises(Refused, match=r"^RESOURCE_EXHAUSTED.*open files"):
+            await door.put(b"k")
+    rig.server.gate.memory.limit_bytes = 64 << 10
+    others = [rig.own.watch(key=b"k") for _ in range(2)]
+    await asyncio.gather(*map(anext, others))
+    with pytest.raises(Refused, match=r"^RESOURCE_EXHAUSTED.*client_memory_bytes"):
+        await anext(door.watch(key=b"k"))
+    assert (await door.put(b"k")).header.revision == 2
+
+
+async def test_a_stream_beyond_the_memory_is_broken_so_that_its_client_resumes(rig, door):
+    messages = door.watch(key=b"k")
+    await anext(messages)
+    rig.server.gate.memory.limit_bytes = 128 << 10
+    await rig.own.put(b"k", bytes(200 << 10))
+    with (
+        pytest.raises(httpx.TransportError)
+        if door is rig.json
+        else refused(door, "^CANCELLED", "^UNAVAILABLE")
+    ):
+        await anext(messages)
+    await until_async(lambda: not rig.server.gate.memory.used_bytes and not rig.service.watch_hub.watch_count)
+
+
+async def test_overload_and_size_are_refused_before_a_write_and_counted(rig, door, monkeypatch):
+    await door.put(b"k")
+    with refused(door, "^INVALID_ARGUMENT", "^INVALID_ARGUMENT: etcdserver: request is too large$"):
+        await door.put(b"k", bytes(VALUE_BYTES_MAX + 1))
+    monkeypatch.setattr(turns, "FEW_CALLS_MAX", 0)
+    monkeypatch.setattr(turns, "CALLS_MAX", -1)
+    with refused(door, "^RESOURCE_EXHAUSTED", "^RESOURCE_EXHAUSTED: etcdserver: too many requests$"):
+        await door.put(b"k")
+    assert rig.service.revision == 2
+    counted = {
+        (*kind[:2], status): count for (kind, status), count in rig.server.meter.handled.items() if count
+    }
+    assert counted == {
+        (door.service, "Put", each): 1 for each in ("OK", "INVALID_ARGUMENT", "RESOURCE_EXHAUSTED")
+    }
+
+
+async def test_a_full_store_refuses_puts_and_raises_an_alarm(tmp_path):
+    async with running(tmp_path, disk_soft_floor_bytes=1 << 60, disk_hard_floor_bytes=0) as rig:
+        await until_async(lambda: rig.service.status().short_of_space)
+        for door in rig.own, rig.grpc, rig.json:
+            with refused(door, "^RESOURCE_EXHAUSTED", ": etcdserver: mvcc: database space exceeded$"):
+                await door.put(b"k")
+            await door.delete(key=b"k")
+        [alarm] = (await rig.json.call("Alarm")).alarms
+        assert (alarm.memberID, alarm.alarm) == (rig.service.node_id, pb.NOSPACE)
+        with pytest.raises(Refused, match="ends by itself"):
+            await rig.grpc.call("Alarm", action="DEACTIVATE", memberID=alarm.memberID, alarm=alarm.alarm)
+        assert (await rig.http.get("/health")).json() == {"health": "false", "reason": "ALARM NOSPACE"}
+    async with running(tmp_path) as rig:
+        assert not (await rig.grpc.call("Alarm")).alarms
+
+
+async def test_only_the_login_serves_a_caller_without_a_user(rig, etcd):
+    with pytest.raises(Refused, match="authentication is not enabled"):
+        await etcd.call("Authenticate", name="app", password="app")
+    await rig.add_users()
+    for name, method in rig.methods.items():
+        with pytest.raises(
+            Refused, match="failed, invalid user" if name == "Authenticate" else "name is empty"
+        ):
+            await (anext(etcd.stream(name, {})) if method.form is Form.STREAM else etcd.call(name))
+    with pytest.raises(Refused, match="authentication failed"):
+        await etcd.call("Authenticate", name="root", password="app")
+    with pytest.raises(Refused, match="too large"):
+        await etcd.call("Authenticate", name="root", password="x" * 5_000)
+    etcd.token = (await etcd.call("Authenticate", name="app", password="app")).token
+    assert (await etcd.call("AuthStatus")).enabled
+
+
+async def test_what_only_etcd_offers_needs_the_same_rights(rig, etcd):
+    await etcd.put(b"b/1")
+    await rig.add_users()
+    etcd.token, theirs = "app", {"key": b"b/1"}
+    for call in [
+        etcd.range(**theirs, serializable=True),
+        etcd.put(b"b/1", b"", ignore_value=True),
+        etcd.call("Txn", compare=[theirs]),
+        etcd.call("Txn", failure=[{"request_txn": {"failure": [{"request_range": theirs}]}}]),
+        etcd.call("Txn", failure=[{"request_txn": {"failure": [{"request_put": theirs}]}}]),
+        etcd.call("Lock", name=b"b"),
+        etcd.call("Unlock", **theirs),
+        etcd.call("Leader", name=b"b"),
+        anext(etcd.stream("Observe", {"name": b"b"})),
+        etcd.call("Defragment"),
+        etcd.call("MoveLeader", targetID=1),
+    ]:
+        with pytest.raises(Refused, match=DENIED):
+            await call
+    assert rig.service.revision == 2

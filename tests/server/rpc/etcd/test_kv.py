@@ -1,0 +1,207 @@
+"""What the comparison with a real etcd can't show: large answers, races, and failures of the node."""
+
+import asyncio
+import subprocess
+import sys
+
+import grpc
+import pytest
+
+from raftstate import errors
+from raftstate.pb.etcd import rpc_pb2 as pb
+from raftstate.server.rpc.etcd import answers, ranges
+from tests.server.rpc.etcd.doors import OPTIONS, Refused, free_ports, under
+from tests.support.waiting import until_async
+
+
+@pytest.fixture
+def small_pages(monkeypatch):
+    monkeypatch.setattr(ranges, "PAGE_PAIRS", 7)
+    monkeypatch.setattr(answers, "SMALL_BYTES_MAX", 500)
+
+
+async def test_a_range_of_many_pages_is_one_answer(rig, etcd, small_pages):
+    keys = await rig.fill(b"a", 60)
+    for key in keys[40:9:-2]:
+        await rig.grpc.put(key, b"w")
+    changed = keys[10:41:2]
+    for options, expected, more in [
+        ({}, keys, False),
+        ({"limit": 60}, keys, False),
+        ({"limit": 21}, keys[:21], True),
+        ({"sort_order": "DESCEND"}, keys[::-1], False),
+        ({"sort_order": "DESCEND", "limit": 20, "revision": 2}, keys[:-21:-1], True),
+        ({"min_mod_revision": 3, "limit": 9}, changed[:9], True),
+        ({"min_mod_revision": 3, "limit": 16}, changed, False),
+        ({"min_mod_revision": 3, "sort_target": "MOD", "limit": 15}, changed[:0:-1], True),
+        ({"sort_target": "MOD", "sort_order": "DESCEND", "limit": 16}, changed, True),
+    ]:
+        request = under(b"a") | options
+        nested = await etcd.call(
+            "Txn", success=[{"request_txn": {"success": [{"request_range": request}] * 2}}]
+        )
+        for found in (
+            await etcd.range(**request),
+            nested.responses[0].response_txn.responses[1].response_range,
+        ):
+            assert ([pair.key for pair in found.kvs], found.more, found.count) == (expected, more, 60), (
+                options
+            )
+
+
+async def test_large_answers_are_whole_or_refused(rig, etcd):
+    await rig.fill(b"a", 30, bytes(100_000))
+    rig.large_answers.bytes_max = 4 << 20
+    rig.server.gate.memory.limit_bytes = 16 << 20  # less than all six would take
+    for found in await asyncio.gather(*(etcd.range(**under(b"a")) for _ in range(6))):
+        assert [len(pair.value) for pair in found.kvs] == [100_000] * 30
+    rig.large_answers.bytes_max = 2 << 20
+    for target in "KEY", "MOD":
+        with pytest.raises(Refused, match=r"^RESOURCE_EXHAUSTED.*give a range a limit"):
+            await etcd.range(**under(b"a"), sort_target=target)
+    await until_async(lambda: not rig.server.gate.memory.used_bytes)
+
+
+async def test_clients_that_read_nothing_dont_keep_large_answers_from_others(rig, monkeypatch):
+    monkeypatch.setattr(answers, "WAIT_NS_MAX", 50_000_000)
+    await rig.fill(b"a", 15, bytes(100_000))
+    rig.large_answers.bytes_max = 2 << 20
+    tiny_window = [*OPTIONS, ("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 1_024)]
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{rig.server.port}", tiny_window) as channel:
+        request = pb.RangeRequest(**under(b"a")).SerializeToString()
+        stalled = [channel.unary_stream("/etcdserverpb.KV/Range")(request) for _ in range(2)]
+        await until_async(lambda: rig.server.gate.memory.used_bytes > 6_000_000)
+        assert (await rig.grpc.range(**under(b"a"))).count == 15
+        await until_async(lambda: 3_000_000 < rig.server.gate.memory.used_bytes < 3_100_000)
+        del stalled
+
+
+@pytest.mark.parametrize("result", ["EQUAL", "NOT_EQUAL", "LESS", "GREATER"])
+async def test_a_nested_transaction_decides_by_the_state_at_its_commit(rig, monkeypatch, result):
+    write, intruders = rig.service.write, []
+
+    async def set_to(value):
+        await (rig.own.put(b"a/1", value) if value else rig.own.delete(key=b"a/1"))
+
+    async def write_late(*arguments, **options):
+        if intruders:
+            await set_to(intruders.pop())
+        return await write(*arguments, **options)
+
+    monkeypatch.setattr(rig.service, "write", write_late)
+    values = None, b"1", b"2", b"3"
+    for keys in {"key": b"a/1"}, under(b"a"):
+        flat = {"compare": [{**keys, "target": "VALUE", "result": result, "value": b"2"}]}
+        flat["success"] = [{"request_put": {"key": b"out"}}]
+        for before, after in [(one, other) for one in values for other in values if one != other]:
+            await set_to(before)
+            intruders.append(after)
+            [nested] = (await rig.grpc.call("Txn", success=[{"request_txn": flat}])).responses
+            assert nested.response_txn.succeeded == (await rig.grpc.call("Txn", **flat)).succeeded
+    intruders.append(b"newer")
+    await rig.grpc.put(b"a/1", b"", ignore_value=True)
+    assert (await rig.grpc.range(key=b"a/1")).kvs[0].value == b"newer"
+
+
+@pytest.mark.parametrize(
+    ("step", "failure"),
+    [
+        ("write", errors.IndefiniteError("lost")),
+        ("write", errors.DataLossError("damaged")),
+        ("wait_until_applied", errors.ClosedError("stopping")),
+    ],
+)
+async def test_a_write_that_may_be_applied_times_out_and_is_not_sent_again(rig, monkeypatch, step, failure):
+    real = getattr(rig.service, step)
+
+    async def fail(*arguments, **options):
+        await real(*arguments, **options)
+        raise failure
+
+    monkeypatch.setattr(rig.service, step, fail)
+    for call in rig.grpc.put(b"k"), rig.json.put(b"k", ignore_lease=True), rig.grpc.delete(key=b"k"):
+        with pytest.raises(Refused, match=r"^UNAVAILABLE: etcdserver: request timed out$"):
+            await call
+    assert rig.service.revision == 4
+
+
+async def test_a_write_waits_for_a_leader(rig):
+    rig.service.driver.health.limit("test", "not now", may_write=False)
+    put = asyncio.create_task(rig.grpc.put(b"k"))
+    await until_async(lambda: rig.service.driver.requests.tally.refused > 1)
+    rig.service.driver.health.lift("test")
+    assert (await put).header.revision == 2
+
+
+async def test_errors_have_etcds_texts(rig):
+    etcd, put = rig.grpc, {"request_put": {"key": b"k"}}
+    for _ in range(3):
+        await etcd.put(b"k")
+    await etcd.compact(3)
+    await etcd.call("LeaseGrant", ID=-5, TTL=600)
+    deep = pb.TxnRequest()
+    inner = deep
+    for _ in range(60):
+        inner = inner.success.add().request_txn
+    for call, text in [
+        (etcd.compact(3), "has been compacted"),
+        (etcd.compact(5), "future revision"),
+        (etcd.range(key=b"k", revision=2), "has been compacted"),
+        (
+            etcd.call("Txn", success=[put, {"request_range": {"key": b"k", "revision": 2}}]),
+            "has been compacted",
+        ),
+        (etcd.call("Txn", success=[put, {"request_range": {"key": b"k", "revision": 9}}]), "future revision"),
+        (
+            etcd.call("Txn", failure=[put, {"request_txn": {"failure": [put]}}]),
+            "duplicate key given in txn request",
+        ),
+        (etcd.call("Txn", compare=[{"key": b"k"}] * 1_025), "too many operations in txn request"),
+        (etcd.call("LeaseGrant", ID=-5, TTL=5), "lease already exists"),
+        (etcd.put(b"k", lease=5), "requested lease not found"),
+    ]:
+        with pytest.raises(Refused, match=f": etcdserver: .*{text}$"):
+            await call
+    with pytest.raises(grpc.aio.AioRpcError, match="nested too deeply"):
+        await rig.channel.unary_unary("/etcdserverpb.KV/Txn")(deep.SerializeToString())
+    assert rig.service.revision == 4
+
+
+async def test_a_lease_keeps_its_signed_id(etcd):
+    assert (await etcd.call("LeaseGrant", ID=-5, TTL=600)).ID == -5
+    await etcd.put(b"k", lease=-5)
+    assert (await etcd.range(key=b"k")).kvs[0].lease == -5
+    assert [lease.ID for lease in (await etcd.call("LeaseLeases")).leases] == [-5]
+    assert (await etcd.call("LeaseTimeToLive", ID=-5, keys=True)).keys == [b"k"]
+    assert [each.TTL async for each in etcd.stream("LeaseKeepAlive", {"ID": -5})] == [600]
+    await etcd.call("LeaseRevoke", ID=-5)
+    assert [each.TTL async for each in etcd.stream("LeaseKeepAlive", {"ID": -5})] == [0]
+    assert (await etcd.call("LeaseTimeToLive", ID=-5)).TTL == -1
+
+
+async def test_administration_is_refused_with_our_command(rig):
+    for name, command in (
+        ("Snapshot", "backup"),
+        ("HashKV", "doctor"),
+        ("MemberAdd", "member"),
+        ("UserAdd", "user"),
+    ):
+        with pytest.raises(Refused, match=f"^UNIMPLEMENTED.*`raftstate {command}`"):
+            await rig.grpc.call(name)
+
+
+async def test_a_node_without_the_setting_names_it(served):
+    with pytest.raises(grpc.aio.AioRpcError, match="only with etcd_api = true"):
+        await served.channel.unary_unary("/etcdserverpb.KV/Range")(b"")
+
+
+@pytest.mark.gate
+def test_a_node_without_the_setting_loads_none_of_this(tmp_path):
+    program = f"""
+import sys, raftstate
+with raftstate.connect("embedded://{tmp_path}/store?listen=127.0.0.1:{free_ports(1)[0]}") as store:
+    store.put("k", b"v")
+    assert "raftstate.server.rpc.server" in sys.modules
+print([name for name in sys.modules if "etcd" in name or name == "h11"])
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "[]\n"
