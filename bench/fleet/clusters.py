@@ -10,8 +10,6 @@ from contextlib import ExitStack, closing, redirect_stdout, suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from google.protobuf.unknown_fields import UnknownFieldSet
-
 import raftstate
 from bench.fleet.etcd_program import EtcdProgram
 from bench.fleet.program import Program, RaftstateProgram, Target
@@ -23,8 +21,6 @@ from raftstate.pb.etcd import rpc_pb2
 from raftstate.supervisor import LocalCluster, free_ports
 
 ETCD, NODES = "etcd", 3
-_RAFT_INDEX = 5
-"""A field of etcd's status that our copy of its contract leaves out."""
 
 
 class Leader(NamedTuple):
@@ -154,12 +150,10 @@ class _Etcd:
         for node in self.pids():
             member = EtcdProgram(self._target._replace(addresses=[self._target.addresses[node]]), Tasks())
             with suppress(*STORE_ERRORS):  # a member that starts or stops is no leader
-                answer = await member.call("Maintenance/Status", rpc_pb2.StatusRequest(), 1)
+                answer = await member.call("Maintenance/Status", rpc_pb2.Empty(), 1)
                 status = rpc_pb2.StatusResponse.FromString(answer)
                 if status.leader == status.header.member_id:
-                    unknown = UnknownFieldSet(status)
-                    fields = {unknown[at].field_number: unknown[at].data for at in range(len(unknown))}
-                    found.append(Leader(status.header.raft_term, node, fields[_RAFT_INDEX]))
+                    found.append(Leader(status.header.raft_term, node, status.raftIndex))
             await member.close()
         return found
 

@@ -69,8 +69,7 @@ class EtcdProgram:
     async def put(self, key: bytes, timeout_s: float = _TIMEOUT_S) -> int:
         """See `Program.put`."""
         answer = await self.call("KV/Put", pb.PutRequest(key=key, value=b"1"), timeout_s)
-        # Our copy of the contract leaves out a put's header. A revoke's answer has just that field.
-        return pb.RevokeResponse.FromString(answer).header.revision
+        return pb.PutResponse.FromString(answer).header.revision
 
     async def put_through_failover(self, key: bytes) -> int:
         """See `Program.put_through_failover`."""
@@ -97,7 +96,7 @@ class EtcdProgram:
     async def put_expiring(self, keys: list[bytes], ttl_s: int) -> None:
         """See `Program.put_expiring`."""
         pairs = zip(keys, await asyncio.gather(*(self._grant(ttl_s) for _ in keys)), strict=True)
-        puts = [{"put": pb.PutRequest(key=key, value=b"1", lease=lease)} for key, lease in pairs]
+        puts = [{"request_put": pb.PutRequest(key=key, value=b"1", lease=lease)} for key, lease in pairs]
         batches = (puts[at : at + BATCH_PUTS_MAX] for at in range(0, len(puts), BATCH_PUTS_MAX))
         await asyncio.gather(*(self.call("KV/Txn", pb.TxnRequest(success=batch)) for batch in batches))
 
@@ -108,7 +107,7 @@ class EtcdProgram:
 
     async def unregister(self) -> None:
         """See `Program.unregister`."""
-        await self.call("Lease/LeaseRevoke", pb.RevokeRequest(id=self._registration_lease))
+        await self.call("Lease/LeaseRevoke", pb.LeaseRequest(ID=self._registration_lease))
 
     def renewed_s(self) -> float:
         """See `Program.renewed_s`."""
@@ -132,15 +131,14 @@ class EtcdProgram:
     async def lock(self, name: bytes) -> None:
         """See `Program.lock`."""
         lease = await self._keep_lease(TTL_S)
-        # Our copy of the contract lacks etcd's lock service. Its request is encoded like these two fields.
-        request = pb.KeyValue(key=name, create_revision=lease)
+        request = pb.CampaignRequest(name=name, lease=lease)
         await self._channel.unary_unary("/v3lockpb.Lock/Lock")(request.SerializeToString())
         self._lock_lease = lease
 
     async def unlock(self) -> None:
         """See `Program.unlock`."""
         lease, self._lock_lease = self._lock_lease, 0
-        await self.call("Lease/LeaseRevoke", pb.RevokeRequest(id=lease))
+        await self.call("Lease/LeaseRevoke", pb.LeaseRequest(ID=lease))
 
     def has_lost_lock(self) -> bool:
         """See `Program.has_lost_lock`."""
@@ -166,8 +164,8 @@ class EtcdProgram:
         return list(pb.RangeResponse.FromString(await self.call("KV/Range", request, 30)).kvs)
 
     async def _grant(self, ttl_s: int) -> int:
-        answer = await self.call("Lease/LeaseGrant", pb.GrantRequest(ttl_s=ttl_s))
-        return pb.GrantResponse.FromString(answer).id
+        answer = await self.call("Lease/LeaseGrant", pb.GrantRequest(TTL=ttl_s))
+        return pb.LeaseResponse.FromString(answer).ID
 
     async def _keep_lease(self, ttl_s: int) -> int:
         lease = await self._grant(ttl_s)
@@ -177,8 +175,8 @@ class EtcdProgram:
             while True:
                 await asyncio.sleep(self._renewed_s[lease] + ttl_s / 3 - boot_s())
                 sent_s = boot_s()
-                await stream.write(pb.KeepAliveRequest(id=lease).SerializeToString())
-                if pb.KeepAliveResponse.FromString(await _read(stream)).ttl_s <= 0:
+                await stream.write(pb.LeaseRequest(ID=lease).SerializeToString())
+                if pb.LeaseResponse.FromString(await _read(stream)).TTL <= 0:
                     return
                 self._renewed_s[lease] = sent_s
 
@@ -223,4 +221,6 @@ class EtcdProgram:
     async def _send_watches(self, stream: grpc.aio.StreamStreamCall) -> None:
         with suppress(*STORE_ERRORS):  # the reader gets the same error, and opens a new stream
             while True:
-                await stream.write(pb.WatchRequest(create=await self._unsent.get()).SerializeToString())
+                await stream.write(
+                    pb.WatchRequest(create_request=await self._unsent.get()).SerializeToString()
+                )

@@ -132,7 +132,7 @@ class EtcdCluster(Cluster):
         """See `Cluster.put`."""
         request = rpc_pb2.TxnRequest()
         for key, value in dict(pairs).items():  # etcd refuses a transaction that has a key twice
-            put = request.success.add().put
+            put = request.success.add().request_put
             put.key, put.value = key, value
         call = self._channels[self.leader].unary_unary("/etcdserverpb.KV/Txn")
         return rpc_pb2.TxnResponse.FromString(await call(request.SerializeToString())).header.revision

@@ -33,9 +33,9 @@ async def answer_of(
     if kind == "lease_renew":
         lease_id = number(command.lease_renew.id)
         renewed = await members.renew(address, lease_id, timeout_s)
-        if renewed.ttl_s <= 0:
+        if renewed.TTL <= 0:
             raise no_lease(address, lease_id)
-        return _lease_answer(lease_id, renewed.ttl_s), renewed.header
+        return _lease_answer(lease_id, renewed.TTL), renewed.header
     if kind == "lease_revoke":
         return await _revoke(command, members, address, session, timeout_s)
     if kind == "compact":
@@ -160,14 +160,14 @@ async def _rebuild_result(
         raise _failure(address, common_pb2.ERROR_CODE_STALE, lost)
     found: list[etcd.RangeResponse] = []
     if asked:
-        request = etcd.TxnRequest(success=[etcd.RequestOp(range=each) for each in asked])
+        request = etcd.TxnRequest(success=[etcd.RequestOp(request_range=each) for each in asked])
         try:
             reply = await members.unary(address, TXN, request, timeout_s)
         except RpcFailure as failure:
             if failure.status is not StatusCode.OUT_OF_RANGE:
                 raise
             raise _failure(address, common_pb2.ERROR_CODE_STALE, f"{lost}: {failure.text}") from failure
-        found = [each.range for each in reply.responses]
+        found = [each.response_range for each in reply.responses]
     return txn_pb2.TxnResult(succeeded=done.succeeded, responses=marks.rebuilt_results(branch, iter(found)))
 
 
@@ -186,12 +186,12 @@ async def _grant(
         raise _failure(address, common_pb2.ERROR_CODE_INVALID, text)
     ttl_s = max(LEASE_S_MIN, -(-grant.ttl_ms // 1_000))
     try:
-        granted = await members.unary(address, GRANT, etcd.GrantRequest(id=lease_id, ttl_s=ttl_s), timeout_s)
+        granted = await members.unary(address, GRANT, etcd.GrantRequest(ID=lease_id, TTL=ttl_s), timeout_s)
     except RpcFailure as failure:
         if grant.id or failure.status is not StatusCode.FAILED_PRECONDITION:
             raise
         return _lease_answer(lease_id, ttl_s), None  # it exists, because the command was sent before
-    return _lease_answer(lease_id, granted.ttl_s), granted.header
+    return _lease_answer(lease_id, granted.TTL), granted.header
 
 
 def _lease_answer(lease_id: int, ttl_s: int) -> pipeline_pb2.Answer:
@@ -204,14 +204,14 @@ async def _revoke(
     """End a lease. etcd does not report the number of deleted keys, so they are counted just before."""
     lease_id, counts = number(command.lease_revoke.id), session.revoked_keys
     if command.serial not in counts:
-        asked = etcd.TimeToLiveRequest(id=lease_id, keys=True)
+        asked = etcd.LeaseRequest(ID=lease_id, keys=True)
         lease = await members.unary(address, TIME_TO_LIVE, asked, timeout_s)
-        if lease.remaining_s < 0:
+        if lease.TTL < 0:
             raise no_lease(address, lease_id)
         counts[command.serial] = len(lease.keys)
     answer = pipeline_pb2.Answer(deleted=counts[command.serial])
     try:
-        revoked = await members.unary(address, REVOKE, etcd.RevokeRequest(id=lease_id), timeout_s)
+        revoked = await members.unary(address, REVOKE, etcd.LeaseRequest(ID=lease_id), timeout_s)
     except RpcFailure as failure:
         if failure.status is not StatusCode.NOT_FOUND:
             raise

@@ -75,7 +75,7 @@ class LoggedIn(Channels):
         timeout_s = timeout_s if silent_s is None else silent_s
         return await self._with_token(address, call, timeout_s, is_local=is_local_read(request))
 
-    async def renew(self, address: str, lease_id: int, timeout_s: float) -> etcd.KeepAliveResponse:
+    async def renew(self, address: str, lease_id: int, timeout_s: float) -> etcd.LeaseResponse:
         """Restart a lease's time to live. Raises `RpcFailure`."""
         return await self._with_token(address, partial(self._keep_alive, address, lease_id), timeout_s)
 
@@ -167,11 +167,11 @@ class LoggedIn(Channels):
         error = not_applied(common_pb2.ERROR_CODE_UNAUTHENTICATED, text)
         raise RpcFailure(address, StatusCode.UNAUTHENTICATED, text, error)
 
-    async def _keep_alive(self, address: str, lease_id: int, timeout_s: float) -> etcd.KeepAliveResponse:
+    async def _keep_alive(self, address: str, lease_id: int, timeout_s: float) -> etcd.LeaseResponse:
         stream = self.stream(address, KEEP_ALIVE)
         try:
             async with asyncio.timeout(timeout_s):
-                await stream.write(etcd.KeepAliveRequest(id=lease_id))
+                await stream.write(etcd.LeaseRequest(ID=lease_id))
                 renewed = await stream.read()
         except TimeoutError:
             raise no_answer(address, timeout_s) from None

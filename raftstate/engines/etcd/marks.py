@@ -90,14 +90,14 @@ def once_request(txn: txn_pb2.TxnCommand, mark: Mark, barred: Container[bool]) -
     needs = _needs(txn)
     if needs:
         for key in needs:
-            inner.compares.add(key=key, target=etcd.Compare.VERSION, result=etcd.Compare.GREATER, version=0)
+            inner.compare.add(key=key, target=etcd.Compare.VERSION, result=etcd.Compare.GREATER, version=0)
         _put_mark(inner.failure.add(), mark, _REFUSED)
-        inner = inner.success.add().txn
+        inner = inner.success.add().request_txn
     for compare in txn.compares:
-        fill_compare(inner.compares.add(), compare)
+        fill_compare(inner.compare.add(), compare)
     is_write = sets_mark(txn)
     if any(operation.HasField("put") for operation in (*txn.success, *txn.failure)):
-        counted = request.success.add().put
+        counted = request.success.add().request_put
         counted.key, counted.lease = mark.repeated_key, mark.lease_id
     for branch, operations, ran in ((inner.success, txn.success, _THEN), (inner.failure, txn.failure, _ELSE)):
         if (ran == _THEN) in barred:
@@ -130,14 +130,15 @@ def result(
         return None
     [found] = reply.responses
     if _needs(txn):
-        if not found.txn.succeeded:
+        if not found.response_txn.succeeded:
             return None
-        [found] = found.txn.responses
-    if found.txn.succeeded in barred:
+        [found] = found.response_txn.responses
+    ran = found.response_txn
+    if ran.succeeded in barred:
         return None
-    branch = txn.success if found.txn.succeeded else txn.failure
-    answers = found.txn.responses[len(found.txn.responses) - len(branch) :]  # without the mark's answer
-    return txn_pb2.TxnResult(succeeded=found.txn.succeeded, responses=map(response, answers))
+    branch = txn.success if ran.succeeded else txn.failure
+    answers = ran.responses[len(ran.responses) - len(branch) :]  # without the mark's answer
+    return txn_pb2.TxnResult(succeeded=ran.succeeded, responses=map(response, answers))
 
 
 def read_mark(mark: Mark, found: etcd.RangeResponse) -> Done | None:
@@ -161,16 +162,16 @@ def _unless_marked(mark: Mark) -> tuple[etcd.TxnRequest, etcd.TxnRequest]:
     """Return a request that does nothing if the mark exists, and its other branch, to be filled in."""
     request = etcd.TxnRequest()
     # A compare of a missing key's value never holds.
-    seen = request.compares.add(key=mark.key, target=etcd.Compare.VALUE, result=etcd.Compare.GREATER)
+    seen = request.compare.add(key=mark.key, target=etcd.Compare.VALUE, result=etcd.Compare.GREATER)
     seen.value = _VALUE.pack(mark.serial - 1, 0xFF)
-    inner = request.failure.add().txn
+    inner = request.failure.add().request_txn
     inner.SetInParent()
     return request, inner
 
 
 def _put_mark(target: etcd.RequestOp, mark: Mark, ran: int) -> None:
-    target.put.key, target.put.value = mark.key, _VALUE.pack(mark.serial, ran)
-    target.put.lease = mark.lease_id
+    target.request_put.key, target.request_put.value = mark.key, _VALUE.pack(mark.serial, ran)
+    target.request_put.lease = mark.lease_id
 
 
 def _is_write(operation: txn_pb2.RequestOp) -> bool:
@@ -230,7 +231,7 @@ def rebuilt_results(
             result_op.delete.deleted = seen.count
             result_op.delete.prev_kvs.extend(map(pair, seen.kvs))
         else:
-            result_op = response(etcd.ResponseOp(range=seen))
+            result_op = response(etcd.ResponseOp(response_range=seen))
         yield result_op
 
 

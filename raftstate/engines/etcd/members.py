@@ -24,7 +24,7 @@ no call has failed.
 VERIFY_S = 5.0
 """The time limit of each request that checks a member."""
 
-_NO_LEASE = etcd.TimeToLiveRequest(id=0)
+_NO_LEASE = etcd.LeaseRequest(ID=0)
 
 
 class Members(LoggedIn):
@@ -55,7 +55,7 @@ class Members(LoggedIn):
         deadline_s = loop.time() + (timeout_s if silent_s is None else silent_s)
         # A local read may be old, and must not wait for a leader.
         is_local = is_local_read(request)
-        is_status = isinstance(request, etcd.StatusRequest) or request is _NO_LEASE
+        is_status = method is STATUS or request is _NO_LEASE
         self.history.raise_if_lost()
         if not is_local and not is_status and self._is_due(address, loop.time()):
             await self.check(address, deadline_s - loop.time())
@@ -89,7 +89,7 @@ class Members(LoggedIn):
         answer: Response = reply
         return answer
 
-    async def renew(self, address: str, lease_id: int, timeout_s: float) -> etcd.KeepAliveResponse:
+    async def renew(self, address: str, lease_id: int, timeout_s: float) -> etcd.LeaseResponse:
         """See `LoggedIn.renew`."""
         self.history.raise_if_lost()
         try:
@@ -103,7 +103,7 @@ class Members(LoggedIn):
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
         try:
-            return await self.unary(address, STATUS, etcd.StatusRequest(), timeout_s)
+            return await self.unary(address, STATUS, etcd.Empty(), timeout_s)
         except RpcFailure as failure:
             if failure.status is not StatusCode.PERMISSION_DENIED:
                 raise

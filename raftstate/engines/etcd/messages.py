@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import cast
+
 from raftstate.client.connection.errors import RpcFailure, StatusCode, not_applied
 from raftstate.pb.etcd import rpc_pb2 as etcd
 from raftstate.pb.v1 import common_pb2, kv_pb2, txn_pb2
@@ -80,8 +82,8 @@ def range_request(query: kv_pb2.RangeRequest | txn_pb2.RangeOp) -> etcd.RangeReq
         range_end=end_of(query.range_end),
         limit=number(query.limit),
         revision=number(query.revision),
-        sort_order=query.sort_order,
-        sort_target=query.sort_target,
+        sort_order=cast("etcd.RangeRequest.Order", query.sort_order),  # both enums have our numbers
+        sort_target=cast("etcd.RangeRequest.Target", query.sort_target),
         keys_only=query.keys_only,
         count_only=query.count_only,
     )
@@ -101,14 +103,17 @@ def fill_operation(target: etcd.RequestOp, operation: txn_pb2.RequestOp) -> None
     kind = operation.WhichOneof("op")
     if kind == "put":
         put = operation.put
-        target.put.key, target.put.value = put.key, put.value
-        target.put.lease, target.put.prev_kv = number(put.lease), put.prev_kv
+        target.request_put.key, target.request_put.value = put.key, put.value
+        target.request_put.lease, target.request_put.prev_kv = number(put.lease), put.prev_kv
     elif kind == "delete":
         delete = operation.delete
-        target.delete.key, target.delete.range_end = delete.key, end_of(delete.range_end)
-        target.delete.prev_kv = delete.prev_kv
+        target.request_delete_range.key, target.request_delete_range.range_end = (
+            delete.key,
+            end_of(delete.range_end),
+        )
+        target.request_delete_range.prev_kv = delete.prev_kv
     else:
-        target.range.CopyFrom(range_request(operation.range))
+        target.request_range.CopyFrom(range_request(operation.range))
 
 
 # ---- answers
@@ -141,16 +146,16 @@ def response(found: etcd.ResponseOp) -> txn_pb2.ResponseOp:
     """Return the result of a transaction's operation."""
     kind = found.WhichOneof("op")
     result = txn_pb2.ResponseOp()
-    if kind == "put":
+    if kind == "response_put":
         result.put.SetInParent()
-        if found.put.HasField("prev_kv"):
-            result.put.prev_kv.CopyFrom(pair(found.put.prev_kv))
-    elif kind == "delete":
-        result.delete.deleted = found.delete.deleted
-        result.delete.prev_kvs.extend(map(pair, found.delete.prev_kvs))
+        if found.response_put.HasField("prev_kv"):
+            result.put.prev_kv.CopyFrom(pair(found.response_put.prev_kv))
+    elif kind == "response_delete_range":
+        result.delete.deleted = found.response_delete_range.deleted
+        result.delete.prev_kvs.extend(map(pair, found.response_delete_range.prev_kvs))
     else:
-        result.range.more, result.range.count = found.range.more, found.range.count
-        result.range.kvs.extend(map(pair, found.range.kvs))
+        result.range.more, result.range.count = found.response_range.more, found.response_range.count
+        result.range.kvs.extend(map(pair, found.response_range.kvs))
     return result
 
 

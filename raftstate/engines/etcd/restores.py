@@ -99,7 +99,7 @@ async def _find_loss(seen: Seen, call: Call) -> str:
         # A member tells the term of the last entry that it has applied, which is old after it has received a
         # snapshot. This request changes nothing, because no lease has the id 0, but it is a new entry.
         try:
-            await call(REVOKE, etcd.RevokeRequest(id=0))
+            await call(REVOKE, etcd.LeaseRequest(ID=0))
         except RpcFailure as failure:
             if failure.status is not StatusCode.NOT_FOUND:
                 raise

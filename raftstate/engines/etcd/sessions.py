@@ -54,7 +54,7 @@ class Sessions:
         """Open a session. Raises `RpcFailure`."""
         lease_id = max(1, request.nonce & NUMBER_MAX)
         sent_s = asyncio.get_running_loop().time()
-        etcd_request = etcd.GrantRequest(id=lease_id, ttl_s=SESSION_S)
+        etcd_request = etcd.GrantRequest(ID=lease_id, TTL=SESSION_S)
         try:
             granted = await self._members.unary(address, GRANT, etcd_request, timeout_s)
         except RpcFailure as failure:
@@ -64,7 +64,7 @@ class Sessions:
         return session_pb2.RegisterResponse(
             header=header(granted.header),
             session=common_pb2.SessionId(index=lease_id, nonce=request.nonce),
-            ttl_ms=granted.ttl_s * 1_000,
+            ttl_ms=granted.TTL * 1_000,
         )
 
     async def close(
@@ -72,7 +72,7 @@ class Sessions:
     ) -> session_pb2.CloseResponse:
         """End a session, and delete its marks. Raises `RpcFailure`."""
         self._sessions.pop(request.session.index, None)
-        etcd_request = etcd.RevokeRequest(id=request.session.index)
+        etcd_request = etcd.LeaseRequest(ID=request.session.index)
         revoked = await self._members.unary(address, REVOKE, etcd_request, timeout_s)
         return session_pb2.CloseResponse(header=header(revoked.header))
 
@@ -88,7 +88,7 @@ class Sessions:
         """Renew a session. Return False if it has ended. Raises `RpcFailure`."""
         sent_s = asyncio.get_running_loop().time()
         renewed = await self._members.renew(address, session.lease_id, timeout_s)
-        if renewed.ttl_s <= 0:
+        if renewed.TTL <= 0:
             self._sessions.pop(session.lease_id, None)
             return False
         session.renewed_s = sent_s

@@ -126,7 +126,7 @@ class EtcdTransport:
                 raise failure.as_error(write=False) from failure  # it wants a user, and so do the others
             raise
         wait_s = min(CLOCK_WAIT_S, (began_s + timeout_s - loop.time()) / 2)
-        serves = found.leader and not found.is_learner
+        serves = found.leader and not found.isLearner
         return cluster_pb2.StatusResponse(
             header=header(found.header),
             version=found.version,
@@ -171,13 +171,13 @@ class EtcdTransport:
         self, address: str, request: lease_pb2.LeaseTimeToLiveRequest, timeout_s: float
     ) -> lease_pb2.LeaseTimeToLiveResponse:
         found = await self._lease(address, request.id, timeout_s)
-        if found.remaining_s < 0:
+        if found.TTL < 0:
             raise no_lease(address, request.id)
         return lease_pb2.LeaseTimeToLiveResponse(
             header=header(found.header),
             id=request.id,
-            ttl_ms=found.ttl_s * 1_000,
-            remaining_ms=found.remaining_s * 1_000,
+            ttl_ms=found.grantedTTL * 1_000,
+            remaining_ms=found.TTL * 1_000,
             key_count=len(found.keys),
             keys=sorted(found.keys) if request.keys else (),
         )
@@ -187,34 +187,30 @@ class EtcdTransport:
     ) -> lease_pb2.LeaseListResponse:
         """Return a page of leases, without those of raftstate's reserved keys, and those of other users."""
         try:
-            found = await self._members.unary(address, LEASES, etcd.LeasesRequest(), timeout_s)
+            found = await self._members.unary(address, LEASES, etcd.Empty(), timeout_s)
         except RpcFailure as failure:
             if failure.status is StatusCode.PERMISSION_DENIED:
                 text = f"{failure.text}: this etcd lists leases only to a user who may read the keys of all"
                 failure.error = not_applied(common_pb2.ERROR_CODE_PERMISSION_DENIED, text)
             raise
-        ids = sorted(lease.id for lease in found.leases if lease.id > request.above)
+        ids = sorted(lease.ID for lease in found.leases if request.above < lease.ID)
         page = await asyncio.gather(
             *(self._readable_lease(address, lease_id, timeout_s) for lease_id in ids[:LEASES_PER_PAGE])
         )
         reply = lease_pb2.LeaseListResponse(header=header(found.header), more=len(ids) > LEASES_PER_PAGE)
         for lease in page:
-            if (
-                lease is not None
-                and lease.remaining_s >= 0
-                and not any(key >= KEYS_END for key in lease.keys)
-            ):
+            if lease is not None and lease.TTL >= 0 and not any(key >= KEYS_END for key in lease.keys):
                 reply.leases.add(
-                    id=lease.id,
-                    ttl_ms=lease.ttl_s * 1_000,
-                    remaining_ms=lease.remaining_s * 1_000,
+                    id=lease.ID,
+                    ttl_ms=lease.grantedTTL * 1_000,
+                    remaining_ms=lease.TTL * 1_000,
                     key_count=len(lease.keys),
                 )
         return reply
 
     async def _readable_lease(
         self, address: str, lease_id: int, timeout_s: float
-    ) -> etcd.TimeToLiveResponse | None:
+    ) -> etcd.LeaseResponse | None:
         """Return a lease; None: it has keys that the user may not read."""
         try:
             return await self._lease(address, lease_id, timeout_s)
@@ -223,8 +219,8 @@ class EtcdTransport:
                 raise
             return None
 
-    async def _lease(self, address: str, lease_id: int, timeout_s: float) -> etcd.TimeToLiveResponse:
-        query = etcd.TimeToLiveRequest(id=number(lease_id), keys=True)
+    async def _lease(self, address: str, lease_id: int, timeout_s: float) -> etcd.LeaseResponse:
+        query = etcd.LeaseRequest(ID=number(lease_id), keys=True)
         return await self._members.unary(address, TIME_TO_LIVE, query, timeout_s)
 
 

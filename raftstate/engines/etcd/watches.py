@@ -19,7 +19,7 @@ with progress notifications.
 """
 ASK_S = 2.0
 
-_NO_PUT, _NO_DELETE = 0, 1
+_NO_PUT, _NO_DELETE = etcd.WatchCreate.NOPUT, etcd.WatchCreate.NODELETE
 
 
 class WatchStream:
@@ -47,7 +47,7 @@ class WatchStream:
             await self._create(message.create)
         elif kind == "cancel":
             etcd_request = etcd.WatchCancel(watch_id=message.cancel.watch_id)
-            await self._stream.write(etcd.WatchRequest(cancel=etcd_request))
+            await self._stream.write(etcd.WatchRequest(cancel_request=etcd_request))
 
     async def read(self) -> watch_pb2.WatchResponse | None:
         """Return the member's next message, or an empty one that shows that it is alive. Raises
@@ -127,7 +127,7 @@ class WatchStream:
             fragment=True,
             filters=[_NO_PUT] * create.no_put + [_NO_DELETE] * create.no_delete,
         )
-        await self._stream.write(etcd.WatchRequest(create=wanted))
+        await self._stream.write(etcd.WatchRequest(create_request=wanted))
 
     async def _check_member(self) -> watch_pb2.WatchResponse:
         found = await self._members.status(self._address, ASK_S)
