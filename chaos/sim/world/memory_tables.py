@@ -49,6 +49,9 @@ class MemoryTables:
         for key in found:
             yield key, self._rows[table][key]
 
+    def scan_back(self, table: Table, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        return reversed(list(self.scan(table, start, end)))
+
     def count(self, table: Table) -> int:
         return len(self._keys[table])
 

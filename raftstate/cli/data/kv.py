@@ -160,7 +160,8 @@ def range_(
     pages, each as fresh as --consistency says. Writes made in between show only in later pages; use `scan` to
     read everything at one revision. In --json, count, revision and age are those of the first page. --sort
     and --descending work only if the result fits one answer: 10,000 pairs or 3 MiB (on etcd, 1,000 pairs).
-    Except on etcd, they refuse a range of more than 100,000 keys, even with --limit.
+    Except on etcd, they refuse a range of more than 100,000 keys, even with --limit. Nodes don't if the order
+    is by key.
 
     Args:
         start: The first key.

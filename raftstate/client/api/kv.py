@@ -375,7 +375,7 @@ class KvCalls(ValueCalls):
             revision: read as of this revision; None: the latest.
             sort: order by "key", "version", "create" revision, "mod" revision or "value". The order applies
                 before the limit; None: by key. A range can be sorted in any order but ascending keys only if
-                it holds at most 100,000 keys.
+                it holds at most 100,000 keys. Nodes have no such limit for descending keys.
             descending: largest first.
             keys_only: leave the values empty.
             count_only: return the count and no pairs.

@@ -13,6 +13,7 @@ So if such a read can't find a row, the row was lost, and the read raises `DataL
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 
 from raftstate.errors import DataLossError
 from raftstate.server.machine.limits import KEY_BYTES_MAX
@@ -38,7 +39,7 @@ from raftstate.server.machine.rows.layout import (
     read_milestone,
     read_milestone_key,
 )
-from raftstate.server.machine.rows.tables import ReadTables, Table
+from raftstate.server.machine.rows.tables import ReadTables, Table, TwoWayTables
 from raftstate.server.machine.types import Code, Fault, KeyValue
 
 # Looking up a member of an enum costs as much as unpacking a row.
@@ -52,6 +53,8 @@ _NO_MILESTONE = (None, None)
 
 _ROWS_BEFORE_SEEK = 8
 """Milestones to skip one by one before seeking, because a seek costs about as much."""
+_WINDOW_ROWS_MAX = 64
+"""The largest window of `rows_back_at`. Its four seeks then cost little for each row."""
 
 Position = tuple[int, int]
 """(revision, sub) of a change."""
@@ -106,12 +109,14 @@ def find_at(tables: ReadTables, key: bytes, revision: int) -> tuple[int, KeyChan
     return change_revision, change
 
 
+def short_bound(bound: bytes) -> bytes:
+    """Return a bound with the same keys before it, but short enough for LMDB to seek to."""
+    return bound if len(bound) <= KEY_BYTES_MAX else bound[:KEY_BYTES_MAX] + b"\x00"
+
+
 def index_rows(tables: ReadTables, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
     """Yield the unverified index rows for start <= key < end. `start` may be longer than a key can be."""
-    if len(start) > KEY_BYTES_MAX:
-        # No key is that long, and LMDB can't seek to anything longer than its limit.
-        start = start[:KEY_BYTES_MAX] + b"\x00"
-    return tables.scan(_INDEX, start, end)
+    return tables.scan(_INDEX, short_bound(start), end)
 
 
 def rows_at(
@@ -154,6 +159,39 @@ def rows_at(
         if milestone is not None:
             yield from _row_at(tables, milestone_of, milestone, revision)
         milestone_of, milestone = next(milestones, _NO_MILESTONE)
+
+
+def rows_back_at(tables: TwoWayTables, start: bytes, end: bytes | None, revision: int) -> Iterator[FoundRow]:
+    """Yield the rows of `rows_at` in descending order, without their changes.
+
+    The past is read in windows, from the last to the first, so that only `rows_at` has to know how to find
+    it. They begin small, because the caller may want just one key.
+    """
+    start, end = short_bound(start), end and short_bound(end)
+    if not revision:
+        for key, row in tables.scan_back(_INDEX, start, end):
+            yield key, read_index(key, row), None
+        return
+    rows = 2
+    while end is None or start < end:
+        first = _window_start(tables, start, end, rows)
+        if end is not None and first >= end:
+            raise DataLossError(f"rows are out of order: {name_key(first)} lies before {name_key(end)}")
+        # The values of a whole window could take too much memory.
+        yield from reversed([(key, live, None) for key, live, _ in rows_at(tables, first, end, revision)])
+        end, rows = first, min(2 * rows, _WINDOW_ROWS_MAX)
+
+
+def _window_start(tables: TwoWayTables, start: bytes, end: bytes | None, rows: int) -> bytes:
+    """Go back from `end` by this many index rows or milestones, or to `start`. Return the nearest key."""
+    for key, row in islice(tables.scan_back(_INDEX, start, end), rows - 1, rows):
+        read_index(key, row)  # verifies the key
+        start = key
+    milestones = tables.scan_back(_MILESTONES, milestones_start(start), end and milestones_start(end))
+    for row_key, row in islice(milestones, rows - 1, rows):
+        read_milestone(row_key, row)
+        start = read_milestone_key(row_key)
+    return start
 
 
 def change_rows(

@@ -75,8 +75,8 @@ BATCH_PAIRS_MAX = 20_000
 command of the batch runs, because its answer might add `COMMAND_PAIRS_MAX`.
 """
 SORT_KEYS_MAX = 100_000
-"""The maximum number of keys in a range that is not sorted by ascending keys, because all of them are
-examined.
+"""The maximum number of keys in a range that must be sorted, because all of them are examined. Ascending keys
+need no sort. Neither do descending keys, if a node reads them outside a transaction.
 """
 LEASE_TTL_MS_MIN = 1_000
 """An idle leader writes its lease clock to the log once a second (`upkeep.TICK_NS`), so the other nodes know

@@ -13,14 +13,15 @@ from typing import NamedTuple
 import msgspec
 
 from raftstate.errors import OutOfRangeError, RaftstateError, ResourceExhaustedError
+from raftstate.server.machine.counts import KeyCounter
 from raftstate.server.machine.history import (
     FoundRow,
-    change_rows,
     check_revision,
     find_at,
     index_rows,
     key_value,
     rows_at,
+    rows_back_at,
 )
 from raftstate.server.machine.limits import PAIR_OVERHEAD_BYTES_MAX, SORT_KEYS_MAX
 from raftstate.server.machine.rows import hot_rows
@@ -29,14 +30,11 @@ from raftstate.server.machine.rows.layout import (
     LEASE,
     REVISION,
     VERSION,
-    ChangeKind,
     IndexRow,
-    change_key,
-    read_head,
     read_index,
     read_live_value,
 )
-from raftstate.server.machine.rows.tables import CommittedTables, ReadTables, Table
+from raftstate.server.machine.rows.tables import CommittedTables, ReadTables, Table, TwoWayTables
 from raftstate.server.machine.times import TimeFound, find_time
 from raftstate.server.machine.types import KeyValue
 
@@ -44,8 +42,6 @@ SORT_VALUES_BYTES_MAX = 64 << 20
 """The maximum size of the values in a range sorted by value, because all of them are held in memory."""
 
 _INDEX = Table.INDEX  # looking up a member of an enum is slow
-_KEYS_PER_CHANGE = 16
-"""Reading a change with its value may take as long as skipping this many keys."""
 _ROW_BYTES = 4 << 10
 """Copying and verifying this many bytes takes about as long as reading a small row."""
 
@@ -78,6 +74,10 @@ class Sort(NamedTuple):
     descending: bool
 
 
+_BY_KEY = Sort(SortTarget.KEY, descending=False)
+BY_KEY_DESCENDING = Sort(SortTarget.KEY, descending=True)
+
+
 class LeaseStatus(msgspec.Struct, frozen=True):
     """A lease. `remaining_ms`: the rest of its time to live at the given lease clock, at least 0.
     `owner`: the user that it belongs to, if any.
@@ -95,9 +95,9 @@ class LongReadError(Exception):
 
 
 class _LimitedTables:
-    """`ReadTables` that raise `LongReadError` after a number of rows. A large row counts as several."""
+    """`TwoWayTables` that raise `LongReadError` after a number of rows. A large row counts as several."""
 
-    def __init__(self, tables: ReadTables, rows_max: int) -> None:
+    def __init__(self, tables: TwoWayTables, rows_max: int) -> None:
         self._tables = tables
         self._rows_left = rows_max
 
@@ -111,7 +111,13 @@ class _LimitedTables:
     def scan(
         self, table: Table, start: bytes = b"", end: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
-        for row in self._tables.scan(table, start, end):
+        return self._limit(self._tables.scan(table, start, end))
+
+    def scan_back(self, table: Table, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        return self._limit(self._tables.scan_back(table, start, end))
+
+    def _limit(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+        for row in rows:
             self._rows_left -= 1
             if self._rows_left < 0:
                 raise LongReadError
@@ -126,15 +132,17 @@ class Reader:
 
     Args:
         tables: a read transaction, open for as long as the reader is used.
+        counter: shared with the readers of earlier pages; None: one of its own.
 
     All methods raise `DataLossError` if a row is damaged or missing.
     """
 
-    def __init__(self, tables: CommittedTables) -> None:
+    def __init__(self, tables: CommittedTables, counter: KeyCounter | None = None) -> None:
         meta = hot_rows.read_meta(tables)
         self.revision = meta.revision
         self.compacted_revision = meta.compacted_revision
         self.applied_index = meta.applied_index
+        self._counter = counter or KeyCounter()
         self._meta = meta
         self._tables = tables
 
@@ -200,50 +208,35 @@ class Reader:
             LongReadError: `rows_max` is not enough.
             OutOfRangeError: the revision is compacted or lies in the future. The detail has the
                 `compacted_revision` and the latest `revision`.
-            ResourceExhaustedError: `sort` is not by ascending keys, and the range has over 100,000 keys, or
-                over 64 MiB of values if sorted by value.
+            ResourceExhaustedError: `sort` is not by key, and the range has over 100,000 keys, or over 64 MiB
+                of values if sorted by value.
         """
         past = self._past_revision(revision)
-        count = None if skip_count and not count_only else self._count(start, end, past)
-        if count is not None and count_only:
-            return RangePage([], more=False, count=count)
+        if count_only:
+            return RangePage([], more=False, count=self._count(start, end, past))
         searched = _LimitedTables(self._tables, rows_max) if past and rows_max else self._tables
+        find_rows = rows_back_at if sort == BY_KEY_DESCENDING else rows_at
+        is_by_key = sort is None or sort.target == SortTarget.KEY
         page = page_of(
             self._tables,
-            rows_at(searched, start, end, past),
+            find_rows(searched, start, end, past),
             limit=limit,
             keys_only=keys_only,
-            count_only=count_only,
+            count_only=False,
             bytes_max=bytes_max,
-            sort=sort,
-            skip_count=skip_count or count is not None,
+            sort=None if is_by_key else sort,
+            skip_count=skip_count or is_by_key,  # a sort reads all keys anyway
         )
-        return page if count is None else msgspec.structs.replace(page, count=count)
+        if skip_count or not is_by_key:
+            return page
+        return RangePage(page.kvs, page.more, self._count(start, end, past) if page.more else len(page.kvs))
 
     def count_up_to(self, start: bytes, end: bytes | None, keys_max: int) -> int:
         """Return the number of keys with start <= key < end, but at most `keys_max`. It walks over them."""
         return len(list(islice(index_rows(self._tables, start, end), keys_max)))
 
-    def _count(self, start: bytes, end: bytes | None, past: int) -> int | None:
-        """Return the number of keys in an interval at a revision (0: the latest), without walking over them.
-        None: so much has changed since that walking is just as fast, or a key was erased since.
-        """
-        count = self._tables.count_between(Table.INDEX, start, end)
-        if not past:
-            return count
-        changes = self._tables.count_between(Table.CHANGES, change_key(past + 1, 0), None)
-        if changes * _KEYS_PER_CHANGE > count:
-            return None
-        for row_key, row in change_rows(self._tables, past + 1, 0):
-            (_, kind, _, _, version, _, _, _), key = read_head(row_key, row)
-            if kind == ChangeKind.NOTHING:
-                return None  # an erase: a key that was deleted since may be gone from the past, too
-            if start <= key and (end is None or key < end):
-                if kind == ChangeKind.DELETE:
-                    count += 1
-                elif version == 1:
-                    count -= 1
-        return count
+    def _count(self, start: bytes, end: bytes | None, past: int) -> int:
+        return self._counter.count(self._tables, self._meta, start, end, past or self.revision)
 
     def revision_at(self, time_ms: int) -> TimeFound:
         """Return what is known about the latest revision at a wall clock time.
@@ -322,7 +315,7 @@ def page_of(
 ) -> RangePage:
     """Build a page of a range from the rows that `history.rows_at` yields for the same tables.
 
-    Arguments and errors as in `Reader.range`.
+    Arguments and errors as in `Reader.range`, except that descending keys are sorted here, within the limit.
     """
     if sort is not None and sort != _BY_KEY and not count_only:
         rows = _sorted(tables, rows, sort)
@@ -350,8 +343,6 @@ def page_of(
             break  # there are more, and nobody wants to know how many
     return RangePage(kvs, more=not count_only and count > len(kvs), count=0 if skip_count else count)
 
-
-_BY_KEY = Sort(SortTarget.KEY, descending=False)
 
 _SORT_POSITIONS = {
     SortTarget.VERSION: VERSION,

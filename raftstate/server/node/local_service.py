@@ -29,6 +29,7 @@ from raftstate.errors import (
     UnimplementedError,
 )
 from raftstate.pb.v1 import cluster_pb2
+from raftstate.server.machine.counts import KeyCounter
 from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import Code, Item, ItemResult, Member
@@ -123,6 +124,7 @@ class LocalService(DriverPart):
         self._cold_reads = Workers("raftstate-cold-read", COLD_THREADS)
         self._budget = WaitBudget()
         self._short_ranges = ShortRanges(clock)
+        self._key_counter = KeyCounter()
         self._watch_reads = Workers("raftstate-watch")
         self.watch_hub = WatchHub(
             self.state.read,
@@ -150,6 +152,8 @@ class LocalService(DriverPart):
 
     def state_installed(self) -> None:
         """See `DriverPart.state_installed`."""
+        # The old state may have been wrong. Its open readers keep the old counter.
+        self._key_counter = KeyCounter()
         self.watch_hub.state_replaced()
 
     def is_followed(self) -> bool:
@@ -346,7 +350,7 @@ class LocalService(DriverPart):
             needed = self.driver.applied_index if confirmed is not None else min_applied_index
             with self.state.read(self._budget) as tables:
                 try:
-                    reader = Reader(tables)
+                    reader = Reader(tables, self._key_counter)
                 except DataLossError as error:
                     self.on_damage(error)
                     raise

@@ -15,7 +15,15 @@ from typing import TypeVar
 
 from raftstate.errors import DataLossError
 from raftstate.server.machine.limits import PAIR_OVERHEAD_BYTES_MAX
-from raftstate.server.machine.reader import Found, LeaseStatus, LongReadError, RangePage, Reader, Sort
+from raftstate.server.machine.reader import (
+    BY_KEY_DESCENDING,
+    Found,
+    LeaseStatus,
+    LongReadError,
+    RangePage,
+    Reader,
+    Sort,
+)
 from raftstate.server.machine.times import TimeFound
 from raftstate.server.machine.types import KeyValue
 from raftstate.server.node.environment import Clock
@@ -145,13 +153,16 @@ class LocalReader:
         of `sort` (None: ascending by key). There are at most `limit` pairs (0: no limit) and `bytes_max`
         bytes, but at least one pair. `skip_count`: leave the count at 0, and don't look beyond the page.
 
-        Raises the errors of `get`, and `ResourceExhaustedError` if a sorted range has too many keys.
+        Raises the errors of `get`, and `ResourceExhaustedError` if a range has too many keys to sort.
         """
-        read = partial(self.reader.range, end=end, keys_only=keys_only, revision=revision, sort=sort)
-        is_plain = sort is None and not count_only
+        read = partial(
+            self.reader.range, start=start, end=end, keys_only=keys_only, revision=revision, sort=sort
+        )
+        descending = sort == BY_KEY_DESCENDING
+        is_plain = (sort is None or descending) and not count_only
         if is_plain and skip_count:
-            return await self._page_in_slices(partial(read, skip_count=True), start, limit, bytes_max)
-        read = partial(read, start, limit=limit, bytes_max=bytes_max)
+            return await self._page_in_slices(partial(read, skip_count=True), limit, bytes_max, descending)
+        read = partial(read, limit=limit, bytes_max=bytes_max)
         if is_plain and not revision and self.short_ranges.take(0):
             count = await self._short(lambda: self.reader.count_up_to(start, end, SHORT_RANGE_KEYS + 1))
             if count <= SHORT_RANGE_KEYS:
@@ -160,7 +171,7 @@ class LocalReader:
         return await self._on_thread(lambda: read(count_only=count_only, skip_count=skip_count))
 
     async def _page_in_slices(
-        self, read: Callable[..., RangePage], start: bytes, limit: int, bytes_max: int
+        self, read: Callable[..., RangePage], limit: int, bytes_max: int, descending: bool
     ) -> RangePage:
         """Read a page as short ranges, one in each turn of the loop.
 
@@ -170,7 +181,7 @@ class LocalReader:
         while True:
             left = limit and limit - len(kvs)
             began_s = time.thread_time()
-            page, is_rest = await self._slice(partial(read, start, bytes_max=bytes_max), left)
+            page, is_rest = await self._slice(partial(read, bytes_max=bytes_max), left)
             if is_rest and not kvs:
                 return page
             bytes_max -= sum([len(kv.key) + len(kv.value) for kv in page.kvs])
@@ -180,7 +191,8 @@ class LocalReader:
             kvs += page.kvs
             if is_rest:
                 return RangePage(kvs, page.more, count=0)
-            start = kvs[-1].key + b"\0"
+            last = kvs[-1].key
+            read = partial(read, end=last) if descending else partial(read, start=last + b"\0")
             await asyncio.sleep(self.sleep_s(_SLICE_COST * (time.thread_time() - began_s)))
 
     async def _slice(self, read: Callable[..., RangePage], left: int) -> tuple[RangePage, bool]:

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from chaos.sim.world.memory_tables import MemoryTables
 from raftstate.errors import OutOfRangeError, ResourceExhaustedError
+from raftstate.server.machine import counts
 from raftstate.server.machine import reader as reader_module
 from raftstate.server.machine.limits import PAIR_OVERHEAD_BYTES_MAX
 from raftstate.server.machine.reader import RangePage, Reader, Sort, SortTarget
@@ -107,7 +108,7 @@ def test_a_sort_by_value_also_works_without_values_in_the_reply() -> None:
     assert [(pair.key, pair.value) for pair in page.kvs] == [(b"a", b""), (b"c", b""), (b"b", b"")]
 
 
-def test_a_sort_of_too_many_keys_is_refused_except_by_ascending_keys(
+def test_a_sort_of_too_many_keys_is_refused_except_by_key(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     reader = history().rig.reader
@@ -119,6 +120,7 @@ def test_a_sort_of_too_many_keys_is_refused_except_by_ascending_keys(
         reader.range(b"a", None, sort=by_version, limit=1)
     assert caught.value.field == "sort_target"
     assert len(reader.range(b"a", None, sort=by_key).kvs) == 3
+    assert keys_of(reader.range(b"a", None, sort=Sort(SortTarget.KEY, True))) == [b"d", b"c", b"b"]
     assert reader.range(b"a", None, sort=by_version, count_only=True).count == 3
 
 
@@ -195,7 +197,7 @@ def test_random_ranges_match_a_plain_list(
             KeyValue(pair.key, b"", pair.create_revision, pair.mod_revision, pair.version) for pair in wanted
         ]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(reader_module, "_KEYS_PER_CHANGE", keys_per_change)
+        patch.setattr(counts, "_KEYS_PER_CHANGE", keys_per_change)
         assert chronicle.rig.reader.range(
             start, end, revision=revision, limit=limit, sort=sort, keys_only=keys_only
         ) == RangePage(wanted, len(wanted) < len(inside), len(inside))
@@ -225,6 +227,11 @@ class Scanned:
         self, table: Table, start: bytes = b"", end: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
         for row in self._tables.scan(table, start, end):
+            self.rows += 1
+            yield row
+
+    def scan_back(self, table: Table, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        for row in self._tables.scan_back(table, start, end):
             self.rows += 1
             yield row
 

@@ -27,6 +27,7 @@ from raftstate.errors import (
 )
 from raftstate.pb.v1 import cluster_pb2
 from raftstate.pb.v1.pipeline_pb2 import CommandBatch
+from raftstate.server.machine import counts
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.reader import LeaseStatus, Sort, SortTarget
 from raftstate.server.machine.rows.tables import Table
@@ -271,6 +272,26 @@ async def test_reads_use_a_recent_confirmation_and_report_the_age_of_the_state(
         age = await age_us(mode)
         assert age is not None
         assert 600e6 < age < 1e9
+
+
+async def test_readers_share_their_counts_until_the_state_is_replaced(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    walk = Mock(wraps=counts.rows_at)
+    monkeypatch.setattr(counts, "rows_at", walk)
+    await rig.put(b"a")  # revision 2
+    await rig.put(b"b")
+
+    async def count_and_walks() -> tuple[int, int]:
+        async with reader(rig, ReadConsistency.LINEARIZABLE) as state:
+            page = await state.range(
+                b"", None, limit=0, keys_only=True, count_only=True, bytes_max=1, revision=2
+            )
+        return page.count, walk.call_count
+
+    assert await count_and_walks() == await count_and_walks() == (1, 1)
+    rig.node.state_installed()
+    assert await count_and_walks() == (1, 2)
 
 
 async def test_reads_of_the_past_reach_from_the_compacted_revision_to_the_latest(rig: Rig) -> None:

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftstate.server.machine.limits import PAIR_OVERHEAD_BYTES_MAX
-from raftstate.server.machine.reader import RangePage, Reader
+from raftstate.server.machine.reader import BY_KEY_DESCENDING, RangePage, Reader, Sort
 from raftstate.server.node import reader as reader_module
 from raftstate.server.node.clock import LoopClock
 from raftstate.server.node.reader import LocalReader, ShortRanges
@@ -21,6 +21,7 @@ from tests.server.machine.rig import Rig, batch, delete, put
 from tests.server.machine.test_reader_past import Scanned
 
 PAGE: Any = {"keys_only": False, "count_only": False, "skip_count": True}
+both_ways = pytest.mark.parametrize("sort", [None, BY_KEY_DESCENDING], ids=["ascending", "descending"])
 
 
 @pytest.fixture
@@ -41,7 +42,10 @@ def fill(rig: Rig, prefix: bytes, count: int, value: bytes = b"v") -> int:
     return rig.machine.revision
 
 
-async def test_slices_give_the_same_page_as_one_read(thread: Mock, monkeypatch: pytest.MonkeyPatch) -> None:
+@both_ways
+async def test_slices_give_the_same_page_as_one_read(
+    sort: Sort | None, thread: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(reader_module, "SHORT_RANGE_KEYS", 3)
     monkeypatch.setattr(reader_module, "_SLICE_ROWS_MAX", 8)
     rig = Rig()
@@ -52,31 +56,39 @@ async def test_slices_give_the_same_page_as_one_read(thread: Mock, monkeypatch: 
     state, pair_bytes = local(rig.reader, thread), len(b"a0000v") + PAIR_OVERHEAD_BYTES_MAX
     sizes = [1, 1 << 20, *(pairs * pair_bytes + more for pairs in (3, 4, 6) for more in (-1, 0, 1))]
     for revision, limit, bytes_max, end in product((0, past), (0, 1, 3, 4, 6, 12, 99), sizes, (b"b", None)):
-        asked = {"limit": limit, "bytes_max": bytes_max, "revision": revision, **PAGE}
+        asked = {"limit": limit, "bytes_max": bytes_max, "revision": revision, "sort": sort, **PAGE}
         assert await state.range(b"", end, **asked) == rig.reader.range(b"", end, **asked)
         await asyncio.sleep(0)
 
 
 @pytest.mark.parametrize("is_past", [False, True])
-async def test_a_long_page_needs_no_thread_and_reads_few_rows_in_a_turn(is_past: bool, thread: Mock) -> None:
+@both_ways
+async def test_a_long_page_needs_no_thread_and_reads_few_rows_in_a_turn(
+    sort: Sort | None, is_past: bool, thread: Mock
+) -> None:
     rig = Rig()
     past = fill(rig, b"a", 2_000)
-    fill(rig, b"a", 500)
+    fill(rig, b"a", 100 if sort else 500)  # backwards, a slice of only changed keys is a long search
     tables, rows_at_turns = Scanned(rig.tables), [0]
     state = local(Reader(tables), thread)
     reading = asyncio.create_task(
-        state.range(b"", None, limit=2_000, bytes_max=1 << 20, revision=past if is_past else 0, **PAGE)
+        state.range(
+            b"", None, limit=2_000, bytes_max=1 << 20, revision=past if is_past else 0, sort=sort, **PAGE
+        )
     )
     while not reading.done():
         await asyncio.sleep(0)
         rows_at_turns.append(tables.rows - sum(rows_at_turns))
     assert len(reading.result().kvs) == 2_000
     assert not thread.submit.called
-    assert max(rows_at_turns) < 300
+    assert max(rows_at_turns) < (700 if sort and is_past else 300)
 
 
 @pytest.mark.parametrize("obstacle", ["deleted keys", "newer keys", "large newer values"])
-async def test_a_long_search_in_the_past_goes_to_the_thread(obstacle: str, thread: Mock) -> None:
+@both_ways
+async def test_a_long_search_in_the_past_goes_to_the_thread(
+    sort: Sort | None, obstacle: str, thread: Mock
+) -> None:
     rig = Rig()
     past = fill(rig, b"z", 1)
     if obstacle == "large newer values":
@@ -88,7 +100,9 @@ async def test_a_long_search_in_the_past_goes_to_the_thread(obstacle: str, threa
         rig.run(batch(delete(1, b"b", b"c")))
         past = rig.machine.revision
         fill(rig, b"z", 1)
-    page = await local(rig.reader, thread).range(b"", None, limit=1, bytes_max=99, revision=past, **PAGE)
+    page = await local(rig.reader, thread).range(
+        b"", None, limit=1, bytes_max=99, revision=past, sort=sort, **PAGE
+    )
     assert page == RangePage([rig.reader.get(b"z0000", revision=past)], more=False, count=0)
     assert thread.submit.call_count == 1
 

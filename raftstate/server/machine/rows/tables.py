@@ -45,7 +45,14 @@ class ReadTables(Protocol):
         """Return the number of rows of a table, without reading them."""
 
 
-class CommittedTables(ReadTables, Protocol):
+class TwoWayTables(ReadTables, Protocol):
+    """Tables that can also be read backwards."""
+
+    def scan_back(self, table: Table, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of `scan` in descending order. `end` must not be longer than a row's key can be."""
+
+
+class CommittedTables(TwoWayTables, Protocol):
     """The tables for `Reader`: committed data only."""
 
     def count_between(self, table: Table, start: bytes, end: bytes | None) -> int:

@@ -14,6 +14,7 @@ and an abort only has to drop the copy.
 
 from __future__ import annotations
 
+import heapq
 from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -22,7 +23,7 @@ from operator import lt
 from typing import Generic, TypeVar
 
 from raftstate.errors import InvariantError
-from raftstate.server.machine.rows.tables import ReadTables, Table, WriteTables
+from raftstate.server.machine.rows.tables import ReadTables, Table, TwoWayTables, WriteTables
 
 ROWS_MAX = 4_096
 """The most rows in one table's buffer. Flushing this many holds the event loop for some milliseconds."""
@@ -32,6 +33,7 @@ APPENDED = Table.CHANGES
 """This table's buffer takes only appended rows, and is flushed by appending, which fills the pages."""
 
 Readable = TypeVar("Readable", bound=ReadTables)
+TwoWay = TypeVar("TwoWay", bound=TwoWayTables)
 Writable = TypeVar("Writable", bound=WriteTables)
 
 
@@ -132,6 +134,15 @@ class Buffer:
                 yield key, row
             key = next(keys, None)
 
+    def merge_back(
+        self, stored: Iterator[tuple[bytes, bytes]], positions: range
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Do the same as `merge` in descending order."""
+        buffered = self.rows
+        keys = (self.keys[at] for at in reversed(positions))
+        written = ((key, row) for key in keys if (row := buffered[key]) is not None)
+        yield from heapq.merge(written, (row for row in stored if row[0] not in buffered), reverse=True)
+
 
 Buffers = dict[Table, Buffer]
 
@@ -174,6 +185,16 @@ class BufferedReads(Generic[Readable]):
         buffer = self._buffers.get(table)
         if buffer is not None and (positions := _between(buffer.keys, start, end)):
             return buffer.merge(stored, positions)
+        return stored
+
+    def scan_back(
+        self: BufferedReads[TwoWay], table: Table, start: bytes, end: bytes | None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """See `TwoWayTables.scan_back`."""
+        stored = self._stored.scan_back(table, start, end)
+        buffer = self._buffers.get(table)
+        if buffer is not None and (positions := _between(buffer.keys, start, end)):
+            return buffer.merge_back(stored, positions)
         return stored
 
     def count(self, table: Table) -> int:

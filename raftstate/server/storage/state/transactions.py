@@ -222,6 +222,22 @@ class Rows:
         except lmdb.Error as error:
             raise lmdb_failure("scanning a table", self._path, error) from error
 
+    def scan_back(self, table: Table, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of `scan` in descending order, with its errors. Large values are not prefetched."""
+        try:
+            cursor = self._transaction.cursor(self._handles[table])
+            is_found = cursor.prev() if end is not None and cursor.set_range(end) else cursor.last()
+            skip = self._skip = self._skip - 1 if self._skip else self._look()
+            if not is_found:
+                return
+            for row in cursor.iterprev():
+                if row[0] < start:
+                    return
+                skip = skip - 1 if skip else self._look()
+                yield row
+        except lmdb.Error as error:
+            raise lmdb_failure("scanning a table", self._path, error) from error
+
     def count(self, table: Table) -> int:
         """Return the number of rows of a table, without reading them."""
         with lmdb_errors("counting rows", self._path):

@@ -72,6 +72,7 @@ def compare(tables: ReadTransaction | WriteTransaction, model: Model, random: Ra
         within = [row for row in sorted(rows.items()) if start <= row[0] and (end is None or row[0] < end)]
         assert list(tables.scan(table, start, end)) == within
         if isinstance(tables, ReadTransaction):
+            assert list(tables.scan_back(table, start, end)) == within[::-1]
             assert tables.count_between(table, start, end) == len(within)
 
 
