@@ -199,7 +199,7 @@ async def test_a_node_without_the_setting_names_it(served):
 def test_a_node_without_the_setting_loads_none_of_this(tmp_path):
     program = f"""
 import sys, raftstate
-with raftstate.connect("embedded://{tmp_path}/store?listen=127.0.0.1:{free_ports(1)[0]}") as store:
+with raftstate.connect("embedded:{tmp_path}/store?listen=127.0.0.1:{free_ports(1)[0]}") as store:
     store.put("k", b"v")
     assert "raftstate.server.rpc.server" in sys.modules
 print([name for name in sys.modules if "etcd" in name or name == "h11"])
