@@ -2,6 +2,8 @@
 
     up [--docker]       start it, as local processes or in containers; returns once a leader serves
        [--base NAME]    with --docker: as for `image`
+       [--etcd]         also serve etcd's v3 API on the clients' ports, until `down`
+       [--etcd-json]    the same, and etcd's JSON gateway 400 ports higher
     image [--base NAME] build the image for containers, by default on python:3.13-slim
     status              who leads, as each node sees it
     kill n2             SIGKILL; `restart n2` starts it again
@@ -33,6 +35,8 @@ from rich.table import Table
 from cluster import image, keeper
 from cluster.interface import Cluster, between
 from raftstate._connect import connect
+from raftstate.admin.local_directory import ETCD_MODES, EtcdMode
+from raftstate.admin.local_ports import gateway_address
 from raftstate.errors import FailedPreconditionError, RaftstateError
 
 FOLDER = Path(tempfile.gettempdir()) / f"raftstate-cluster-{os.getuid()}"
@@ -50,6 +54,8 @@ def main(arguments: Sequence[str]) -> int:
     up = commands.add_parser("up")
     up.add_argument("--docker", action="store_true")
     up.add_argument("--base")
+    up.add_argument("--etcd", action="store_true")
+    up.add_argument("--etcd-json", action="store_true")
     commands.add_parser("image").add_argument("--base")
     for name in ("status", "heal"):
         commands.add_parser(name)
@@ -74,9 +80,7 @@ def main(arguments: Sequence[str]) -> int:
 
 def _run(options: argparse.Namespace) -> None:
     if options.command == "up":
-        if options.docker:
-            image.build(options.base)
-        _show(keeper.start(FOLDER, "docker" if options.docker else "local"))
+        _up(options)
         return
     if options.command == "image":
         image.build(options.base)
@@ -102,6 +106,22 @@ def _run(options: argparse.Namespace) -> None:
         said = getattr(cluster, options.command)(options.node)
         if said:
             print(said, end="")
+
+
+def _up(options: argparse.Namespace) -> None:
+    if options.docker:
+        image.build(options.base)
+    etcd: EtcdMode = "json" if options.etcd_json else "grpc" if options.etcd else "off"
+    cluster = keeper.start(FOLDER, "docker" if options.docker else "local", etcd)
+    _show(cluster)
+    if etcd != "off":
+        print(
+            f"\nWith etcd's clients: etcdctl --endpoints {','.join(cluster.endpoints.values())} member list"
+        )
+    if etcd == "json":
+        offset = ETCD_MODES[etcd].etcd_json_offset
+        gateways = [gateway_address(each, offset) for each in cluster.endpoints.values()]
+        print(f"The JSON gateway is at {', '.join(gateways)}")
 
 
 def _show(cluster: Cluster) -> None:

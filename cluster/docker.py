@@ -16,6 +16,7 @@ from typing import NamedTuple
 from cluster.image import DOCKER, IMAGE, docker, run
 from cluster.interface import DiskReads, Link, around
 from raftstate._connect import connect
+from raftstate.admin.local_directory import ETCD_MODES, EtcdMode
 from raftstate.errors import FailedPreconditionError, NoLeaderError
 from raftstate.supervisor import free_ports
 
@@ -47,11 +48,14 @@ class DockerNodes:
         project: name that separates the containers, networks and volumes of different clusters.
         port: the first node's port on this machine. The others follow it. 0: use free ports.
         image: the image of the nodes, until they are upgraded to `IMAGE`.
+        etcd: whether the nodes serve etcd's API.
     """
 
-    def __init__(self, project: str, *, port: int = 0, image: str = IMAGE) -> None:
+    def __init__(self, project: str, *, port: int = 0, image: str = IMAGE, etcd: EtcdMode = "off") -> None:
+        self._etcd = etcd
+        self._json_offset = ETCD_MODES[etcd].etcd_json_offset
         names = list(PEER_PORTS)
-        ports = range(port, port + len(names)) if port else free_ports(len(names))
+        ports = range(port, port + len(names)) if port else free_ports(len(names), offset=self._json_offset)
         self._project = project
         self._ports = dict(zip(names, ports, strict=True))
         self._image = image
@@ -238,6 +242,11 @@ class DockerNodes:
     def _compose(self, image: str, *arguments: str) -> None:
         settings = {f"{name.upper()}_PORT": str(port) for name, port in self._ports.items()}
         files = ["--project-name", self._project, "--file", str(DOCKER / "compose.yml")]
+        if self._etcd != "off":
+            files += ["--file", str(DOCKER / f"compose.etcd-{self._etcd}.yml")]
+        if self._json_offset:
+            for name, port in self._ports.items():
+                settings[f"{name.upper()}_JSON_PORT"] = str(port + self._json_offset)
         run([*_compose_command(), *files, *arguments], settings={**settings, "RAFTSTATE_IMAGE": image})
 
     def _make(self, name: str, image: str) -> None:

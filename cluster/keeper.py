@@ -24,6 +24,7 @@ from cluster.docker import DockerNodes
 from cluster.interface import Cluster
 from cluster.local import LocalServices
 from raftstate._util.permissions import make_folder, opener
+from raftstate.admin.local_directory import EtcdMode
 from raftstate.errors import FailedPreconditionError, RaftstateError
 
 START_TIMEOUT_S = 300.0
@@ -89,12 +90,13 @@ def find(folder: Path) -> Cluster | None:
     return cast(Cluster, _Remote(manager.kept()))  # type: ignore[attr-defined]
 
 
-def start(folder: Path, kind: str = "local") -> Cluster:
+def start(folder: Path, kind: str = "local", etcd: EtcdMode = "off") -> Cluster:
     """Start a keeper with a cluster. Return the cluster when a leader serves.
 
     Args:
         folder: the keeper's folder.
         kind: where the nodes run, one of `KINDS`.
+        etcd: whether they serve etcd's API.
 
     Raises FailedPreconditionError.
     """
@@ -104,7 +106,7 @@ def start(folder: Path, kind: str = "local") -> Cluster:
     log = folder / "keeper.log"
     with open(log, "wb", opener=opener) as out:
         keeper = subprocess.Popen(
-            [sys.executable, "-m", "cluster.keeper", str(folder), kind],
+            [sys.executable, "-m", "cluster.keeper", str(folder), kind, etcd],
             stdin=subprocess.DEVNULL,
             stdout=out,
             stderr=out,
@@ -132,18 +134,18 @@ def _manager(folder: Path, key: bytes) -> _Manager:
     return _Manager(address=str(folder / "keeper"), authkey=key)
 
 
-KINDS: Mapping[str, Callable[[Path], Cluster]] = {
-    "local": lambda folder: LocalServices(folder / "cluster", port=None),
-    "docker": lambda folder: DockerNodes(folder.name, port=PORT),
+KINDS: Mapping[str, Callable[[Path, EtcdMode], Cluster]] = {
+    "local": lambda folder, etcd: LocalServices(folder / "cluster", port=None, etcd=etcd),
+    "docker": lambda folder, etcd: DockerNodes(folder.name, port=PORT, etcd=etcd),
 }
 """The kinds of clusters, by where the nodes run."""
 
 
-def _keep(folder: Path, kind: str) -> None:
+def _keep(folder: Path, kind: str, etcd: EtcdMode) -> None:
     """Run the cluster until it is ended by a command or SIGTERM."""
     for left_over in ("keeper", "key"):
         (folder / left_over).unlink(missing_ok=True)
-    nodes = KINDS[kind](folder)
+    nodes = KINDS[kind](folder, etcd)
     kept = _Kept(nodes)
     for each in (signal.SIGTERM, signal.SIGINT):
         signal.signal(each, lambda *_: kept.ended.set())
@@ -163,6 +165,6 @@ def _keep(folder: Path, kind: str) -> None:
 
 if __name__ == "__main__":
     try:
-        _keep(Path(sys.argv[1]), sys.argv[2])
+        _keep(Path(sys.argv[1]), sys.argv[2], cast(EtcdMode, sys.argv[3]))
     except RaftstateError as error:
         sys.exit(str(error))

@@ -22,6 +22,7 @@ from cluster.shifted import shift
 from cluster.toxiproxy import Proxies
 from raftstate._connect import connect
 from raftstate._util.permissions import make_folder
+from raftstate.admin.local_directory import EtcdMode
 from raftstate.config.folder import keep_settings
 from raftstate.config.sources import load_settings
 from raftstate.errors import FailedPreconditionError, IndefiniteError
@@ -51,6 +52,7 @@ class LocalServices:
         streams: whether `command` knows the setting `listen_streams`. If not, a node gets it at its upgrade.
         behind: the kind of load balancer that hides the nodes; None: there is none.
         tuned: see `balancer.balancer`.
+        etcd: see `LocalCluster`.
     """
 
     def __init__(
@@ -65,6 +67,7 @@ class LocalServices:
         streams: bool = True,
         behind: str | None = None,
         tuned: bool = True,
+        etcd: EtcdMode | None = None,
     ) -> None:
         self._behind, self._is_tuned = behind, tuned
         self.balancer = ""
@@ -78,7 +81,7 @@ class LocalServices:
             make_folder(folder)
             self._disk = self._opened.enter_context(PowerCutDisk(folder, megabytes=DISK_MEGABYTES))
             folder = self._disk.folder / "cluster"
-        self._cluster = LocalCluster(folder, nodes=nodes, port=port, command=command)
+        self._cluster = LocalCluster(folder, nodes=nodes, port=port, command=command, etcd=etcd)
         self._command = command
         self._upgraded: set[str] = set()
         self._proxies: Proxies | None = None

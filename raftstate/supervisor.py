@@ -26,8 +26,15 @@ from raftstate._util.address import split_address
 from raftstate._util.lifeline import Lifeline
 from raftstate._util.permissions import FILE_MODE, opener
 from raftstate.admin.joiner_folder import write_joiner
-from raftstate.admin.local_directory import NODES_DEFAULT, ClusterDirectory, load_node_settings
-from raftstate.admin.local_ports import free_ports, is_free, wait_for_ports
+from raftstate.admin.local_directory import (
+    ETCD_MODES,
+    NODES_DEFAULT,
+    ClusterDirectory,
+    EtcdMode,
+    EtcdSettings,
+    load_node_settings,
+)
+from raftstate.admin.local_ports import free_ports, gateway_address, is_free, needed_addresses, wait_for_ports
 from raftstate.config.folder import (
     CLIENT_PORT_DEFAULT,
     HOST,
@@ -116,9 +123,11 @@ class LocalCluster:
         tell: called with readable sentences, about delays at the start and ignored arguments.
         tls: for a new cluster: the folder with the certificates of its nodes, which all listen on 127.0.0.1;
             None: no TLS.
+        etcd: "grpc": the nodes also serve etcd's API; "json": and its JSON gateway, 400 ports higher; "off":
+            neither. `start` writes this into their settings. None: the settings stay as they are.
 
     Raises:
-        ConfigError: `nodes` or `port` is invalid, or differs from the cluster in `data_dir`.
+        ConfigError: an argument is invalid, or `nodes` or `port` differs from the cluster in `data_dir`.
         FailedPreconditionError: `data_dir` contains an incomplete cluster or other files, or this user may
             not use it; or a port for a new cluster is in use, and then nothing was written.
     """
@@ -132,17 +141,23 @@ class LocalCluster:
         command: Sequence[str] = SERVE_COMMAND,
         tell: Callable[[str], None] = lambda what: None,
         tls: Path | None = None,
+        etcd: EtcdMode | None = None,
     ) -> None:
         require_node_platform("a local cluster")
         self._data_dir = data_dir.absolute()
         self._command = tuple(command)
         self._tell = tell
+        if etcd is not None and etcd not in ETCD_MODES:
+            raise ConfigError(f"etcd is None or one of {', '.join(ETCD_MODES)}, not {etcd!r}", field="etcd")
+        self._etcd = etcd
         self._lock: int | None = None
         self._directory = ClusterDirectory(self._data_dir)
         is_new = not self._directory.has_cluster
         if is_new:
             node_count = NODES_DEFAULT if nodes is None else nodes
-            self._directory.create(node_count, CLIENT_PORT_DEFAULT if port is None else port, tls, tell)
+            first_port = CLIENT_PORT_DEFAULT if port is None else port
+            json_offset = ETCD_MODES[etcd or "off"].etcd_json_offset
+            self._directory.create(node_count, first_port, tls, tell, json_offset)
         first = self._directory.first_settings()
         self.config = first.cluster
         """The settings that the nodes share, with the first members."""
@@ -175,6 +190,17 @@ class LocalCluster:
         return [member.client_address for member in self.members]
 
     @property
+    def etcd_endpoints(self) -> list[str]:
+        """The host:port of each node that serves etcd's API."""
+        return [member.client_address for member in self.members if self._etcd_of(member.name).etcd_api]
+
+    @property
+    def etcd_json_endpoints(self) -> list[str]:
+        """The host:port of each JSON gateway for etcd's clients."""
+        offsets = [(member, self._etcd_of(member.name).etcd_json_offset) for member in self.members]
+        return [gateway_address(member.client_address, offset) for member, offset in offsets if offset]
+
+    @property
     def url(self) -> str:
         """The URL for `raftstate.connect`."""
         certificates = f"?tls={quote(str(self.tls))}" if self.tls else ""
@@ -203,7 +229,15 @@ class LocalCluster:
                 f"the cluster in {self._data_dir} keeps its ports ({self._ports()}): stop that process, or"
                 " start a new cluster in another directory"
             )
-            wait_for_ports(self.members, advice, self._tell)
+            addresses = [
+                address
+                for member in self.members
+                for address in needed_addresses(member, self._etcd_of(member.name).etcd_json_offset)
+            ]
+            wait_for_ports(addresses, advice, self._tell)
+            if self._etcd is not None:
+                for member in self.members:
+                    self._directory.keep_etcd(member.name, ETCD_MODES[self._etcd])
             deadline = time.monotonic() + timeout_s
             waiting = [(member.name, self._spawn(member.name)) for member in self.members]
             for name, ready_fd in waiting:
@@ -311,7 +345,8 @@ class LocalCluster:
         """
         folder = self._data_dir / name
         check_joinable(folder)
-        client_port, peer_port = free_ports(2)
+        etcd = self._etcd_of(self.members[0].name)
+        client_port, peer_port = free_ports(2, offset=etcd.etcd_json_offset)
         with connect(self.url, timeout=timeout_s, tls=self.tls or "", keys=False) as client:
             added = client.add_member(
                 name, peer_address=f"{HOST}:{peer_port}", client_address=f"{HOST}:{client_port}"
@@ -319,6 +354,7 @@ class LocalCluster:
         write_joiner(folder, added)
         if self.tls is not None:
             keep_settings(folder / "node.toml", {"tls": str(self.tls)})
+        self._directory.keep_etcd(name, etcd)
         self.members = self._directory.read_members()
         if start:
             self.restart(name, timeout_s=timeout_s)
@@ -389,6 +425,9 @@ class LocalCluster:
                 " leave the port out, or give another directory",
                 field="port",
             )
+
+    def _etcd_of(self, name: str) -> EtcdSettings:
+        return self._directory.read_etcd(name) if self._etcd is None else ETCD_MODES[self._etcd]
 
     def _ports(self) -> str:
         return ", ".join(str(split_address(endpoint)[1]) for endpoint in self.endpoints)

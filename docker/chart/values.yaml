@@ -25,6 +25,10 @@ tls:
   nodeSecret: ""
   clientSecret: ""
 
+etcd:
+  api: false  # also serve etcd's v3 API on port 7001
+  json: false  # the same, and etcd's JSON gateway on port 7401
+
 # Settings of the nodes, such as {log_level: debug, cluster__history_retention_s: 7200}.
 settings:
   log_format: json

@@ -14,14 +14,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import Literal, NamedTuple
 
 from raftstate._util.permissions import make_folder, require_access
-from raftstate.admin.local_ports import free_ports, wait_for_ports
+from raftstate.admin.local_ports import free_ports, needed_addresses, wait_for_ports
 from raftstate.config.folder import (
     HOST,
     NAME_DEFAULT,
     PEER_PORT_OFFSET,
     check_unused,
+    keep_settings,
     new_cluster_id,
     write_node_file,
 )
@@ -35,6 +37,22 @@ from raftstate.errors import (
 
 NODES_DEFAULT = 3
 """The smallest cluster that survives the loss of a node."""
+
+
+class EtcdSettings(NamedTuple):
+    """A node's settings for etcd's API."""
+
+    etcd_api: bool
+    etcd_json_offset: int
+
+
+EtcdMode = Literal["off", "grpc", "json"]
+"""Whether nodes serve etcd's API: not at all, over gRPC, or through the JSON gateway as well."""
+ETCD_MODES: dict[EtcdMode, EtcdSettings] = {
+    "off": EtcdSettings(etcd_api=False, etcd_json_offset=0),
+    "grpc": EtcdSettings(etcd_api=True, etcd_json_offset=0),
+    "json": EtcdSettings(etcd_api=True, etcd_json_offset=400),
+}
 
 
 class ClusterDirectory:
@@ -65,7 +83,19 @@ class ClusterDirectory:
         """Return the folder of a node."""
         return self.path if name == self._single_name else self.path / name
 
-    def create(self, nodes: int, port: int, tls: Path | None, tell: Callable[[str], None]) -> None:
+    def read_etcd(self, name: str) -> EtcdSettings:
+        """Return a node's settings for etcd's API."""
+        settings = load_node_settings(self.of_node(name))
+        return EtcdSettings(settings.etcd_api, settings.etcd_json_offset if settings.etcd_api else 0)
+
+    def keep_etcd(self, name: str, wanted: EtcdSettings) -> None:
+        """Change a node's settings for etcd's API."""
+        if wanted != self.read_etcd(name):  # earlier releases refuse a file that names them
+            keep_settings(self.of_node(name) / "node.toml", wanted._asdict())
+
+    def create(
+        self, nodes: int, port: int, tls: Path | None, tell: Callable[[str], None], json_offset: int
+    ) -> None:
         """Write the settings of a new cluster. See `LocalCluster` for the arguments and the errors."""
         if not 1 <= nodes <= VOTERS_MAX:
             raise ConfigError(f"a cluster has 1 to {VOTERS_MAX} nodes, not {nodes}", field="nodes")
@@ -82,7 +112,7 @@ class ClusterDirectory:
                 " Restore the file, or give another directory"
             )
         check_unused(self.path, ("formed", "lock", *(f"n{number}" for number in range(1, VOTERS_MAX + 1))))
-        ports = free_ports(3 * nodes) if port == 0 else []
+        ports = free_ports(3 * nodes, offset=json_offset) if port == 0 else []
         first_peer = port + PEER_PORT_OFFSET
         members = tuple(
             MemberConfig(
@@ -96,7 +126,9 @@ class ClusterDirectory:
         config = ClusterConfig(cluster_id=new_cluster_id(), members=members)
         # Check the ports before anything is written, because a cluster keeps its ports for good.
         advice = "stop that process, or start the new cluster on other ports (--port 0 picks free ones)"
-        wait_for_ports(members, advice, tell)
+        wait_for_ports(
+            [each for member in members for each in needed_addresses(member, json_offset)], advice, tell
+        )
         make_folder(self.path)
         # Write the first node's file last, because it makes the directory a cluster.
         for number, member in reversed(list(enumerate(members))):

@@ -8,12 +8,13 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from raftstate._util.address import split_address
+from raftstate._util.address import join_address, split_address
 from raftstate.config.folder import (
     HOST,
 )
 from raftstate.config.settings import MemberConfig
 from raftstate.errors import (
+    ConfigError,
     FailedPreconditionError,
 )
 
@@ -26,18 +27,20 @@ _PORT_WAIT_S = 5.0
 """If a parent is killed, its nodes end within the lifeline's grace period (`lifeline.GRACE_S`)."""
 
 
-def free_ports(count: int) -> list[int]:
+def free_ports(count: int, *, offset: int = 0) -> list[int]:
     """Return ports that are free at the moment, and that no recent call has returned.
 
-    A caller may keep a port for later, as for a node that is stopped or not added yet.
+    A caller may keep a port for later, as for a node that is stopped or not added yet. The port that is
+    `offset` above each one is free and set aside, too.
     """
     found: list[int] = []
     for port in random.Random().sample(_FREE_PORTS, len(_FREE_PORTS)):
         if len(found) == count:
             break
-        if port not in _recent_ports and is_free(HOST, port):
+        needed = {port, port + offset}
+        if all(each not in _recent_ports and is_free(HOST, each) for each in needed):
             found.append(port)
-    _recent_ports.extend(found)
+            _recent_ports.extend(needed)
     return found
 
 
@@ -52,14 +55,32 @@ def is_free(host: str, port: int) -> bool:
     return True
 
 
-def wait_for_ports(members: Sequence[MemberConfig], advice: str, tell: Callable[[str], None]) -> None:
+def gateway_address(client_address: str, json_offset: int) -> str:
+    """Return host:port of a member's JSON gateway for etcd's clients. Raises ConfigError."""
+    host, port = split_address(client_address)
+    if port + json_offset > 65_535:
+        raise ConfigError(
+            f"etcd's JSON gateway needs the port {json_offset} above {port}, but ports end at 65535;"
+            " start a cluster on lower ports",
+            field="port",
+        )
+    return join_address(host, port + json_offset)
+
+
+def needed_addresses(member: MemberConfig, json_offset: int) -> list[str]:
+    """Return the addresses without which a node can't start. Raises ConfigError."""
+    gateway = [gateway_address(member.client_address, json_offset)] if json_offset else []
+    return [member.client_address, member.peer_address, *gateway]
+
+
+def wait_for_ports(addresses: Sequence[str], advice: str, tell: Callable[[str], None]) -> None:
     """Wait until all ports are free. If a parent was just killed, its nodes need a moment to end.
 
     `tell` is called once if there is a delay. Raises a FailedPreconditionError that ends with `advice`.
     """
     deadline = time.monotonic() + _PORT_WAIT_S
     has_reported = False
-    for address in [each for member in members for each in (member.client_address, member.peer_address)]:
+    for address in addresses:
         while not is_free(*split_address(address)):
             if time.monotonic() > deadline:
                 raise FailedPreconditionError(f"{address} is in use by another process; {advice}")

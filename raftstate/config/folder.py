@@ -127,7 +127,7 @@ def require_directory(path: Path) -> None:
         )
 
 
-def keep_settings(file: Path, new_values: Mapping[str, str | bool]) -> None:
+def keep_settings(file: Path, new_values: Mapping[str, str | int]) -> None:
     """Write settings into a node.toml, and leave everything else in it unchanged.
 
     Args:

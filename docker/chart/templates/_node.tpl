@@ -42,7 +42,19 @@ spec:
         - {name: RAFTSTATE_INSECURE, value: "true"}
         {{- end }}
         {{- $listeners := dict "listen_client" "0.0.0.0:7001" "listen_peer" "0.0.0.0:7101" "listen_metrics" "0.0.0.0:7201" "listen_streams" "0.0.0.0:7301" }}
-        {{- range $key, $value := mergeOverwrite $listeners .Values.settings }}
+        {{- /* In parentheses, because with --reuse-values, the values of an older chart have no `etcd`. */}}
+        {{- $etcd := dict }}
+        {{- if (.Values.etcd).json }}
+        {{- $etcd = dict "etcd_api" true "etcd_json_offset" 400 }}
+        {{- else if (.Values.etcd).api }}
+        {{- $etcd = dict "etcd_api" true }}
+        {{- end }}
+        {{- range $key, $_ := .Values.settings }}
+        {{- if hasKey $etcd (lower $key) }}
+        {{- fail (printf "settings.%s: etcd.api or etcd.json sets this; leave it out" $key) }}
+        {{- end }}
+        {{- end }}
+        {{- range $key, $value := mergeOverwrite $listeners $etcd .Values.settings }}
         {{- if has (lower $key) (list "name" "join" "data_dir" "tls" "cluster" "cluster__members" "cluster__cluster_id") }}
         {{- fail (printf "settings.%s: the chart sets this itself; leave it out" $key) }}
         {{- end }}
@@ -54,6 +66,9 @@ spec:
         - {name: peer, containerPort: 7101}
         - {name: metrics, containerPort: 7201}
         - {name: streams, containerPort: 7301}
+        {{- if (.Values.etcd).json }}
+        - {name: etcd-json, containerPort: 7401}
+        {{- end }}
       # After a crash, a node may check its files for minutes before it opens a port.
       startupProbe:
         httpGet: {path: /livez, port: metrics, scheme: {{ $scheme }}}

@@ -13,6 +13,9 @@ spec:
     - {name: peer, port: 7101, targetPort: peer}
     - {name: metrics, port: 7201, targetPort: metrics}
     - {name: streams, port: 7301, targetPort: streams}
+    {{- if (.Values.etcd).json }}
+    - {name: etcd-json, port: 7401, targetPort: etcd-json}
+    {{- end }}
 ---
 # Any ready node, for gRPC clients that take a single address.
 apiVersion: v1
@@ -24,3 +27,6 @@ spec:
     {{- include "raftstate.selector" (list . "node") | nindent 4 }}
   ports:
     - {name: client, port: 7001, targetPort: client}
+    {{- if (.Values.etcd).json }}
+    - {name: etcd-json, port: 7401, targetPort: etcd-json}
+    {{- end }}

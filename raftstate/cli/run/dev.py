@@ -15,6 +15,7 @@ from rich.console import Console
 from rich.table import Table
 
 from raftstate._util.address import split_address
+from raftstate.admin.local_directory import EtcdMode
 from raftstate.cli._shared.common import JsonOption, console, interrupted_once, print_json, program
 from raftstate.config.folder import CLIENT_PORT_DEFAULT
 from raftstate.protocol.limits import TIMEOUT_S_MAX
@@ -29,6 +30,8 @@ def dev(
     data: Annotated[Path | None, typer.Option(show_default="removed at the end")] = None,
     port: Annotated[int | None, typer.Option(show_default=str(CLIENT_PORT_DEFAULT))] = None,
     timeout: Annotated[float, typer.Option(min=0.1, max=TIMEOUT_S_MAX)] = START_TIMEOUT_S,
+    etcd: Annotated[bool | None, typer.Option("--etcd/--no-etcd", show_default=False)] = None,
+    etcd_json: Annotated[bool, typer.Option("--etcd-json")] = False,
     json: JsonOption = False,
 ) -> None:
     """Run a local cluster in the foreground until SIGINT or SIGTERM.
@@ -41,6 +44,9 @@ def dev(
         data: Directory for the nodes' data. Use the same one again to resume.
         port: Port of the first node; 0: any free ports.
         timeout: Seconds to wait for the cluster to start.
+        etcd: Also serve etcd's v3 API on the nodes' ports. It is off in a new cluster. With --data, the nodes
+            keep the last choice of --etcd, --etcd-json and --no-etcd.
+        etcd_json: Like --etcd, and serve etcd's JSON gateway 400 ports higher.
     """
     place = TemporaryDirectory(prefix="raftstate-dev-") if data is None else nullcontext(str(data))
     try:
@@ -49,6 +55,7 @@ def dev(
                 Path(folder),
                 nodes=nodes,
                 port=port,
+                etcd=_etcd_mode(etcd=etcd, etcd_json=etcd_json),
                 tell=lambda what: typer.echo(f"raftstate: {what}", err=True),
             )
             try:
@@ -67,6 +74,16 @@ def dev(
         return
     typer.echo("raftstate: all nodes have ended", err=True)
     raise typer.Exit(1)
+
+
+def _etcd_mode(*, etcd: bool | None, etcd_json: bool) -> EtcdMode | None:
+    if etcd_json:
+        if etcd is False:
+            raise typer.BadParameter("give --etcd-json or --no-etcd, not both")
+        return "json"
+    if etcd is None:
+        return None
+    return "grpc" if etcd else "off"
 
 
 def _announcement(cluster: LocalCluster, leader: str) -> dict[str, object]:
@@ -98,6 +115,8 @@ def _introduce(output: Console, cluster: LocalCluster, leader: str, *, kept: boo
     output.print('      print(store.get("jobs/42").value)', markup=False)
     output.print("\n[bold]From a shell")
     output.print(f"  {program()} put{option} jobs/42 queued && {program()} get{option} jobs/42", markup=False)
+    if cluster.etcd_endpoints:
+        _introduce_etcd(output, cluster)
     if len(cluster.nodes) > 2:  # fewer are no majority without the leader
         output.print("\n[bold]Kill the leader, and write again")
         output.print(f"  kill -9 {cluster.node(leader).pid}", markup=False)
@@ -105,6 +124,19 @@ def _introduce(output: Console, cluster: LocalCluster, leader: str, *, kept: boo
         typer.echo(f"  {_restart_command(cluster, leader)}")  # the console would break a long line
     what = "The same --data resumes it." if kept else "Its data is removed then; --data DIR keeps it."
     output.print(f"\nCtrl-C stops the cluster. {what}")
+
+
+def _introduce_etcd(output: Console, cluster: LocalCluster) -> None:
+    command = ["etcdctl", "--endpoints", ",".join(cluster.etcd_endpoints)]
+    if cluster.tls:
+        for option, file in (("--cacert", "ca.crt"), ("--cert", "tls.crt"), ("--key", "tls.key")):
+            command += [option, str(cluster.tls / file)]
+    if cluster.wants_token:
+        command += ["--user", "NAME"]
+    output.print("\n[bold]With etcd's clients")
+    output.print(f"  {shlex.join(command)} get jobs/42", markup=False, soft_wrap=True)
+    if cluster.etcd_json_endpoints:
+        output.print(f"  The JSON gateway is at {', '.join(cluster.etcd_json_endpoints)}", markup=False)
 
 
 def _report_deaths(cluster: LocalCluster, *, json: bool) -> None:

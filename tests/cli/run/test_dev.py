@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
+from raftstate.admin.local_directory import EtcdMode
 from raftstate.cli.run.dev import _introduce
 from raftstate.supervisor import LocalCluster
 
@@ -30,3 +31,12 @@ def test_for_a_cluster_with_users_the_output_explains_how_to_give_a_token(tmp_pa
     assert "RAFTSTATE_TOKEN_FILE" not in introduction(cluster)
     cluster.wants_token = True
     assert "export RAFTSTATE_TOKEN_FILE=FILE" in introduction(cluster)
+
+
+@pytest.mark.parametrize("mode", [None, "grpc", "json"])
+def test_the_output_says_where_etcds_clients_are_served(tmp_path: Path, mode: EtcdMode | None) -> None:
+    cluster = LocalCluster(tmp_path / "c", nodes=1, port=0, etcd=mode)
+    host, port = cluster.endpoints[0].split(":")
+    said = introduction(cluster)
+    assert (f"etcdctl --endpoints {host}:{port} get" in said) is (mode is not None)
+    assert (f"gateway is at {host}:{int(port) + 400}" in said) is (mode == "json")

@@ -31,7 +31,7 @@ pytestmark = [needs_helm, pytest.mark.gate]
 
 NODES_SET = "StatefulSet", "raftstate"
 EVERYTHING = (
-    "nodes=5,antiAffinity=preferred,storage.className=fast,priorityClassName=high,clusterId=0x1234",
+    "nodes=5,antiAffinity=preferred,storage.className=fast,priorityClassName=high,clusterId=0x1234,etcd.json=true",
     "backup.to=s3://bucket/path,backup.envSecret=bucket,backup.serviceAccount=backups",
     "ui.login=true,ui.httpsSecret=pages,ui.envSecret=keys,tls.nodeSecret=a,tls.clientSecret=b",
     "settings.quota_bytes=50000000000,settings.client_certificates=false,image.pullSecrets[0].name=registry",
@@ -48,6 +48,7 @@ def test_the_chart_passes_lint() -> None:
         ("nodes=1", "nodes"),  # a single node that lost its volume has nobody to ask
         ("replicas=5", "replicas"),
         ("settings.cluster__members=x", "the chart sets this itself"),
+        ("etcd.json=true,settings.etcd_json_offset=5", "etcd.json sets this"),  # the services name the port
         ("backup.to=/backup", "backup.to"),  # it would be lost with the pod
         ("backup.fullEvery=weekly", "backup.fullEvery"),  # each backup would fail
         ("ui.login=true", "give ui.httpsSecret"),
@@ -87,6 +88,27 @@ def test_values_become_options_of_the_backup(value: str, flags: list[str]) -> No
     job = render(f"tls.enabled=false,backup.claim=backups,backup.{value}")["CronJob", BACKUP]
     [container] = pod_of(job)["spec"]["containers"]
     assert container["args"] == ["backup", "/backup/raftstate", "--keep=336", *flags]
+
+
+@pytest.mark.parametrize(
+    ("value", "settings", "ports"),
+    [
+        ("nodes=3", {}, []),
+        ("etcd=null", {}, []),  # as with --reuse-values
+        ("etcd.api=true", {"RAFTSTATE_ETCD_API": "true"}, []),
+        ("etcd.json=true", {"RAFTSTATE_ETCD_API": "true", "RAFTSTATE_ETCD_JSON_OFFSET": "400"}, [7401]),
+    ],
+)
+def test_values_switch_on_etcds_api_and_its_gateway(
+    value: str, settings: dict[str, str], ports: list[int]
+) -> None:
+    objects = render(f"tls.enabled=false,{value}")
+    [node] = pod_of(objects[NODES_SET])["spec"]["containers"]
+    assert {each["name"]: each["value"] for each in node["env"] if "ETCD" in each["name"]} == settings
+    assert [each["containerPort"] for each in node["ports"] if each["name"] == "etcd-json"] == ports
+    for service in ("raftstate", "raftstate-nodes"):
+        offered = objects["Service", service]["spec"]["ports"]
+        assert [each["port"] for each in offered if each["targetPort"] == "etcd-json"] == ports
 
 
 def test_a_large_number_in_a_file_of_values_keeps_its_digits(tmp_path: Path) -> None:
