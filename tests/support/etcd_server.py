@@ -42,6 +42,7 @@ class EtcdServer:
         members: the number of members, each with a process of its own.
         options: further options of etcd, such as {"quota-backend-bytes": "2000000"}.
         tls: a folder with a node's certificate. Then clients need one, too.
+        program: its name or path.
 
     Raises:
         EtcdMissingError: etcd is not installed.
@@ -54,8 +55,9 @@ class EtcdServer:
         members: int = 1,
         options: Mapping[str, str] | None = None,
         tls: Path | None = None,
+        program: str = "etcd",
     ) -> None:
-        binary = shutil.which("etcd")
+        binary = shutil.which(program)
         if binary is None:
             raise EtcdMissingError(HOW_TO_INSTALL)
         self._binary = binary
