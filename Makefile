@@ -132,6 +132,7 @@ chaos: $(VENV)/.dev  ## [Prove] Cut off, kill and pause real nodes under load, a
 	@$(PY) -m chaos run everything --seconds 60 --out out/everything
 	@$(PY) -m chaos run distance --seconds 15 --out out/distance
 	@$(PY) -m chaos run overload --seconds 15 --out out/overload
+	@$(PY) -m chaos run etcd-api --seconds 20 --out out/etcd-api
 	@$(PY) -m chaos run disks --out out/disks
 	@$(PY) -m chaos run folder --seconds 30 --out out/folder
 	@$(PY) -m chaos run models --seconds 30 --out out/models

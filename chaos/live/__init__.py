@@ -8,6 +8,7 @@ clients     the load: clients that find the leader, and clients that know only o
 programs    typical user programs beside the load: counters, and work under locks
 overload    bulk writers (`bulk_writer`), with a lock holder and new clients beside them
 readers     bounded reads, a mirror and a watch at each node
+etcd        clients, watches and locks that speak etcd's API
 observer    repeatedly asks each node for its role
 verdict     judges the run by what the clients saw
 freshness   the part of the verdict that judges the readers, and measures each node's lag

@@ -64,6 +64,12 @@ class Answer(NamedTuple):
     value: int | None = None
     revision: int | None = None
     answered: bool = True
+    compared: bool = True
+    """False: a compare-and-set was refused, whatever the register held."""
+
+
+Write = tuple[Function, object, Awaitable[Answer]]
+"""A write's function and value in the history, and its call."""
 
 
 def written_value(write: Operation) -> int:
@@ -107,6 +113,7 @@ class Load:
         self._channels: list[grpc.aio.Channel] = []
         self.acknowledged: list[Operation] = []
         """The acknowledged writes, in the order of their ends."""
+        self._channel_of: dict[str, grpc.aio.Channel] = {}
         self._stubs: dict[str, kv_pb2_grpc.KVStub] = {}
         self.unanswered: set[int] = set()
         """`invoke_order` of the pinned clients' writes that their node did not answer before the timeout."""
@@ -121,6 +128,7 @@ class Load:
     def add(self, name: str, endpoint: str) -> None:
         """Start clients that know only this node."""
         self._channels.append(grpc.aio.insecure_channel(endpoint))
+        self._channel_of[name] = self._channels[-1]
         self._stubs[name] = kv_pb2_grpc.KVStub(self._channels[-1])
         self._pacers[name] = asyncio.create_task(self._pace(name))
 
@@ -176,7 +184,7 @@ class Load:
             f, value = "write", next(self._values)
             if node is not None:
                 self.writes_begun[node] += 1
-                call = self._pinned_put(node, key, value)
+                f, value, call = self._pinned_write(node, key, value)
             elif drawn < WRITES:
                 call = self._put(key, value)
             else:
@@ -197,6 +205,8 @@ class Load:
 
     def _end(self, operation: Operation, answer: Answer) -> None:
         is_read = operation.f == "read"
+        if not answer.compared:  # in a history, a failed compare-and-set has found another value
+            operation.f, operation.value = "write", written_value(operation)
         if answer.revision is not None:
             operation.revision = answer.revision
             self.acknowledged.append(operation)
@@ -246,6 +256,9 @@ class Load:
         return Answer("ok", None if pair is None else int(pair.value))
 
     # -- by one node
+
+    def _pinned_write(self, node: str, key: str, value: int) -> Write:
+        return "write", value, self._pinned_put(node, key, value)
 
     async def _pinned_put(self, node: str, key: str, value: int) -> Answer:
         request = kv_pb2.PutRequest(key=key.encode(), value=b"%d" % value)

@@ -37,6 +37,7 @@ from cluster.docker import DockerNodes
 from cluster.image import build
 from cluster.interface import Cluster
 from cluster.local import LocalServices
+from raftstate.admin.local_directory import EtcdMode
 from raftstate.errors import FailedPreconditionError, RaftstateError
 from raftstate.supervisor import NODES_DEFAULT, SERVE_COMMAND
 
@@ -210,11 +211,12 @@ def _begins_with_oldest(options: argparse.Namespace) -> bool:
 
 def _make_cluster(folder: Path, scenario: Scenario, options: argparse.Namespace, seed: int) -> Cluster:
     nodes, needs = options.nodes, scenario.needs
+    etcd: EtcdMode = "grpc" if "etcd" in needs else "off"
     if options.cluster == "docker":
         if nodes != NODES_DEFAULT or "old" in needs:
             raise FailedPreconditionError(f"containers only run {NODES_DEFAULT} nodes, with the current code")
         build()
-        return DockerNodes(folder.name)
+        return DockerNodes(folder.name, etcd=etcd)
     command = released_command(folder / "released", options.release) if "old" in needs else SERVE_COMMAND
     if "timing" in needs:
         heartbeat_ms, election_timeout_ms = TIMINGS_MS[seed % len(TIMINGS_MS)]
@@ -233,6 +235,7 @@ def _make_cluster(folder: Path, scenario: Scenario, options: argparse.Namespace,
         clocks="clocks" in needs,
         streams=not _begins_with_oldest(options),
         behind=options.behind,
+        etcd=etcd,
     )
 
 
@@ -307,6 +310,9 @@ def summary(verdict: Verdict) -> str:
     lines += [f"  SKIPPED {kind}: {why}" for kind, why in verdict.skipped.items()]
     lines += map(_describe_phase, verdict.phases)
     lines += map(_describe_reads, verdict.readers)
+    if verdict.etcd is not None:
+        done = ", ".join(f"{count:,} {what}" for what, count in verdict.etcd.done.items())
+        lines.append(f"  through etcd's API: {done}")
     if (fair := verdict.fairness) is not None:
         lines.append(
             f"  beside {fair.written:,} bulk writes: {fair.plain_served:,} of {fair.plain_calls:,} plain"

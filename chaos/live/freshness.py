@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -142,17 +142,28 @@ class Writes:
 
     def _count_wrong_events(self, watched: Watched) -> Counter[str]:
         first = 0 if watched.after is None else self._positions.get(watched.after, -1) + 1
-        expected, received = Counter(self._stored[first:]), Counter(watched.values)
-        positions = [self._positions[value] for value in received if value in expected]
-        due = expected
-        if watched.removed_ns is not None:  # it owes only the events before the last one that it sent
-            due = Counter(self._stored[first : max(positions, default=0)])
-        extra = received - expected
-        repeated = sum(count for value, count in extra.items() if value in expected)
-        swapped = sum(after < before for before, after in itertools.pairwise(positions))
-        return Counter(
-            missed=(due - received).total(), repeated=repeated, misplaced=extra.total() - repeated + swapped
+        return count_wrong_events(
+            self._stored[first:], watched.values, ended_early=watched.removed_ns is not None
         )
+
+
+def count_wrong_events(
+    stored: Sequence[Hashable], events: Sequence[Hashable], *, ended_early: bool = False
+) -> Counter[str]:
+    """Return how many of the stored changes a watch has `missed`, `repeated` and `misplaced`.
+
+    A watch that has `ended_early` owes only the events before the last one that it sent.
+    """
+    position_of = {value: position for position, value in enumerate(stored)}
+    expected, received = Counter(stored), Counter(events)
+    positions = [position_of[value] for value in received if value in expected]
+    due = Counter(stored[: max(positions, default=0)]) if ended_early else expected
+    extra = received - expected
+    repeated = sum(count for value, count in extra.items() if value in expected)
+    swapped = sum(after < before for before, after in itertools.pairwise(positions))
+    return Counter(
+        missed=(due - received).total(), repeated=repeated, misplaced=extra.total() - repeated + swapped
+    )
 
 
 def percentiles(values: Sequence[float]) -> dict[str, float]:

@@ -38,7 +38,8 @@ async def play(
         balancer: see `Stage`.
     """
     draw = random.Random(f"{seed}/{scenario}")
-    stage = Stage(cluster, seed, tell, rate=rate * SCENARIOS[scenario].rate, balancer=balancer)
+    etcd = "etcd" in SCENARIOS[scenario].needs
+    stage = Stage(cluster, seed, tell, rate=rate * SCENARIOS[scenario].rate, balancer=balancer, etcd=etcd)
     return await perform(stage, scenario, lambda: play_rounds(stage, SCENARIOS[scenario], seconds, draw))
 
 
@@ -61,6 +62,10 @@ async def perform(stage: Stage, name: str, act: Callable[[], Awaitable[None]]) -
         await stage.caught_up()
         stored = await _stored(stage)
         await stage.settle(lambda: stage.readers.have_read(stopped_ns) and stage.readers.have_watched_all())
+        if stage.etcd:
+            async with stage.new_client() as client:
+                await stage.etcd.read_changes(client)
+            await stage.settle(stage.etcd.have_watched_all)
         agree = await stage.agree()
     finally:
         await stage.close()
@@ -82,6 +87,8 @@ async def perform(stage: Stage, name: str, act: Callable[[], Awaitable[None]]) -
         phases=stage.phases,
         reads=stage.readers.reads.operations,
         watches=stage.readers.watches,
+        etcd_watches=stage.etcd.watches if stage.etcd else [],
+        etcd_changes=stage.etcd.changes if stage.etcd else [],
         stored=stored[0],
         agree=agree and all(each == stored[0] for each in stored),
     )

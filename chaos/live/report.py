@@ -235,6 +235,12 @@ def checks(run: Run, verdict: Verdict) -> list[Fact]:
             ),
             Fact(f"{wrong:,}", "events that a watch missed, repeated or got out of place", not wrong),
         ]
+    if verdict.etcd is not None:
+        wrong = sum(sum(counts.values()) for counts in verdict.etcd.wrong.values())
+        found.append(Fact(f"{wrong:,}", "wrong events, revisions and progress in etcd's watches", not wrong))
+        found += [
+            Fact(f"{count:,}", f"{what} through etcd's API") for what, count in verdict.etcd.done.items()
+        ]
     for phase in verdict.phases:
         if phase.cold is not None:
             text = f"waits of the event loop, while a cold leader read {phase.cold.size_bytes / 1e6:.0f} MB"

@@ -40,7 +40,7 @@ class Scenario(NamedTuple):
     """`round` is repeated until time is up, with a few steady seconds in between.
 
     `needs`: what the cluster must support: "power", "clocks", "old" (its nodes begin with released code),
-    "timing" (its settings are drawn from `TIMINGS_MS`).
+    "timing" (its settings are drawn from `TIMINGS_MS`), "etcd" (it serves etcd's API).
     """
 
     help: str
@@ -189,6 +189,21 @@ async def _overload(stage: Stage, _rng: random.Random, seconds: float = FAULT_S)
     await stage.caught_up()
 
 
+async def _kill_leader(stage: Stage, _rng: random.Random) -> None:
+    leader = await stage.leader()
+    await stage.kill(leader)
+    await asyncio.sleep(STEADY_S)
+    await stage.restart(leader)
+
+
+async def _cut_and_kill(stage: Stage, rng: random.Random) -> None:
+    others: list[Round] = [_halves, _one_way, _pause_leader, _kill_all]
+    for fault in (_cut_off_leader, _kill_leader, *rng.sample(others, 2)):
+        await fault(stage, rng)
+        await stage.caught_up()
+        await asyncio.sleep(STEADY_S)
+
+
 async def _everything(stage: Stage, rng: random.Random) -> None:
     """Begin and end faults at random moments, so that they overlap. There may be no majority for a while."""
     dead: set[str] = set()
@@ -249,6 +264,9 @@ SCENARIOS = {
     "overload": Scenario("write in bulk beside plain gRPC calls, a lock and status calls", _overload),
     "everything": Scenario(
         "all of these at random, several at once", _everything, frozenset({"power", "clocks"})
+    ),
+    "etcd-api": Scenario(
+        "cut off and kill nodes under clients of etcd's API", _cut_and_kill, frozenset({"etcd"}), rate=0.5
     ),
     "disks": Scenario(
         "make disks slow, hung and cold, and change members", ill_disks, frozenset({"power"}), rate=0.2

@@ -13,6 +13,8 @@ import msgspec
 
 from chaos.history import Recorder
 from chaos.live.clients import TIMEOUT_S, Load
+from chaos.live.etcd.load import EtcdLoad
+from chaos.live.etcd.programs import EtcdPrograms
 from chaos.live.observer import Observer
 from chaos.live.overload import Overload, overload
 from chaos.live.phases import Phase
@@ -69,6 +71,7 @@ class Stage:
         pinned: whether each node gets clients and readers that know only this node.
         rate: share of the usual load.
         balancer: the only address that the library's clients know; empty: they know the nodes.
+        etcd: whether the pinned clients speak etcd's API, and also watch and lock with it.
     """
 
     def __init__(
@@ -80,6 +83,7 @@ class Stage:
         pinned: bool = True,
         rate: float = 1.0,
         balancer: str = "",
+        etcd: bool = False,
     ) -> None:
         self.seed = seed
         self._pinned = pinned
@@ -91,10 +95,11 @@ class Stage:
         """All nodes that ever existed, including removed ones."""
         self.recorder = Recorder()
         self.balancer = balancer
-        self.load = Load(
+        self.load = (EtcdLoad if etcd else Load)(
             self.recorder, self.now_ns, {"balancer": balancer} if balancer else self.endpoints, seed, rate
         )
         self.programs = Programs(self.load.client, self.now_ns, seed, rate)
+        self.etcd = EtcdPrograms(self.programs.locks, self.now_ns) if etcd else None
         self.readers = Readers(self.load.acknowledged, self.now_ns, seed, tell)
         self.observer = Observer(self.now_ns, rate)
         self.faults: list[Fault] = []
@@ -123,12 +128,16 @@ class Stage:
         """Start the load and the observer."""
         self.load.start()
         self.programs.start()
+        if self.etcd:
+            self.etcd.start(self.endpoints)
         for name in self.names:
             self._meet(name)
 
     async def stop(self) -> None:
         """Begin no more operations, and wait for the open ones."""
         await asyncio.gather(self.load.stop(), self.programs.stop())
+        if self.etcd:
+            await self.etcd.stop()
 
     async def close(self) -> None:
         """Close all connections."""
@@ -136,6 +145,8 @@ class Stage:
         await self.observer.stop()
         await self.load.close()
         await self.readers.close()
+        if self.etcd:
+            await self.etcd.close()
 
     async def leader(self) -> str:
         """Return the name of the leader, as soon as there is one.

@@ -14,6 +14,8 @@ from chaos.checker.check import Budget, check_history
 from chaos.checker.search import Outcome
 from chaos.history import Operation
 from chaos.live.clients import ended_ns, written_value
+from chaos.live.etcd.verdict import EtcdVerdict, judge_etcd
+from chaos.live.etcd.watches import Change, Received
 from chaos.live.freshness import NodeReads, Writes, percentiles
 from chaos.live.observer import SILENT, Spell
 from chaos.live.overload import Overload
@@ -66,6 +68,10 @@ class Run(msgspec.Struct, kw_only=True):
     """Bounded reads and reads of mirrors, in the order of their start."""
     watches: list[Watched] = []
     """Empty: the nodes had no readers of their own."""
+    etcd_watches: list[Received] = []
+    """Empty: no client spoke etcd's API."""
+    etcd_changes: list[Change] = []
+    """What each of those watches should have got."""
 
 
 class Fairness(msgspec.Struct):
@@ -174,6 +180,8 @@ class Verdict(msgspec.Struct, kw_only=True):
     """None: there was no overload. Only the scenario `overload` is judged by it."""
     readers: list[NodeReads] = []
     """The bounded reads, the mirror, the watch and the lag of each node."""
+    etcd: EtcdVerdict | None = None
+    """None: no client spoke etcd's API."""
     phases: list[Phase] = []
     """The phases of the scenario `disks`, without the skipped ones."""
     skipped: dict[str, str] = {}
@@ -398,6 +406,11 @@ def judge(run: Run) -> Verdict:
         found += fairness.complaints()
     found += [complaint for phase in run.phases for complaint in phase.complaints()]
     found += _failed_changes(run)
+    etcd = None
+    if run.etcd_watches:
+        etcd = judge_etcd(operations, run.locks, run.etcd_watches, run.etcd_changes)
+        found += etcd.complaints()
+        unclear += etcd.untested()
     verdict = Verdict(
         scenario=run.scenario,
         seed=run.seed,
@@ -419,6 +432,7 @@ def judge(run: Run) -> Verdict:
         reasons=found + unclear,
         fairness=fairness,
         readers=readers,
+        etcd=etcd,
         phases=run.phases,
         skipped=run.skipped,
     )
