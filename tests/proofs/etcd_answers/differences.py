@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from http import HTTPStatus
-from itertools import groupby
+from itertools import groupby, permutations, product
 
 from google.protobuf.message import Message
 
@@ -15,6 +16,9 @@ def why_not_sent(request: Message, *, is_watched: bool, compacted: int) -> str:
     """Return why the servers may answer a request differently; empty: they may not."""
     if isinstance(request, pb.CompactRequest) and is_watched:
         return "a compaction races with open watches, on both servers"
+    for part in _parts(request):
+        if isinstance(part, pb.TxnRequest) and any(map(_hides_second_write, (part.success, part.failure))):
+            return "a transaction may not put and delete one key, but etcd overlooks some that do"
     return ""
 
 
@@ -44,3 +48,29 @@ def revisions_of(message: Json) -> list[Json]:
     """Return the events of a watch's message, by revision. Timing decides which revisions share a message."""
     by_revision = groupby(message.get("events", []), lambda event: event["kv"]["mod_revision"])
     return [{"revision": int(revision), "events": list(events)} for revision, events in by_revision]
+
+
+def _parts(request: Message) -> Iterator[Message]:
+    """Yield a request, and all requests inside it."""
+    if isinstance(request, pb.RequestOp):
+        request = getattr(request, request.WhichOneof("op"))
+    yield request
+    if isinstance(request, pb.TxnRequest):
+        for operation in (*request.success, *request.failure):
+            yield from _parts(operation)
+
+
+def _hides_second_write(branch: Sequence[pb.RequestOp]) -> bool:
+    """etcd's check misses a delete without an end, and a nested delete after a nested put."""
+    for (put_at, putting), (delete_at, deleting) in permutations(enumerate(branch), 2):
+        are_nested = putting.HasField("request_txn") and deleting.HasField("request_txn")
+        for put, delete in product(_parts(putting), _parts(deleting)):
+            if (
+                isinstance(put, pb.PutRequest)
+                and isinstance(delete, pb.DeleteRequest)
+                and put.key >= delete.key
+            ):
+                is_covered = put.key < (delete.range_end or delete.key + b"\0")
+                if delete.range_end == b"\0" or (is_covered and are_nested and put_at < delete_at):
+                    return True
+    return False
