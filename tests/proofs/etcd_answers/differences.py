@@ -19,6 +19,11 @@ def why_not_sent(request: Message, *, is_watched: bool, compacted: int) -> str:
     for part in _parts(request):
         if isinstance(part, pb.TxnRequest) and any(map(_hides_second_write, (part.success, part.failure))):
             return "a transaction may not put and delete one key, but etcd overlooks some that do"
+        if isinstance(part, pb.Compare) and part.target == part.LEASE and part.result in (part.LESS, part.GREATER):
+            return "a node orders negative lease ids after all others"
+        if isinstance(part, pb.RangeRequest) and part.range_end and part.sort_target:
+            if part.limit > 0 and not part.sort_order:
+                return "with a sort target but no order, etcd applies the limit before it sorts"
     return ""
 
 
@@ -29,6 +34,8 @@ def comparable(method: str, answer: Json) -> Json:
         # The ids and the term belong to each cluster. They only have to be there.
         own = {name: "some" for name in ("cluster_id", "member_id", "raft_term") if name in answer["header"]}
         answer["header"] = answer["header"] | own
+    if "compact_revision" in answer:
+        answer["header"].pop("revision", None)  # etcd leaves it out when it cancels a compacted watch
     if method == "LeaseTimeToLive" and int(answer.get("TTL", 0)) > 0:
         answer["TTL"] = "some"  # the servers are asked at different moments
     # Builds of etcd differ in these two, by the version of their gateway's library.
@@ -51,13 +58,13 @@ def revisions_of(message: Json) -> list[Json]:
 
 
 def _parts(request: Message) -> Iterator[Message]:
-    """Yield a request, and all requests inside it."""
+    """Yield a request, and all compares and requests inside it."""
     if isinstance(request, pb.RequestOp):
         request = getattr(request, request.WhichOneof("op"))
     yield request
     if isinstance(request, pb.TxnRequest):
-        for operation in (*request.success, *request.failure):
-            yield from _parts(operation)
+        for part in (*request.compare, *request.success, *request.failure):
+            yield from _parts(part)
 
 
 def _hides_second_write(branch: Sequence[pb.RequestOp]) -> bool:
