@@ -14,7 +14,12 @@ from google.protobuf.text_format import MessageToString
 
 from raftstate.pb.etcd import rpc_pb2 as pb
 from raftstate.supervisor import LocalCluster
-from tests.proofs.etcd_answers.differences import comparable, revisions_of, why_not_sent
+from tests.proofs.etcd_answers.differences import (
+    comparable,
+    name_different_faults,
+    revisions_of,
+    why_not_sent,
+)
 from tests.proofs.etcd_answers.doors import Door, GrpcDoor, Json, JsonDoor
 from tests.proofs.etcd_answers.generator import Generator
 from tests.support.etcd_server import EtcdServer
@@ -92,6 +97,9 @@ class Comparison:
     def _call(self, method: str, request: Message) -> None:
         door = self._draw_door()
         ours, theirs = (comparable(method, each.call(method, request)) for each in self._doors[door])
+        if name_different_faults(request, ours, theirs):
+            self.equal[door, "refused by both, for different faults"] += 1
+            return
         self._require_equal(f"{method} over {door}", request, ours, theirs)
         self.equal[door, theirs.get("message", method)] += 1
         if "header" in theirs:

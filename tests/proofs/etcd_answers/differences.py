@@ -19,12 +19,35 @@ def why_not_sent(request: Message, *, is_watched: bool, compacted: int) -> str:
     for part in _parts(request):
         if isinstance(part, pb.TxnRequest) and any(map(_hides_second_write, (part.success, part.failure))):
             return "a transaction may not put and delete one key, but etcd overlooks some that do"
-        if isinstance(part, pb.Compare) and part.target == part.LEASE and part.result in (part.LESS, part.GREATER):
+        if (
+            isinstance(part, pb.Compare)
+            and part.target == part.LEASE
+            and part.result in (part.LESS, part.GREATER)
+        ):
             return "a node orders negative lease ids after all others"
-        if isinstance(part, pb.RangeRequest) and part.range_end and part.sort_target:
-            if part.limit > 0 and not part.sort_order:
-                return "with a sort target but no order, etcd applies the limit before it sorts"
+        if (
+            isinstance(part, pb.RangeRequest)
+            and part.range_end
+            and part.limit > 0
+            and part.sort_target
+            and not part.sort_order
+        ):
+            return "with a sort target but no order, etcd applies the limit before it sorts"
     return ""
+
+
+def name_different_faults(request: Message, ours: Json, theirs: Json) -> bool:
+    """A request may have faults of two kinds. Then both servers refuse it, but they check in another order."""
+    possible = set()
+    for part in _parts(request):
+        if isinstance(part, pb.PutRequest) and part.lease:
+            possible.add("etcdserver: requested lease not found")
+        if isinstance(part, pb.PutRequest) and (part.ignore_value or part.ignore_lease):
+            possible.add("etcdserver: key not found")
+        if isinstance(part, pb.RangeRequest) and part.revision:
+            possible.add("etcdserver: mvcc: required revision")
+    named = {kind for kind in possible for each in (ours, theirs) if each.get("message", "").startswith(kind)}
+    return len(named) == 2
 
 
 def comparable(method: str, answer: Json) -> Json:
