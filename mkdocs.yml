@@ -71,6 +71,7 @@ nav:
       - keys/elections.md
       - keys/mirrors.md
       - keys/discovery.md
+      - keys/etcd-api.md
   - Integrations:
       - integrations/langgraph.md
       - integrations/agent-frameworks.md

@@ -17,6 +17,7 @@ from tests.system.docs.pages import PAGES, ROOT, commands, words_of
 
 OTHER_PROGRAMS = {
     "docker",
+    "etcdctl",
     "helm",
     "kubectl",
     *(
