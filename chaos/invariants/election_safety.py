@@ -14,11 +14,13 @@ class ElectionSafety:
         self._leaders: dict[int, int] = {}
 
     def leads(self, node: int, term: int) -> None:
-        """A node claims to lead a term.
+        """A node has won a term.
 
         Raises:
-            Violation: another node has led it.
+            Violation: the term was won before. A node that wins it again may have forgotten its entries.
         """
+        if self._leaders.get(term) == node:
+            raise Violation("election_safety", f"node {node} has won term {term} twice")
         known = self._leaders.setdefault(term, node)
         if known != node:
             raise Violation("election_safety", f"nodes {known} and {node} both lead term {term}")

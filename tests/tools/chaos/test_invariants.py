@@ -76,7 +76,8 @@ def test_a_term_has_one_leader() -> None:
     elections = ElectionSafety()
     elections.leads(1, 1)
     elections.leads(2, 2)
-    elections.leads(1, 1)
+    with pytest.raises(Violation, match="node 1 has won term 1 twice"):
+        elections.leads(1, 1)
     with pytest.raises(Violation, match="nodes 2 and 3 both lead term 2"):
         elections.leads(3, 2)
 
