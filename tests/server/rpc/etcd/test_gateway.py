@@ -44,6 +44,7 @@ async def test_the_forms_that_clients_send_are_understood(rig):
     assert (await rig.json.range(key=b"k")).kvs[0].value == b"\xfb\xff"
     assert (await rig.http.post("/v3/kv/lease/timetolive", json={"ID": 1.0})).json()["TTL"] == "-1"
     assert (await rig.http.get("/version")).json()["etcdcluster"] == "3.5.0"
+    assert (await rig.http.request("GET", "/version", content="{}")).status_code == 200  # Patroni
     assert (await rig.http.head("/health")).status_code == 200
     [member] = (await rig.json.call("MemberList")).members
     [same] = (await rig.grpc.call("MemberList")).members
@@ -125,3 +126,28 @@ async def test_the_gateway_has_the_nodes_tls_and_takes_certificates_as_users(tmp
             for key, status in ("YS8x", 200), ("Yi8x", 403):
                 assert (await client.post("/v3/kv/put", json={"key": key}, timeout=60)).status_code == status
         assert "Use https" in (await rig.http.get("/version")).text
+
+
+async def test_the_members_urls_keep_a_client_on_tls_while_that_is_optional(tmp_path):
+    """Patroni sends its next requests to these URLs, and its token with them."""
+    authority = Authority(tmp_path / "certs")
+    app = authority.issue("app")
+    context = ssl.create_default_context(cafile=app / "ca.crt")
+    context.load_cert_chain(app / "tls.crt", app / "tls.key")
+    async with (
+        running(tmp_path, tls=authority.issue("n1", "127.0.0.1"), tls_optional=True) as rig,
+        httpx.AsyncClient(verify=context, trust_env=False, timeout=60) as client,
+    ):
+        for scheme in "http", "https":
+            url = rig.http.base_url.copy_with(scheme=scheme, path="/v3/cluster/member/list")
+            [member] = (await client.post(url)).json()["members"]
+            assert httpx.URL(member["clientURLs"][0]).scheme == scheme
+
+
+async def test_requests_for_another_protocol_get_plain_answers(rig):
+    async with rig.socket() as (reader, writer):
+        writer.write(b"CONNECT /version HTTP/1.1\r\nHost: h\r\n\r\n")
+        assert (await reader.readline()).startswith(b"HTTP/1.1 501 ")
+    # Java's HttpClient offers this with each request.
+    response = await rig.http.get("/version", headers={"Connection": "Upgrade", "Upgrade": "h2c"})
+    assert (response.status_code, response.headers.get("Connection")) == (200, None)

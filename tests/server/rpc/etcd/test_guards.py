@@ -1,6 +1,7 @@
 """Each guard of our own contract, tried through all three doors."""
 
 import asyncio
+from contextlib import AsyncExitStack
 
 import httpx
 import pytest
@@ -9,6 +10,7 @@ from raftstate.pb.etcd import rpc_pb2 as pb
 from raftstate.protocol import wrapped_keys
 from raftstate.server.machine.limits import VALUE_BYTES_MAX
 from raftstate.server.machine.rows.user_records import PutRole, Right
+from raftstate.server.rpc.etcd import serving
 from raftstate.server.rpc.etcd.methods import Form
 from raftstate.server.rpc.port import turns
 from tests.server.rpc.etcd.doors import Refused, running, under
@@ -147,6 +149,22 @@ async def test_only_the_login_serves_a_caller_without_a_user(rig, etcd):
         await etcd.call("Authenticate", name="root", password="x" * 5_000)
     etcd.token = (await etcd.call("Authenticate", name="app", password="app")).token
     assert (await etcd.call("AuthStatus")).enabled
+    assert (await etcd.call("Status")).dbSize  # etcdctl divides by it
+
+
+async def test_silent_logins_dont_keep_a_user_out(rig):
+    await rig.add_users()
+    head = (
+        b"POST /v3/auth/authenticate HTTP/1.1\r\nHost: h\r\nExpect: 100-continue\r\nContent-Length: 9\r\n\r\n"
+    )
+    async with AsyncExitStack() as sockets:
+        for _ in range(serving.LOGIN_READS_MAX):
+            reader, writer = await sockets.enter_async_context(rig.socket())
+            writer.write(head)
+            await reader.readline()
+        await rig.grpc.call("Authenticate", name="app", password="app")
+        # It has not waited for a silent one to be refused.
+        assert {status for (_, status), count in rig.server.meter.handled.items() if count} == {"OK"}
 
 
 async def test_what_only_etcd_offers_needs_the_same_rights(rig, etcd):

@@ -62,6 +62,26 @@ async def test_large_answers_are_whole_or_refused(rig, etcd):
     await until_async(lambda: not rig.server.gate.memory.used_bytes)
 
 
+async def test_a_transaction_that_reads_for_too_long_times_out(rig, small_pages):
+    """It has the only turn to build a large answer, and HTTP has no deadlines."""
+    await rig.fill(b"a", 60)
+    rig.server._gateway._node.timeout_s = 0.001
+    everything = {**under(b"a"), "serializable": True}
+    nothing = {**everything, "min_mod_revision": 9}
+    with pytest.raises(Refused, match="request timed out"):
+        await rig.json.call(
+            "Txn", success=[{"request_range": each} for each in [everything, *[nothing] * 200]]
+        )
+
+
+async def test_a_sorted_and_filtered_range_is_limited_by_its_answer(rig, small_pages):
+    """Go's elections ask in this way for the contender before them."""
+    await rig.fill(b"a", 30, bytes(1_000))
+    rig.large_answers.bytes_max = 10_000
+    found = await rig.grpc.range(**under(b"a"), sort_target="CREATE", max_create_revision=9, limit=1)
+    assert len(found.kvs) == 1
+
+
 async def test_clients_that_read_nothing_dont_keep_large_answers_from_others(rig, monkeypatch):
     monkeypatch.setattr(answers, "WAIT_NS_MAX", 50_000_000)
     await rig.fill(b"a", 15, bytes(100_000))

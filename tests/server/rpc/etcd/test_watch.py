@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -30,7 +31,7 @@ async def test_a_message_has_whole_revisions(rig, etcd, monkeypatch, held_bytes_
         assert seen == [(2, 500), (3, 500), (4, 1)]
 
 
-async def test_a_revision_beyond_the_limit_needs_fragments(rig):
+async def test_a_revision_beyond_the_limit_needs_fragments(rig, caplog):
     keys = await rig.fill(b"a", 50, bytes(100_000))
     rig.large_answers.bytes_max = 3 << 20
     with pytest.raises(Refused, match="ask for fragments"):
@@ -42,6 +43,7 @@ async def test_a_revision_beyond_the_limit_needs_fragments(rig):
         if seen and not message.fragment:
             break
     assert seen == keys
+    assert "fragments" in caplog.text  # Go's client ends the first watch without the reason
 
 
 async def test_progress_waits_for_the_events_of_all_watches(rig):
@@ -53,6 +55,51 @@ async def test_progress_waits_for_the_events_of_all_watches(rig):
     while (message := await stream.read()).watch_id != -1:
         seen[message.watch_id] += len(message.events)
     assert (message.header.revision, seen) == (4, {0: 1, 1: 1_500})
+
+
+async def test_the_header_of_events_doesnt_overtake_later_events(rig):
+    """Node's client resumes after the revision in the last header."""
+    await rig.grpc.put(b"k")
+    await rig.fill(b"others", 2_500)
+    last = (await rig.grpc.put(b"k")).header.revision
+    async for message in rig.grpc.watch(key=b"k", start_revision=1):
+        if last in revisions_in(message):
+            break
+        assert message.created or message.header.revision < last
+
+
+async def test_one_large_value_doesnt_wait_for_the_large_answers_of_others(rig, monkeypatch):
+    turn = Mock(wraps=rig.large_answers.turn)
+    monkeypatch.setattr(rig.large_answers, "turn", turn)
+    messages = rig.grpc.watch(key=b"k", prev_kv=True)
+    await anext(messages)
+    for revision in 2, 3:
+        await rig.grpc.put(b"k", bytes(600_000))
+        assert revisions_in(await anext(messages)) == {revision: 1}
+    turn.assert_not_called()
+
+
+async def test_equal_watches_dont_multiply_the_work_of_a_turn(rig, monkeypatch):
+    size_of, in_turn, counts = watch._size_of, [], []
+
+    def end_turn():
+        counts.append(len(in_turn))
+        in_turn.clear()
+
+    def counting(event):
+        if not in_turn:
+            asyncio.get_running_loop().call_soon(end_turn)
+        in_turn.append(event)
+        return size_of(event)
+
+    keys, stream = await rig.fill(b"a", 1_500), rig.grpc.open("Watch")
+    for _ in range(20):
+        await stream.write({"create_request": under(b"a")})
+        await stream.read()
+    monkeypatch.setattr(watch, "_size_of", counting)
+    await rig.grpc.delete(**under(b"a"))
+    assert len((await stream.read()).events) == len(keys)
+    assert max(counts) <= 4 * len(keys)
 
 
 async def test_a_watch_ends_alone_and_its_id_is_free_again(rig):
@@ -128,6 +175,36 @@ async def test_an_abandoned_call_leaves_the_key_of_its_retry(rig):
     await until_async(lambda: any(status == "CANCELLED" for _, status in rig.server.meter.handled))
     await rig.grpc.call("LeaseRevoke", ID=1)
     assert (await retry).key == b"l/2"
+
+
+async def test_a_waiting_contender_counts_towards_the_memory(rig):
+    for id in 1, 2:
+        await rig.grpc.call("LeaseGrant", ID=id, TTL=600)
+    await rig.grpc.call("Lock", name=b"l", lease=1)
+    waiting = await contender(rig.grpc, 2, "Campaign", value=bytes(1 << 20))
+    used_bytes = rig.server.gate.memory.used_bytes
+    await rig.grpc.call("LeaseRevoke", ID=1)
+    await waiting
+    assert used_bytes > 1 << 20
+
+
+async def test_a_repeated_call_of_the_winner_changes_nothing(rig):
+    await rig.grpc.call("LeaseGrant", ID=1, TTL=600)
+    for _ in range(2):
+        await rig.grpc.call("Campaign", name=b"l", lease=1, value=b"a")
+    await rig.grpc.call("Lock", name=b"l", lease=1)
+    leader = (await rig.grpc.call("Leader", name=b"l")).kv
+    assert (leader.value, leader.version) == (b"a", 1)
+
+
+async def test_a_contender_that_stays_in_line_gets_an_unknown_outcome(rig):
+    for id in 1, 2:
+        await rig.grpc.call("LeaseGrant", ID=id, TTL=600)
+    await rig.grpc.call("Lock", name=b"l", lease=1)
+    waiting = await contender(rig.grpc, 2)
+    rig.service.driver.stop()
+    with pytest.raises(Refused, match="request timed out"):
+        await waiting
 
 
 async def test_an_observer_sees_each_leader_and_value(etcd):
