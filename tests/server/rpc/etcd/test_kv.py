@@ -82,6 +82,20 @@ async def test_a_sorted_and_filtered_range_is_limited_by_its_answer(rig, small_p
     assert len(found.kvs) == 1
 
 
+async def test_slow_readers_of_one_large_value_all_get_it(rig):
+    await rig.own.put(b"k", bytes(1_100_000))
+    rig.large_answers.bytes_max = 1_200_000
+    rig.server.gate.memory.limit_bytes = answers.MEMORY_SHARE * rig.large_answers.bytes_max
+    small_window = [*OPTIONS, ("grpc.http2.bdp_probe", 0)]
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{rig.server.port}", small_window) as channel:
+        request, before = pb.RangeRequest(key=b"k").SerializeToString(), rig.server.meter.received_bytes
+        calls = [channel.unary_stream("/etcdserverpb.KV/Range")(request) for _ in range(8)]
+        await until_async(lambda: rig.server.meter.received_bytes == before + len(calls) * len(request))
+        await rig.own.range(key=b"k")  # it is answered after the others were read
+        found = await asyncio.gather(*(call.read() for call in calls), return_exceptions=True)
+    assert list(map(type, found)) == [bytes] * len(calls)
+
+
 async def test_clients_that_read_nothing_dont_keep_large_answers_from_others(rig, monkeypatch):
     monkeypatch.setattr(answers, "WAIT_NS_MAX", 50_000_000)
     await rig.fill(b"a", 15, bytes(100_000))
