@@ -15,11 +15,12 @@ from google.protobuf.message import DecodeError, Message
 from raftstate.errors import InvalidArgumentError, WrongClusterError
 from raftstate.pb.v1 import kv_pb2, watch_pb2
 from raftstate.protocol.limits import encode_bound, encode_key
-from raftstate.server.machine.commands.checks import find_unknown
+from raftstate.server.machine.commands.checks import check_txn_size, find_unknown
 from raftstate.server.machine.commands.txn import sort_of
 from raftstate.server.machine.reader import Sort, SortTarget
 from raftstate.server.machine.types import covers
 from raftstate.server.node.service import ReadConsistency
+from raftstate.server.rpc.refusals import raise_if_fault
 
 M = TypeVar("M", bound=Message)
 E = TypeVar("E", bound=IntEnum)
@@ -38,6 +39,9 @@ def parse(kind: type[M], raw: bytes) -> M:
     this version.
     """
     message = decode(kind, raw)
+    if isinstance(message, kv_pb2.TxnRequest):  # before anything walks over millions of parts
+        txn = message.txn
+        raise_if_fault(check_txn_size(len(txn.compares) + len(txn.success) + len(txn.failure)))
     check_known(message)
     return message
 

@@ -255,15 +255,20 @@ def operations_of(branch: Sequence[RequestOp]) -> list[Operation]:
     return [getattr(request, request.WhichOneof("op") or "") for request in branch[:]]
 
 
+def check_txn_size(count: int) -> Fault | None:
+    """Return the refusal of a transaction with this many compares and operations, or None."""
+    if count <= TXN_OPERATIONS_MAX:
+        return None
+    return invalid(
+        f"a transaction may hold {TXN_OPERATIONS_MAX} compares and operations in all, got {count}", "txn"
+    )
+
+
 def _check_txn(txn: TxnCommand) -> Fault | None:
     compares, success, failure = txn.compares[:], txn.success[:], txn.failure[:]
-    count = len(compares) + len(success) + len(failure)
-    if count > TXN_OPERATIONS_MAX:
-        return invalid(
-            f"a transaction may hold {TXN_OPERATIONS_MAX} compares and operations in all, got {count}", "txn"
-        )
     return (
-        _check_each("compares", compares, _check_compare)
+        check_txn_size(len(compares) + len(success) + len(failure))
+        or _check_each("compares", compares, _check_compare)
         or _check_each("success", success, _check_request)
         or _check_each("failure", failure, _check_request)
         or _check_overlap("success", success)

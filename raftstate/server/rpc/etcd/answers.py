@@ -21,6 +21,7 @@ from raftstate._util.logs import get_logger
 from raftstate.errors import ResourceExhaustedError
 from raftstate.server.node.watch.turns import WAIT_NS_MAX
 from raftstate.server.rpc.access import Caller
+from raftstate.server.rpc.etcd.wire import LENGTH_DELIMITED
 
 SMALL_BYTES_MAX = 1 << 20
 ANSWER_BYTES_MAX = 128 << 20
@@ -29,7 +30,6 @@ MEMORY_SHARE = 8
 """An answer may have this part of `client_memory_bytes`. Two such answers may be on their way, and each has
 two copies. So large answers take at most half of that memory.
 """
-_LENGTH_DELIMITED = 2
 _LENGTH_BYTES = 4
 
 log = get_logger("raftstate.server.rpc")
@@ -62,7 +62,7 @@ class Buffer:
     @contextmanager
     def field(self, number: int) -> Iterator[None]:
         """Within this context, pieces go into the message in a field. Its number must be below 16."""
-        self._data.write(bytes([number << 3 | _LENGTH_DELIMITED]) + bytes(_LENGTH_BYTES))
+        self._data.write(bytes([number << 3 | LENGTH_DELIMITED]) + bytes(_LENGTH_BYTES))
         start = self._data.tell()
         yield
         length = self._data.tell() - start

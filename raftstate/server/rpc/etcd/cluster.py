@@ -18,11 +18,18 @@ VERSION = "3.5.21"
 DEFRAGMENT_POLL_S = 0.05
 
 
-class Cluster:
-    """Answers for one node. `scheme`: that of the members' URLs."""
+def use_https(response: pb.MembersResponse) -> None:
+    """Change the members' URLs for a client with TLS. While TLS is optional, a node has both kinds."""
+    for member in response.members:
+        for urls in member.peerURLs, member.clientURLs:
+            urls[0] = urls[0].replace("http:", "https:", 1)
 
-    def __init__(self, node: Node, scheme: str) -> None:
-        self._node, self._service, self._scheme = node, node.service, scheme
+
+class Cluster:
+    """Answers for one node."""
+
+    def __init__(self, node: Node) -> None:
+        self._node, self._service = node, node.service
 
     async def status(self, _request: pb.Empty, timeout_s: float) -> pb.StatusResponse:
         """Return this node's status."""
@@ -30,7 +37,7 @@ class Cluster:
         response = pb.StatusResponse(
             header=self._node.header(),
             version=VERSION,
-            dbSize=ours.state_bytes,
+            dbSize=max(1, ours.state_bytes),  # plain users don't see it, but etcdctl divides by it
             dbSizeInUse=max(0, ours.state_bytes - ours.state_free_bytes),
             leader=ours.leader_id,
             raftIndex=max(ours.commit_index, ours.header.applied_index),
@@ -55,8 +62,8 @@ class Cluster:
             response.members.add(
                 ID=each.id,
                 name=each.name,
-                peerURLs=[f"{self._scheme}://{each.peer_address}"],
-                clientURLs=[f"{self._scheme}://{each.client_address}"],
+                peerURLs=[f"http://{each.peer_address}"],
+                clientURLs=[f"http://{each.client_address}"],
                 isLearner=each.learner,
             )
         return response

@@ -39,6 +39,7 @@ class HttpConnection:
         self._announced_bytes = 0
         self._wants_body = True
         self.peer = join_socket_address(writer.get_extra_info("peername"))
+        self.has_tls = writer.get_extra_info("ssl_object") is not None
         subject = (writer.get_extra_info("peercert") or {}).get("subject", ())
         names = (value for part in subject for name, value in part if name == "commonName")
         self.certificate_name: str = next(names, "")
@@ -148,7 +149,7 @@ class HttpConnection:
                 await self._writer.wait_closed()
 
     def _has_read_all(self) -> bool:
-        return self._http.their_state in (h11.DONE, h11.MUST_CLOSE)
+        return self._http.their_state in (h11.DONE, h11.MUST_CLOSE, h11.MIGHT_SWITCH_PROTOCOL)
 
     def _head(self, status: int, *headers: tuple[str, str]) -> bytes:
         fields = [("Content-Type", "application/json"), *headers]

@@ -100,6 +100,10 @@ class JsonCall:
         """HTTP has no deadlines."""
         return math.inf
 
+    def has_tls(self) -> bool:
+        """See `PortCall`."""
+        return self._http.has_tls
+
     def certificate_name(self) -> str:
         """See `PortCall`."""
         return self._http.certificate_name

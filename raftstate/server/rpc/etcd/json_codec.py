@@ -18,11 +18,9 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from raftstate.errors import InvalidArgumentError
-from raftstate.server.machine.limits import TXN_OPERATIONS_MAX
 from raftstate.server.rpc.etcd.conversion import signed
+from raftstate.server.rpc.etcd.wire import ELEMENTS_MAX, read_varint
 
-ELEMENTS_MAX = 16 * TXN_OPERATIONS_MAX
-"""Parsing takes time for each element, so they are counted before."""
 DEPTH_MAX = 100
 """The same as for protobuf."""
 _SPACE = re.compile(r"\s*")
@@ -141,7 +139,7 @@ def _encode(descriptor: Any, raw: bytes, at: int, end: int) -> Iterator[str]:
     while at < end:
         field = fields[raw[at] >> 3]  # the numbers in answers are below 16
         has_length = raw[at] & 7
-        number, at = _varint(raw, at + 1)
+        number, at = read_varint(raw, at + 1)
         if field is last:
             text += ","
         else:
@@ -159,15 +157,6 @@ def _encode(descriptor: Any, raw: bytes, at: int, end: int) -> Iterator[str]:
             text += _encode_number(field, number)
         at += number if has_length else 0
     yield text + ("]}" if last is not None and last.is_repeated else "}")
-
-
-def _varint(raw: bytes, at: int) -> tuple[int, int]:
-    """Return the number at a position, and the position after it."""
-    number = shift = 0
-    while raw[at] & 0x80:
-        number |= (raw[at] & 0x7F) << shift
-        at, shift = at + 1, shift + 7
-    return number | raw[at] << shift, at + 1
 
 
 def _encode_bytes(field: _Field, value: bytes) -> str:

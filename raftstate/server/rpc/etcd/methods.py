@@ -74,9 +74,9 @@ REFUSED = {
 """Our command -> the methods of etcd's administration that it replaces, each with its path in the gateway."""
 
 
-def methods_of(node: Node, scheme: str) -> list[Method]:
-    """Return the methods that a node serves. `scheme`: that of the members' URLs."""
-    kv, leases, cluster = KV(node), Leases(node), Cluster(node, scheme)
+def methods_of(node: Node) -> list[Method]:
+    """Return the methods that a node serves."""
+    kv, leases, cluster = KV(node), Leases(node), Cluster(node)
     locks = Locks(node, kv, leases)
     lease, contender = pb.LeaseRequest, pb.CampaignRequest
     login = pb.AuthenticateRequest, pb.AuthenticateResponse

@@ -9,15 +9,18 @@ from functools import partial
 from weakref import WeakValueDictionary
 
 from raftstate.errors import RaftstateError
+from raftstate.pb.etcd import rpc_pb2 as pb
 from raftstate.server.rpc import methods as our_methods
 from raftstate.server.rpc.access import Caller, Gate, current_caller
 from raftstate.server.rpc.etcd.answers import SMALL_BYTES_MAX, serialized
+from raftstate.server.rpc.etcd.cluster import use_https
 from raftstate.server.rpc.etcd.errors import NO_LEADER, TIMED_OUT, TOO_LARGE, Status, translate
 from raftstate.server.rpc.etcd.methods import Form, Method, methods_of, refused_methods
 from raftstate.server.rpc.etcd.node import Node
 from raftstate.server.rpc.etcd.stream import EtcdStream, parse_request
 from raftstate.server.rpc.meter import CallKind, Meter
 from raftstate.server.rpc.port.call import PortCall
+from raftstate.server.rpc.port.core import Call
 from raftstate.server.rpc.port.serving import CallStream, Handlers, Route, time_to_answer_s
 from raftstate.server.rpc.refusals import Refusal, refusal_of_error
 from raftstate.server.rpc.watch import LEADER_SILENT_MS_MAX
@@ -32,16 +35,16 @@ LOGIN_READS_MAX = 16
 
 
 class EtcdHandlers:
-    """Serves etcd's methods on `port`. `own`: our methods. `scheme`: that of the members' URLs."""
+    """Serves etcd's methods on `port`. `own`: our methods."""
 
     def __init__(
-        self, port: Handlers, own: Mapping[str, our_methods.Method], meter: Meter, gate: Gate, scheme: str
+        self, port: Handlers, own: Mapping[str, our_methods.Method], meter: Meter, gate: Gate
     ) -> None:
         self._port, self._meter, self._gate = port, meter, gate
         self._login_reads = asyncio.Semaphore(LOGIN_READS_MAX)
         self._login_lines: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.node = Node(gate, own)
-        self.methods = [*methods_of(self.node, scheme), *refused_methods()]
+        self.methods = [*methods_of(self.node), *refused_methods()]
         for method in self.methods:
             _, service, name = method.path.split("/")
             is_stream = method.form is Form.STREAM
@@ -83,9 +86,14 @@ class EtcdHandlers:
             timeout_s = min(timeout_s, time_to_answer_s(remaining_s))
         if method.form is Form.WAITING:
             async with self._streaming(call, caller):
-                raw = serialized(await method.handler(request, timeout_s))
+                caller.memory.add(request.ByteSize())
+                response = await method.handler(request, timeout_s)
         else:
-            raw = serialized(await method.handler(request, timeout_s))
+            response = await method.handler(request, timeout_s)
+        if isinstance(response, pb.MembersResponse) and call.has_tls():
+            use_https(response)
+        raw = serialized(response)
+        del request, response  # a client may take long to read a large answer
         if len(raw) <= SMALL_BYTES_MAX:
             self._meter.sent_bytes += len(raw)
             call.finish(message=raw)
@@ -95,6 +103,8 @@ class EtcdHandlers:
         call.finish()
 
     async def _login_request(self, call: PortCall) -> bytes:
+        if not isinstance(call, Call):  # the gateway limits the size and the time by itself
+            return await self._port.request_of(call)
         line = self._login_lines.setdefault(call.peer, asyncio.Lock())
         try:
             async with asyncio.timeout(LOGIN_S_MAX), line, self._login_reads:

@@ -56,7 +56,7 @@ class Transactions:
     ) -> None:
         node = self._node
         async with node.reader("KV/Txn", _with_same_rights(parts), timeout_s) as reader:
-            ranges = Ranges(reader, node.pace)
+            ranges = Ranges(reader, node)
             await _answer_reads(
                 await Planner(ranges).plan(request), node.header(reader.revision), ranges, buffer
             )
@@ -70,7 +70,7 @@ class Transactions:
             while time.monotonic() < deadline_s:
                 await node.confirm(deadline_s - time.monotonic())
                 async with node.reader("KV/Txn", rights, deadline_s - time.monotonic()) as reader:
-                    ranges = Ranges(reader, node.pace)
+                    ranges = Ranges(reader, node)
                     planner = Planner(ranges)
                     plan = await planner.plan(request)
                 steps = list(plan.operations())
@@ -150,6 +150,7 @@ async def _answer_reads(plan: Plan, header: pb.Header, ranges: Ranges, buffer: B
                     await _answer_reads(step, pb.Header(), ranges, buffer)
             else:
                 assert isinstance(step, pb.RangeRequest)
+                ranges.check_time()
                 with buffer.field(pb.ResponseOp.RESPONSE_RANGE_FIELD_NUMBER):
                     buffer.add(pb.RangeResponse(header={"revision": ranges.revision}))
                     await ranges.answer(step, buffer)

@@ -65,6 +65,7 @@ class Planner:
 
     async def _judge(self, compares: list[Compare]) -> bool:
         for compare in compares:
+            self._ranges.check_time()
             opposite = await self._opposite(compare)
             if opposite:
                 self.guards += opposite

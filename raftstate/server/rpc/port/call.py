@@ -33,6 +33,9 @@ class PortCall(Protocol):
         Negative: it has spent more. Without a deadline, this is many years.
         """
 
+    def has_tls(self) -> bool:
+        """Return whether the call's connection is encrypted."""
+
     def certificate_name(self) -> str:
         """Return the common name in the client's certificate; empty: it has shown none."""
 

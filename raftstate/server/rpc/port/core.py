@@ -83,6 +83,11 @@ class Call:
         """See `PortCall`."""
         return self._accepted + (self._deadline - self._accepted) * fraction - time.time()
 
+    def has_tls(self) -> bool:
+        """See `PortCall`."""
+        context = self._core and cygrpc.auth_context(self._core)
+        return b"ssl" in (context or {}).get(b"transport_security_type", ())
+
     def certificate_name(self) -> str:
         """See `PortCall`."""
         if self._core is None or not self._server.has_tls:

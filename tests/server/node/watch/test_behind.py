@@ -89,7 +89,7 @@ async def test_a_slice_reads_a_limited_number_of_changes_and_so_does_a_pass(
     read.clear()
     rig.write(*(put(n, b"k%d" % n, b"v" * 1_000) for n in range(1, 10)))
     rig.settle()
-    assert max(read) == 2, "a slice also has a limit of bytes"
+    assert max(read) == 2 + 1, "a slice also has a limit of bytes, and then looks where the next change is"
     await create(stream, *[spec(3, b"k", prefix=True, start=2)])
     read.clear()
     drain(rig, stream)

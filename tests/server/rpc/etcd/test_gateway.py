@@ -4,6 +4,7 @@ import json
 import re
 import ssl
 
+import grpc
 import httpx
 import pytest
 
@@ -142,6 +143,11 @@ async def test_the_members_urls_keep_a_client_on_tls_while_that_is_optional(tmp_
             url = rig.http.base_url.copy_with(scheme=scheme, path="/v3/cluster/member/list")
             [member] = (await client.post(url)).json()["members"]
             assert httpx.URL(member["clientURLs"][0]).scheme == scheme
+        files = [(app / name).read_bytes() for name in ("ca.crt", "tls.key", "tls.crt")]
+        address = f"127.0.0.1:{rig.server.port}"
+        async with grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(*files)) as secure:
+            for channel, scheme in (rig.channel, b"http://"), (secure, b"https://"):
+                assert scheme in await channel.unary_unary("/etcdserverpb.Cluster/MemberList")(b"")
 
 
 async def test_requests_for_another_protocol_get_plain_answers(rig):

@@ -3,14 +3,17 @@
 import asyncio
 from contextlib import AsyncExitStack
 
+import grpc
 import httpx
 import pytest
 
 from raftstate.pb.etcd import rpc_pb2 as pb
+from raftstate.pb.v1 import kv_pb2, txn_pb2
 from raftstate.protocol import wrapped_keys
 from raftstate.server.machine.limits import VALUE_BYTES_MAX
 from raftstate.server.machine.rows.user_records import PutRole, Right
-from raftstate.server.rpc.etcd import serving
+from raftstate.server.rpc import validation
+from raftstate.server.rpc.etcd import serving, txn
 from raftstate.server.rpc.etcd.methods import Form
 from raftstate.server.rpc.port import turns
 from tests.server.rpc.etcd.doors import Refused, running, under
@@ -187,3 +190,16 @@ async def test_what_only_etcd_offers_needs_the_same_rights(rig, etcd):
         with pytest.raises(Refused, match=DENIED):
             await call
     assert rig.service.revision == 2
+
+
+async def test_a_flood_of_compares_is_refused_before_anything_walks_over_them(rig, monkeypatch):
+    monkeypatch.delattr(validation, "find_unknown")
+    monkeypatch.delattr(txn, "checked_parts")
+    compares = b"\n\0" * 200_000
+    ours = kv_pb2.TxnRequest(txn=txn_pb2.TxnCommand.FromString(compares))
+    nested = pb.TxnRequest(success=[pb.RequestOp(request_txn=pb.TxnRequest.FromString(compares))])
+    for door, request, text in (rig.own, ours, "may hold 1024"), (rig.grpc, nested, "too many operations"):
+        with pytest.raises(grpc.aio.AioRpcError, match=text):
+            await rig.channel.unary_unary(f"/{door.service}/Txn")(request.SerializeToString())
+    with pytest.raises(Refused, match="too large"):
+        await anext(rig.grpc.watch(key=b"k", filters=[0] * 20_000))

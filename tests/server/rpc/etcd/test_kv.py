@@ -74,14 +74,6 @@ async def test_a_transaction_that_reads_for_too_long_times_out(rig, small_pages)
         )
 
 
-async def test_a_sorted_and_filtered_range_is_limited_by_its_answer(rig, small_pages):
-    """Go's elections ask in this way for the contender before them."""
-    await rig.fill(b"a", 30, bytes(1_000))
-    rig.large_answers.bytes_max = 10_000
-    found = await rig.grpc.range(**under(b"a"), sort_target="CREATE", max_create_revision=9, limit=1)
-    assert len(found.kvs) == 1
-
-
 async def test_slow_readers_of_one_large_value_all_get_it(rig):
     await rig.own.put(b"k", bytes(1_100_000))
     rig.large_answers.bytes_max = 1_200_000

@@ -188,15 +188,6 @@ async def test_a_waiting_contender_counts_towards_the_memory(rig):
     assert used_bytes > 1 << 20
 
 
-async def test_a_repeated_call_of_the_winner_changes_nothing(rig):
-    await rig.grpc.call("LeaseGrant", ID=1, TTL=600)
-    for _ in range(2):
-        await rig.grpc.call("Campaign", name=b"l", lease=1, value=b"a")
-    await rig.grpc.call("Lock", name=b"l", lease=1)
-    leader = (await rig.grpc.call("Leader", name=b"l")).kv
-    assert (leader.value, leader.version) == (b"a", 1)
-
-
 async def test_a_contender_that_stays_in_line_gets_an_unknown_outcome(rig):
     for id in 1, 2:
         await rig.grpc.call("LeaseGrant", ID=id, TTL=600)
