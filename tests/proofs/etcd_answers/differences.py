@@ -37,7 +37,7 @@ def why_not_sent(request: Message, *, is_watched: bool, compacted: int) -> str:
 
 
 def name_different_faults(request: Message, ours: Json, theirs: Json) -> bool:
-    """A request may have faults of two kinds. Then both servers refuse it, but they check in another order."""
+    """A request may have faults of two kinds. Both servers refuse it, but they check in another order."""
     possible = set()
     for part in _parts(request):
         if isinstance(part, pb.PutRequest) and part.lease:
