@@ -16,6 +16,8 @@ def why_not_sent(request: Message, *, is_watched: bool, compacted: int) -> str:
     """Return why the servers may answer a request differently; empty: they may not."""
     if isinstance(request, pb.CompactRequest) and is_watched:
         return "a compaction races with open watches, on both servers"
+    if isinstance(request, pb.WatchCreate) and 0 < request.start_revision == compacted:
+        return "etcd 3.4 loses the deletes of the revision at which it was compacted"
     for part in _parts(request):
         if isinstance(part, pb.TxnRequest) and any(map(_hides_second_write, (part.success, part.failure))):
             return "a transaction may not put and delete one key, but etcd overlooks some that do"
