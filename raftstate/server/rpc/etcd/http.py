@@ -149,7 +149,7 @@ class HttpConnection:
                 await self._writer.wait_closed()
 
     def _has_read_all(self) -> bool:
-        return self._http.their_state in (h11.DONE, h11.MUST_CLOSE, h11.MIGHT_SWITCH_PROTOCOL)
+        return self._http.their_state not in (h11.IDLE, h11.SEND_BODY, h11.ERROR)
 
     def _head(self, status: int, *headers: tuple[str, str]) -> bytes:
         fields = [("Content-Type", "application/json"), *headers]
