@@ -187,6 +187,12 @@ test-real: $(VENV)/.dev  ## [Test more] Run the tests with real nginx, HAProxy, 
 	@$(PYTEST) -n 3 -rs -m 'not prove' tests/real $(ARGS)
 	@$(PY) -m pytest -q -rs -m prove tests/real/balancers/test_chaos.py
 
+# ARGS="patroni etcdctl" runs only these judges, and ARGS=--etcd runs them on a real etcd. ARGS=--help lists all.
+.PHONY: test-etcd-api
+test-etcd-api: $(VENV)/.dev  ## [Test more] Run etcd's own tests, its clients, Kubernetes, Patroni and CoreDNS on our nodes; as root, it installs them.
+	@bash .ci/tools --etcd-api
+	@$(PY) -m tests.etcd_api $(ARGS)
+
 .PHONY: test-windows
 test-windows: $(VENV)/.dev  ## [Test more] Run the client, the command and the models with Windows' Python under Wine; docs/development.md says what that needs.
 	@$(PY) -m tests.windows $(ARGS)

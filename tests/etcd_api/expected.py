@@ -1,0 +1,71 @@
+"""The tests that are left out, and those that may fail: by judge and test, each with its reason."""
+
+from __future__ import annotations
+
+_TLS = "it changes the certificates inside etcd's server; the judge `security` tests TLS"
+_LEARNER = "it adds a learner through etcd's API"
+_METRIC = "it reads a metric of etcd's storage"
+_ALWAYS_SKIPPED = "etcd always skips it"
+
+LEFT_OUT = {
+    "go": {
+        "server.TestTLSGRPCAcceptSecureAll": _TLS,
+        "server.TestTLSGRPCRejectInsecureClient": _TLS,
+        "server.TestTLSGRPCRejectSecureClient": _TLS,
+        "server.TestTLSReloadAtomicReplace": _TLS,
+        "server.TestTLSReloadCopy": _TLS,
+        "server.TestTLSReloadCopyIPOnly": _TLS,
+        "server.TestV3LargeRequests": "it needs etcd's setting for the size of a request",
+        "server.TestV3LeaseCheckpoint": "it needs etcd's setting for checkpoints of leases",
+        "server.TestV3LeaseFailover": "it pauses the transport inside etcd's server",
+        "server.TestV3StorageQuotaAPI": "it needs etcd's setting for the quota",
+        "server.TestV3TxnTooManyOps": "it needs etcd's setting for the size of a transaction",
+        "server.TestV3WatchCancellation": _METRIC,
+        "client.TestBalancerSupportLearner": _LEARNER,
+        "client.TestConfigurableWatchProgressNotifyInterval": "it needs etcd's setting for that interval",
+        "client.TestKVForLearner": _LEARNER,
+        "client.TestKVLargeRequests": "it needs etcd's setting for the size of a request",
+        "client.TestKVPutError": "it needs etcd's setting for the quota",
+        "client.TestLeaseKeepAliveHandleFailure": _ALWAYS_SKIPPED,
+        "client.TestTxnReadRetry": _ALWAYS_SKIPPED,
+        "client.TestWatchCancelOnServer": _METRIC,
+    },
+    "aetcd": {"test_get_key_with_serializable": "it stops processes that it finds by name"},
+}
+
+_HASH = "hashes of etcd's storage are refused"
+_SNAPSHOT = "snapshots in etcd's format are refused"
+_USERS = "only `raftstate user` manages users"
+_ALARM = "alarms show the real lack of space, so a client can't raise one"
+_LONG_KEY = "a key has at most 480 bytes"
+
+ON_RAFTSTATE = {
+    "go": {
+        "server.TestV3Hash": _HASH,
+        "server.TestV3HashKV": _HASH,
+        "server.TestV3HashRestart": _HASH,
+    },
+    "aetcd": {
+        "test_auth": _USERS,
+        "test_create_alarm_all_members": _ALARM,
+        "test_create_alarm_specific_member": _ALARM,
+        "test_disarm_alarm": _ALARM,
+        "test_list_alarms": _ALARM,
+        "test_hash": _HASH,
+        "test_snapshot": _SNAPSHOT,
+    },
+    "etcdctl": {
+        "endpoint hashkv": _HASH,
+        "snapshot save": _SNAPSHOT,
+        "user list": _USERS,
+        "a lease of a week": "a lease lasts at most a day",
+        "a key of 600 bytes": _LONG_KEY,
+    },
+    "kubernetes": {
+        "the longest name in a group of 212 characters": _LONG_KEY,
+        "a role with a name of 500 characters": _LONG_KEY,
+    },
+}
+
+ON_ETCD = {}
+"""For the control, Debian 12's etcd 3.4.23."""

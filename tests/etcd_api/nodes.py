@@ -1,0 +1,157 @@
+"""Clusters of raftstate and of etcd, with one interface. A node is named by its index."""
+
+from __future__ import annotations
+
+import itertools
+import tempfile
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import grpc
+
+from raftstate._util.address import split_address
+from raftstate.config.folder import keep_settings
+from raftstate.pb.etcd import rpc_pb2 as etcd
+from raftstate.supervisor import LocalCluster
+from tests.support.etcd_server import EtcdServer
+from tests.support.waiting import HANG_S, until
+
+_JSON_OFFSET = 400
+_FIRST_PORTS = itertools.cycle(
+    block + step for block in range(3_000, 10_000, 500) for step in range(0, 100, 5)
+)
+"""A cluster has up to five nodes, each with five ports that are 100 apart. `free_ports` gives higher ones."""
+_DOWNTIME_S = 5
+
+
+class Nodes(ABC):
+    endpoints: list[str]
+    """host:port of each node, for gRPC."""
+    gateways: list[str]
+    """The same for JSON."""
+    peer_ports: list[int]
+
+    @abstractmethod
+    def pid(self, node: int) -> int | None:
+        """Return None if the node is not running."""
+
+    @abstractmethod
+    def kill(self, node: int) -> None: ...
+
+    @abstractmethod
+    def restart(self, node: int) -> None: ...
+
+    def leader(self, without: int | None = None) -> int:
+        """Wait until the running nodes, except `without`, agree that one of them leads. Return it."""
+
+        def agreed() -> list[int]:
+            asked = [node for node in range(len(self.endpoints)) if node != without and self.pid(node)]
+            statuses = {node: self._status(node) for node in asked}
+            leaders = {status.leader or None for status in statuses.values()}
+            return [node for node, status in statuses.items() if leaders == {status.header.member_id}]
+
+        return until(agreed, "the cluster has no leader")[0]
+
+    def crash(self, *nodes: int) -> None:
+        """Kill nodes, and start them again after some seconds."""
+        for node in nodes:
+            self.kill(node)
+        time.sleep(_DOWNTIME_S)
+        for node in nodes:
+            self.restart(node)
+
+    def _status(self, node: int) -> etcd.StatusResponse:
+        with grpc.insecure_channel(self.endpoints[node]) as channel:
+            call = channel.unary_unary("/etcdserverpb.Maintenance/Status")
+            return etcd.StatusResponse.FromString(call(b"", timeout=HANG_S, wait_for_ready=True))
+
+
+class RaftstateNodes(Nodes):
+    def __init__(self, folder: Path, count: int, tls: Path | None) -> None:
+        self.cluster = LocalCluster(folder, nodes=count, port=next(_FIRST_PORTS), tls=tls)
+        for node in self.cluster.nodes:
+            keep_settings(node.data / "node.toml", {"etcd_api": True, "etcd_json_offset": _JSON_OFFSET})
+        self.endpoints = self.cluster.endpoints
+        self.gateways = [f"{host}:{port + _JSON_OFFSET}" for host, port in map(split_address, self.endpoints)]
+        self.peer_ports = [split_address(member.peer_address)[1] for member in self.cluster.members]
+
+    def pid(self, node: int) -> int | None:
+        return self.cluster.nodes[node].pid
+
+    def kill(self, node: int) -> None:
+        self.cluster.kill(self.cluster.nodes[node].name, timeout_s=HANG_S)
+
+    def restart(self, node: int) -> None:
+        self.cluster.restart(self.cluster.nodes[node].name, timeout_s=HANG_S)
+
+
+class _EtcdProcesses(EtcdServer):
+    """Also shows what pauses and partitions need."""
+
+    @property
+    def peer_ports(self) -> list[int]:
+        return [int(each["listen-peer-urls"].rpartition(":")[2]) for each in self._settings.values()]
+
+    def pid(self, address: str) -> int | None:
+        process = self._processes[address]
+        return process.pid if process.poll() is None else None
+
+
+class EtcdNodes(Nodes):
+    def __init__(self, server: _EtcdProcesses) -> None:
+        self._server = server
+        self.endpoints = self.gateways = server.addresses
+        self.peer_ports = server.peer_ports
+
+    def pid(self, node: int) -> int | None:
+        return self._server.pid(self.endpoints[node])
+
+    def kill(self, node: int) -> None:
+        self._server.kill(self.endpoints[node])
+
+    def restart(self, node: int) -> None:
+        self._server.restart(self.endpoints[node])
+
+
+@contextmanager
+def raftstate_nodes(count: int, log: Path, tls: Path | None = None) -> Iterator[RaftstateNodes]:
+    """Run a cluster, and append its logs to `log`. Raises AssertionError if a node has ended by itself."""
+    with _data_folder(log) as folder:
+        nodes = RaftstateNodes(folder, count, tls)
+        nodes.cluster.start(timeout_s=HANG_S)
+        try:
+            if tls:
+                nodes.cluster.wait_for_leader(timeout_s=HANG_S)
+            else:
+                nodes.leader()
+            yield nodes
+            deaths = nodes.cluster.deaths()
+            assert not deaths, f"nodes crashed: {deaths}; see {log}"
+        finally:
+            nodes.cluster.stop(timeout_s=0)
+
+
+@contextmanager
+def etcd_nodes(count: int, log: Path) -> Iterator[EtcdNodes]:
+    """Run an etcd with raftstate's default timeouts, and append its logs to `log`."""
+    timeouts = {"election-timeout": "400", "heartbeat-interval": "80"}
+    with _data_folder(log) as folder, _EtcdProcesses(folder, count, timeouts) as server:
+        nodes = EtcdNodes(server)
+        nodes.leader()
+        yield nodes
+        for node in range(count):  # a clean stop takes seconds
+            nodes.kill(node)
+
+
+@contextmanager
+def _data_folder(log: Path) -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(dir=log.parent) as folder:
+        try:
+            yield Path(folder)
+        finally:
+            with log.open("a") as kept:
+                for file in sorted(Path(folder).glob("*/*.log")):
+                    print(f"== {file.relative_to(folder)}\n{file.read_text(errors='replace')}", file=kept)

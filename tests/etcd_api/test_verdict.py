@@ -1,0 +1,26 @@
+from __future__ import annotations
+
+import pytest
+
+from tests.etcd_api.verdict import Result, Verdict
+
+
+@pytest.mark.parametrize(
+    ("results", "exit_code", "problems"),
+    [
+        ([Result("put", "passed"), Result("hash", "failed")], 0, []),
+        ([Result("hash", "passed")], 0, []),
+        ([Result("put", "failed", "timeout")], 0, ["put failed: timeout"]),
+        ([Result("put", "skipped", "no server")], 0, ["put skipped: no server"]),
+        ([Result("put", "passed")], 1, ["it crashed with exit code 1"]),
+        ([], 0, ["it ran no test"]),
+    ],
+)
+def test_a_judge_passes_only_if_it_ran_to_its_end_and_each_failure_is_listed(
+    results: list[Result], exit_code: int, problems: list[str]
+) -> None:
+    verdict = Verdict(expected={"hash": "refused"}, left_out={"quota": "needs a setting"})
+    for result in results:
+        verdict.add(result)
+    verdict.finish(exit_code)
+    assert verdict.problems == problems
