@@ -4,6 +4,7 @@ package integration
 
 import (
 	"bufio"
+	"context"
 	"fmt"
 	"io"
 	"math/rand"
@@ -175,7 +176,7 @@ func (m *member) forwardTo(address string) {
 func NewClientV3(m *member) (*clientv3.Client, error) {
 	return clientv3.New(clientv3.Config{
 		Endpoints:          []string{m.GRPCAddr()},
-		DialTimeout:        requestTimeout,
+		DialTimeout:        5 * time.Second, // a test waits for it to pass
 		DialOptions:        []grpc.DialOption{grpc.WithBlock()},
 		MaxCallSendMsgSize: m.config.ClientMaxCallSendMsgSize,
 		MaxCallRecvMsgSize: m.config.ClientMaxCallRecvMsgSize,
@@ -183,8 +184,8 @@ func NewClientV3(m *member) (*clientv3.Client, error) {
 }
 
 // WaitClientV3 waits until the client's member answers reads.
-func WaitClientV3(_ testing.TB, client *clientv3.Client) {
-	must(client.Get(client.Ctx(), "any key"))
+func WaitClientV3(_ testing.TB, client clientv3.KV) {
+	must(client.Get(context.Background(), "any key"))
 }
 
 type grpcAPI struct {

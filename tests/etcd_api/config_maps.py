@@ -83,11 +83,14 @@ class ConfigMaps:
         """Return the first definite status, its answer, and whether other attempts came before."""
         deadline, was_repeated = time.monotonic() + HANG_S, False
         while True:
-            # The timeout is shorter than a partition, so that writers don't just wait for its end.
-            response = self._api.request(method, f"{path}?timeout=3s", body)
-            text = response.read().decode()
-            if response.status < HTTPStatus.TOO_MANY_REQUESTS:
-                return response.status, json.loads(text), was_repeated
+            try:
+                # The timeout is shorter than most partitions, so that writers don't just wait for their end.
+                response = self._api.request(method, f"{path}?timeout=3s", body)
+                text = response.read().decode()
+                if response.status < HTTPStatus.TOO_MANY_REQUESTS:
+                    return response.status, json.loads(text), was_repeated
+            except (ConnectionError, HTTPException) as error:  # it hangs up if the timeout ends an answer
+                text = repr(error)
             assert time.monotonic() < deadline, text
             self.write_errors.append(text)
             was_repeated = True

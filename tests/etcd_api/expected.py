@@ -38,9 +38,19 @@ _SNAPSHOT = "snapshots in etcd's format are refused"
 _USERS = "only `raftstate user` manages users"
 _ALARM = "alarms show the real lack of space, so a client can't raise one"
 _LONG_KEY = "a key has at most 480 bytes"
+_INTERVAL = "it shortens the interval of progress reports in its own process, where no server runs"
+_GO_ON_BOTH = {
+    "server.TestWatchWithProgressNotify": _INTERVAL,
+    "client.TestWatchWithProgressNotifyNoEvent": _INTERVAL,
+    "client.TestLeaseRenewLostQuorum skips": "it skips if two restarts take more than two seconds",
+    "client.TestWatchResumeInitRev skips": "it skips if an event comes before it has cut the connection",
+}
 
 ON_RAFTSTATE = {
     "go": {
+        **_GO_ON_BOTH,
+        "server.TestV3TooLargeRequest": "it expects 2 MiB to be refused; our limit is 8 MiB",
+        "client.TestTxnError": "it expects etcd's limit of 128 operations; ours is 1,024",
         "server.TestV3Hash": _HASH,
         "server.TestV3HashKV": _HASH,
         "server.TestV3HashRestart": _HASH,
@@ -67,5 +77,15 @@ ON_RAFTSTATE = {
     },
 }
 
-ON_ETCD = {}
+ON_ETCD = {
+    "go": {
+        **_GO_ON_BOTH,
+        "client.TestWatchWithProgressNotify": _INTERVAL,
+        "client.TestKVPutWithRequireLeader": "it waits 300 ms, which is less than the election timeout here",
+    },
+    "guarantees": {"progress_never_passes_events": "this version reports progress before older events"},
+    "kubernetes": {
+        "consistent lists come from the cache": "Kubernetes asks only newer versions for progress"
+    },
+}
 """For the control, Debian 12's etcd 3.4.23."""

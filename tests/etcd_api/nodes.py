@@ -25,6 +25,8 @@ _FIRST_PORTS = itertools.cycle(
 )
 """A cluster has up to five nodes, each with five ports that are 100 apart. `free_ports` gives higher ones."""
 _DOWNTIME_S = 5
+_POLL_S = 0.1
+"""Quicker polls would cost more CPU time than most of etcd's tests."""
 
 
 class Nodes(ABC):
@@ -48,6 +50,7 @@ class Nodes(ABC):
         """Wait until the running nodes, except `without`, agree that one of them leads. Return it."""
 
         def agreed() -> list[int]:
+            time.sleep(_POLL_S)
             asked = [node for node in range(len(self.endpoints)) if node != without and self.pid(node)]
             statuses = {node: self._status(node) for node in asked}
             leaders = {status.leader or None for status in statuses.values()}
@@ -70,8 +73,8 @@ class Nodes(ABC):
 
 
 class RaftstateNodes(Nodes):
-    def __init__(self, folder: Path, count: int, tls: Path | None) -> None:
-        self.cluster = LocalCluster(folder, nodes=count, port=next(_FIRST_PORTS), tls=tls)
+    def __init__(self, cluster: LocalCluster) -> None:
+        self.cluster = cluster
         for node in self.cluster.nodes:
             keep_settings(node.data / "node.toml", {"etcd_api": True, "etcd_json_offset": _JSON_OFFSET})
         self.endpoints = self.cluster.endpoints
@@ -117,10 +120,12 @@ class EtcdNodes(Nodes):
 
 
 @contextmanager
-def raftstate_nodes(count: int, log: Path, tls: Path | None = None) -> Iterator[RaftstateNodes]:
+def raftstate_nodes(
+    count: int, log: Path, *, tls: Path | None = None, kind: type[LocalCluster] = LocalCluster
+) -> Iterator[RaftstateNodes]:
     """Run a cluster, and append its logs to `log`. Raises AssertionError if a node has ended by itself."""
     with _data_folder(log) as folder:
-        nodes = RaftstateNodes(folder, count, tls)
+        nodes = RaftstateNodes(kind(folder, nodes=count, port=next(_FIRST_PORTS), tls=tls))
         nodes.cluster.start(timeout_s=HANG_S)
         try:
             if tls:

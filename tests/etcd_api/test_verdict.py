@@ -11,7 +11,9 @@ from tests.etcd_api.verdict import Result, Verdict
         ([Result("put", "passed"), Result("hash", "failed")], 0, []),
         ([Result("hash", "passed")], 0, []),
         ([Result("put", "failed", "timeout")], 0, ["put failed: timeout"]),
-        ([Result("put", "skipped", "no server")], 0, ["put skipped: no server"]),
+        ([Result("hash", "skipped", "no server")], 0, ["hash skipped: no server"]),
+        ([Result("put", "passed"), Result("race", "skipped")], 0, []),
+        ([Result("race", "failed", "lost")], 0, ["race failed: lost"]),
         ([Result("put", "passed")], 1, ["it crashed with exit code 1"]),
         ([], 0, ["it ran no test"]),
     ],
@@ -19,7 +21,9 @@ from tests.etcd_api.verdict import Result, Verdict
 def test_a_judge_passes_only_if_it_ran_to_its_end_and_each_failure_is_listed(
     results: list[Result], exit_code: int, problems: list[str]
 ) -> None:
-    verdict = Verdict(expected={"hash": "refused"}, left_out={"quota": "needs a setting"})
+    verdict = Verdict(
+        expected={"hash": "refused", "race skips": "slow"}, left_out={"quota": "needs a setting"}
+    )
     for result in results:
         verdict.add(result)
     verdict.finish(exit_code)

@@ -42,9 +42,9 @@ class Trial(NamedTuple):
         """The judge's working directory, which keeps its logs."""
         return tools.FOLDER / ("etcd" if self.on_etcd else "raftstate") / self.judge
 
-    def nodes(self, count: int = 3, log: str = "nodes.log") -> AbstractContextManager[Nodes]:
-        """Run a new cluster of the store that is judged."""
-        return (etcd_nodes if self.on_etcd else raftstate_nodes)(count, self.folder / log)
+    def nodes(self) -> AbstractContextManager[Nodes]:
+        """Run three new nodes of the store that is judged."""
+        return (etcd_nodes if self.on_etcd else raftstate_nodes)(3, self.folder / "nodes.log")
 
     def report(self, test: str, outcome: Outcome, detail: str = "") -> None:
         result = Result(test, outcome, " ".join(detail.split())[:_DETAIL_CHARACTERS])

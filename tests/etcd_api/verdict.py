@@ -31,8 +31,8 @@ class Verdict:
         self.counts = Counter({"left out": len(self.left_out)})
 
     def add(self, result: Result) -> tuple[str, str]:
-        """Count a result. Return its column, and a remark. A skip counts as a failure."""
-        reason = self.expected.get(result.test)
+        """Count a result. Return its column, and a remark. A skip fails unless it is listed as a skip."""
+        reason = self.expected.get(f"{result.test} skips" if result.outcome == "skipped" else result.test)
         if result.outcome == "passed":
             column, remark = "passed", "although it is listed as a failure" if reason else result.detail
         elif reason:

@@ -7,9 +7,12 @@ import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 
 from tests.etcd_api import go_build
+from tests.etcd_api.forked_cluster import ForkedCluster, start_fork_server
+from tests.etcd_api.nodes import etcd_nodes, raftstate_nodes
 from tests.etcd_api.trial import Trial
 
 NEEDS = ("go",)
@@ -17,6 +20,7 @@ prepare = go_build.build
 
 
 def run(trial: Trial) -> None:
+    start_fork_server()
     tests = [
         f"{suite}.{function}"
         for suite in go_build.SUITES
@@ -47,6 +51,7 @@ def _run_test(trial: Trial, test: str) -> None:
 
 def _serve(trial: Trial, test: str, connection: socket.socket) -> None:
     """Answer each line from cluster.go with a line, until the test ends. It has one cluster at a time."""
+    new_nodes = etcd_nodes if trial.on_etcd else partial(raftstate_nodes, kind=ForkedCluster)
     # A test may end before it has read an answer.
     with ExitStack() as running, connection.makefile() as requests, suppress(ConnectionError):
         for request in requests:
@@ -54,7 +59,7 @@ def _serve(trial: Trial, test: str, connection: socket.socket) -> None:
             match request.split():
                 case ["start", count]:
                     running.close()
-                    nodes = running.enter_context(trial.nodes(int(count), f"{test}.nodes.log"))
+                    nodes = running.enter_context(new_nodes(int(count), trial.folder / f"{test}.nodes.log"))
                     answer = " ".join(nodes.endpoints)
                 case ["kill", node]:
                     nodes.kill(int(node))
