@@ -1,6 +1,8 @@
 """Each guard of our own contract, tried through all three doors."""
 
 import asyncio
+import itertools
+import re
 from contextlib import AsyncExitStack
 
 import grpc
@@ -8,8 +10,9 @@ import httpx
 import pytest
 
 from raftstate.pb.etcd import rpc_pb2 as pb
-from raftstate.pb.v1 import kv_pb2, txn_pb2
+from raftstate.pb.v1 import kv_pb2, pipeline_pb2, txn_pb2, users_pb2
 from raftstate.protocol import wrapped_keys
+from raftstate.server.machine.commands import checks
 from raftstate.server.machine.limits import VALUE_BYTES_MAX
 from raftstate.server.machine.rows.user_records import PutRole, Right
 from raftstate.server.rpc import validation
@@ -203,3 +206,25 @@ async def test_a_flood_of_compares_is_refused_before_anything_walks_over_them(ri
             await rig.channel.unary_unary(f"/{door.service}/Txn")(request.SerializeToString())
     with pytest.raises(Refused, match="too large"):
         await anext(rig.grpc.watch(key=b"k", filters=[0] * 20_000))
+
+
+@pytest.mark.parametrize("method", ["Pipeline/Write", "KV/Read", "Users/Change"])
+async def test_no_other_method_walks_over_a_flood(rig, monkeypatch, method):
+    count = 100_000
+    parts, unknown_field = b"\x12\0" * count, b"\x12\2\x78\1"
+    request = {
+        "Pipeline/Write": pipeline_pb2.CommandBatch(commands=[{"txn": txn_pb2.TxnCommand.FromString(parts)}]),
+        "KV/Read": kv_pb2.ReadBatch.FromString(parts + unknown_field),
+        "Users/Change": users_pb2.UserChangeRequest(set_role=users_pb2.RoleRights.FromString(parts)),
+    }[method]
+    find_unknown, visits = checks._find_unknown, itertools.count()
+
+    def counting(message, path):
+        next(visits)
+        return find_unknown(message, path)
+
+    monkeypatch.setattr(checks, "_find_unknown", counting)
+    call = rig.channel.unary_stream(f"/raftstate.v1.{method}")(request.SerializeToString())
+    [refusal] = await asyncio.gather(call.read(), return_exceptions=True)
+    assert re.search("may hold|at most|unknown field|administrator", str(refusal))
+    assert next(visits) < count

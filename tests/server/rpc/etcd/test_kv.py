@@ -205,6 +205,15 @@ async def test_a_lease_keeps_its_signed_id(etcd):
     assert (await etcd.call("LeaseTimeToLive", ID=-5)).TTL == -1
 
 
+async def test_a_joining_node_doesnt_say_that_there_are_no_members(rig, monkeypatch):
+    """Clients replace their endpoints with this list."""
+    status = rig.service.status()
+    status.ClearField("members")  # as until its first snapshot
+    monkeypatch.setattr(rig.service, "status", lambda: status)
+    with pytest.raises(Refused, match=r"^UNAVAILABLE"):
+        await rig.grpc.call("MemberList")
+
+
 async def test_administration_is_refused_with_our_command(rig):
     for name, command in (
         ("Snapshot", "backup"),
