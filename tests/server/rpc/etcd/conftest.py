@@ -1,7 +1,19 @@
 import pytest
 import pytest_asyncio
 
-from tests.server.rpc.etcd.doors import running
+from raftstate.server.rpc.etcd import answers, gateway, http, node, serving
+from tests.server.rpc.etcd.doors import TIMEOUT_S, running
+
+
+@pytest.fixture(autouse=True)
+def long_time_limits(monkeypatch):
+    """A busy machine may stall for seconds. A test of one of these limits sets its own."""
+    monkeypatch.setattr(answers, "WAIT_NS_MAX", TIMEOUT_S * 10**9)
+    monkeypatch.setattr(gateway, "HEALTH_S", TIMEOUT_S)
+    monkeypatch.setattr(http, "LINGER_S", TIMEOUT_S)
+    monkeypatch.setattr(http, "SILENT_S", TIMEOUT_S)
+    monkeypatch.setattr(node, "TIMEOUT_S_MAX", TIMEOUT_S)
+    monkeypatch.setattr(serving, "LOGIN_S_MAX", TIMEOUT_S)
 
 
 @pytest_asyncio.fixture
