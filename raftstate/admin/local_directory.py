@@ -90,8 +90,9 @@ class ClusterDirectory:
 
     def keep_etcd(self, name: str, wanted: EtcdSettings) -> None:
         """Change a node's settings for etcd's API."""
-        if wanted != self.read_etcd(name):  # earlier releases refuse a file that names them
-            keep_settings(self.of_node(name) / "node.toml", wanted._asdict())
+        # Settings that are off are removed, because earlier releases refuse a file that names them.
+        values = {setting: value or None for setting, value in wanted._asdict().items()}
+        keep_settings(self.of_node(name) / "node.toml", values)
 
     def create(
         self, nodes: int, port: int, tls: Path | None, tell: Callable[[str], None], json_offset: int

@@ -127,12 +127,12 @@ def require_directory(path: Path) -> None:
         )
 
 
-def keep_settings(file: Path, new_values: Mapping[str, str | int]) -> None:
+def keep_settings(file: Path, new_values: Mapping[str, str | int | None]) -> None:
     """Write settings into a node.toml, and leave everything else in it unchanged.
 
     Args:
         file: the file, perhaps edited by hand.
-        told: the settings; none of them is a table.
+        new_values: the settings; none of them is a table. None removes one.
 
     Raises:
         ConfigError: the file has a form that this function can't change.
@@ -143,18 +143,19 @@ def keep_settings(file: Path, new_values: Mapping[str, str | int]) -> None:
     first_table = next((n for n, line in enumerate(lines) if line.lstrip().startswith("[")), len(lines))
     replaced = re.compile(rf"\s*({'|'.join(new_values)})\s*=")
     others = [line for line in lines[:first_table] if not replaced.match(line)]
-    content = dump_toml(new_values) + "".join([*others, *lines[first_table:]])
+    written = {name: value for name, value in new_values.items() if value is not None}
+    content = (dump_toml(written) if written else "") + "".join([*others, *lines[first_table:]])
     try:
         values = tomllib.loads(before)
-        if new_values.items() <= values.items():
+        wanted = {name: value for name, value in values.items() if name not in new_values} | written
+        if wanted == values:
             return
-        is_right = tomllib.loads(content) == {**values, **new_values}
+        is_right = tomllib.loads(content) == wanted
     except tomllib.TOMLDecodeError:
         is_right = False
     if not is_right:
-        raise ConfigError(
-            f"can't change {file}; write into it: {'; '.join(dump_toml(new_values).splitlines())}"
-        )
+        advice = f"write into it: {'; '.join(dump_toml(written).splitlines())}"
+        raise ConfigError(f"can't change {file}; {advice if written else 'remove ' + ', '.join(new_values)}")
     _write_durably(file.resolve(), content)
 
 

@@ -31,6 +31,7 @@ def test_the_nodes_keep_the_last_choice(tmp_path: Path) -> None:
         with cluster(tmp_path, mode):
             found.append(kept(tmp_path / "n1"))
     assert found == [(True, 400), (True, 400), (True, 0), (False, 0)]
+    assert "etcd_" not in (tmp_path / "n1" / "node.toml").read_text()
 
 
 @pytest.mark.gate

@@ -511,6 +511,8 @@ def _find_unknown(message: Message, path: str) -> tuple[str, int] | None:
     for descriptor, value in message.ListFields():
         if descriptor.message_type is None:
             continue
+        if not isinstance(value, Message) and len(value) > BATCH_OPERATIONS_MAX:
+            continue  # such a list is refused for its length
         nested_path = f"{path}.{descriptor.name}" if path else descriptor.name
         for each in (value,) if isinstance(value, Message) else value:
             found = _find_unknown(each, nested_path)

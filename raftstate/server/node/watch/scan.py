@@ -138,7 +138,10 @@ def read_slice(
             position = revision, sub = read_change_key(row_key)
             if position >= end:
                 break
-            if changes and size_bytes >= limits.size_bytes:
+            is_full = (
+                changes >= limits.changes or size_bytes >= limits.size_bytes or matches >= limits.matches
+            )
+            if changes and is_full:
                 # Ending only here, the slice's position shows whether a large value's revision is whole.
                 result.position = position
                 return result
@@ -155,8 +158,6 @@ def read_slice(
                 size_bytes += 0 if found.full is None else _previous_bytes(found.full)
             changes += 1
             size_bytes += len(row) - CHANGE_KEY_AT
-            if changes >= limits.changes or matches >= limits.matches:
-                return result
         else:
             last, sub = result.position
             if last < meta.revision or not sub:

@@ -57,6 +57,8 @@ class Cluster:
         if request.linearizable:
             await self._node.confirm(timeout_s)
         ours = await self._node.call("Cluster/Status", cluster_pb2.StatusRequest(), timeout_s)
+        if not ours.members:  # this node is joining; clients would replace their endpoints with none
+            raise NO_LEADER.error()
         response = pb.MembersResponse(header=self._node.header())
         for each in ours.members:
             response.members.add(

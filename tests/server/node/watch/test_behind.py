@@ -79,13 +79,13 @@ async def test_a_slice_reads_a_limited_number_of_changes_and_so_does_a_pass(
     rig.write(*(put(n, b"k%d" % n) for n in range(1, 101)))
     read.clear()
     rig.settle()
-    assert sum(read) == 100
-    assert max(read) == SMALL.on_loop.changes
+    assert sum(read) == 100 + len(read) - 1, "a full slice looks where the next change is"
+    assert max(read) == SMALL.on_loop.changes + 1
     await create(stream, spec(2, b"none", start=2))
     read.clear()
     rig.settle()
-    assert sum(read) in range(100, 130)
-    assert max(read) == SMALL.on_thread.changes
+    assert sum(read) - (len(read) - 1) in range(100, 130)
+    assert max(read) == SMALL.on_thread.changes + 1
     read.clear()
     rig.write(*(put(n, b"k%d" % n, b"v" * 1_000) for n in range(1, 10)))
     rig.settle()
@@ -93,7 +93,7 @@ async def test_a_slice_reads_a_limited_number_of_changes_and_so_does_a_pass(
     await create(stream, *[spec(3, b"k", prefix=True, start=2)])
     read.clear()
     drain(rig, stream)
-    assert max(read) == SMALL.on_thread.changes
+    assert max(read) == SMALL.on_thread.changes + 1
 
 
 async def test_a_pass_finds_a_limited_number_of_matches() -> None:

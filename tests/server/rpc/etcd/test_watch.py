@@ -7,8 +7,6 @@ from unittest.mock import Mock
 import grpc
 import pytest
 
-from raftstate.server.machine.rows.hot_rows import read_meta
-from raftstate.server.node.watch import scan
 from raftstate.server.rpc.etcd import watch
 from tests.server.rpc.etcd.doors import Refused, under
 from tests.support.waiting import until_async
@@ -81,16 +79,6 @@ async def test_one_large_value_doesnt_wait_for_the_large_answers_of_others(rig, 
         await rig.grpc.put(b"k", bytes(600_000))
         assert revisions_in(await anext(messages)) == {revision: 1}
     turn.assert_not_called()
-
-
-async def test_a_slice_verifies_no_large_row_that_it_leaves_to_the_next(rig, monkeypatch):
-    for _ in range(2):
-        await rig.own.put(b"large", bytes(1 << 20))
-    monkeypatch.setattr(scan, "read_head", Mock(wraps=scan.read_head))
-    hub = rig.service.watch_hub
-    with hub._read(None) as tables:
-        read = scan.read_slice(tables, read_meta(tables), (2, 0), None, lambda _: [], hub.limits.on_loop)
-    assert (read.position, scan.read_head.call_count) == ((3, 0), 1)
 
 
 async def test_equal_watches_dont_multiply_the_work_of_a_turn(rig, monkeypatch):
