@@ -13,13 +13,11 @@ from pathlib import Path
 import grpc
 
 from raftstate._util.address import split_address
-from raftstate.config.folder import keep_settings
 from raftstate.pb.etcd import rpc_pb2 as etcd
 from raftstate.supervisor import LocalCluster
 from tests.support.etcd_server import EtcdServer
 from tests.support.waiting import HANG_S, until
 
-_JSON_OFFSET = 400
 _FIRST_PORTS = itertools.cycle(
     block + step for block in range(3_000, 10_000, 500) for step in range(0, 100, 5)
 )
@@ -75,10 +73,7 @@ class Nodes(ABC):
 class RaftstateNodes(Nodes):
     def __init__(self, cluster: LocalCluster) -> None:
         self.cluster = cluster
-        for node in self.cluster.nodes:
-            keep_settings(node.data / "node.toml", {"etcd_api": True, "etcd_json_offset": _JSON_OFFSET})
-        self.endpoints = self.cluster.endpoints
-        self.gateways = [f"{host}:{port + _JSON_OFFSET}" for host, port in map(split_address, self.endpoints)]
+        self.endpoints, self.gateways = cluster.etcd_endpoints, cluster.etcd_json_endpoints
         self.peer_ports = [split_address(member.peer_address)[1] for member in self.cluster.members]
 
     def pid(self, node: int) -> int | None:
@@ -125,7 +120,7 @@ def raftstate_nodes(
 ) -> Iterator[RaftstateNodes]:
     """Run a cluster, and append its logs to `log`. Raises AssertionError if a node has ended by itself."""
     with _data_folder(log) as folder:
-        nodes = RaftstateNodes(kind(folder, nodes=count, port=next(_FIRST_PORTS), tls=tls))
+        nodes = RaftstateNodes(kind(folder, nodes=count, port=next(_FIRST_PORTS), tls=tls, etcd="json"))
         nodes.cluster.start(timeout_s=HANG_S)
         try:
             if tls:
