@@ -81,9 +81,11 @@ ON_ETCD = {
     "go": {
         **_GO_ON_BOTH,
         "client.TestWatchWithProgressNotify": _INTERVAL,
-        "client.TestKVPutWithRequireLeader": "it waits 300 ms, which is less than the election timeout here",
     },
-    "guarantees": {"progress_never_passes_events": "this version reports progress before older events"},
+    "guarantees": {
+        "progress_never_passes_events": "this version reports progress before older events",
+        "many_reads_at_once": "on few cores, the reads cause an election",
+    },
     "kubernetes": {
         "consistent lists come from the cache": "Kubernetes asks only newer versions for progress"
     },
