@@ -85,6 +85,8 @@ def changed(path: tuple[str, ...], value: Any) -> dict[str, Any]:
 def test_a_setting_works_in_the_file_and_in_the_environment(
     path: tuple[str, ...], model: type[BaseModel], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if path == ("etcd_json_offset",):
+        monkeypatch.setenv("RAFTSTATE_ETCD_API", "true")
     value = another(path[-1], model)
     file = tmp_path / "node.toml"
     file.write_text(dump_toml(changed(path, value)))

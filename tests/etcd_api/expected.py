@@ -81,6 +81,7 @@ ON_ETCD = {
     "go": {
         **_GO_ON_BOTH,
         "client.TestWatchWithProgressNotify": _INTERVAL,
+        "client.TestKVPutWithRequireLeader": "it waits 300 ms, which is less than the election timeout here",
     },
     "guarantees": {
         "progress_never_passes_events": "this version reports progress before older events",

@@ -54,10 +54,7 @@ def _sources(suite: str) -> dict[str, str]:
     files = {name: _read_without(folder / name, [*left_out, *_INTERNAL_HELPERS]) for name in names}
     if suite == "server":
         files["cluster.go"] = Path(__file__).with_name("cluster.go").read_text()
-    else:
-        # TestKVPutWithRequireLeader waits for three election timeouts, with its own copy of this constant.
-        files["kv_test.go"] = files["kv_test.go"].replace("electionTicks = 10", "electionTicks = 40")
-        # The helpers that the tests call.
+    else:  # the helpers that its tests call
         files["util.go"] = (folder / "util.go").read_text()
         files["helpers_test.go"] = _read_without(folder / "server_shutdown_test.go", [r"[Tt]est\w+"])
     return files

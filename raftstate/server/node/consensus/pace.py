@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftstate._util.logs import get_logger
 from raftstate.server.node.consensus.heartbeat_codec import TIME_UNIT_NS, Heartbeat, HeartbeatAnswer
+from raftstate.server.raft.quorum import is_majority
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import NONE, Message, MessageType
 
@@ -145,6 +146,13 @@ class Pace:
         """On a leader: return whether a peer is healthy enough to take over, as far as it has said."""
         report = self._reports.get(peer)
         return report is None or report.may_lead
+
+    def misses_majority(self) -> bool:
+        """Return whether this node leads, but no majority has answered its last two heartbeats."""
+        driver, raft = self._driver, self._driver.raw.raft
+        since_ns = driver.world.clock.monotonic_ns() - 3 * driver.timing.heartbeat_ms * 1_000_000
+        heard = [peer for peer, report in self._reports.items() if report.ticked_ns >= since_ns]
+        return raft.lead == raft.id and not is_majority(raft.tracker.conf_state(), [raft.id, *heard])
 
     def is_faster(self, peer: int, log_stalled_ns: int) -> bool:
         """On a stalled leader: return whether a peer has finished the stalled work, and is clearly faster.

@@ -27,6 +27,8 @@ from raftstate.server.rpc.watch import LEADER_SILENT_MS_MAX
 
 OPERATORS_PATHS = ("/etcdserverpb.Cluster/", "/etcdserverpb.Maintenance/", "/etcdserverpb.Auth/")
 URGENT_PATHS = (*OPERATORS_PATHS, "/etcdserverpb.Lease/LeaseKeepAlive")
+STEP_DOWN_TIMEOUTS = 3
+"""A leader without a majority has stepped down after this many election timeouts."""
 LOGIN_BYTES_MAX = 4 << 10
 LOGIN_S_MAX = 5.0
 """Anybody may log in, so that request must be small and prompt."""
@@ -74,8 +76,8 @@ class EtcdHandlers:
                 raise _translate(method, call, refusal).error() from error
 
     async def _answer(self, method: Method, call: PortCall, caller: Caller) -> None:
-        if _requires_leader(call) and (not self.node.service.leader_id or self._leader_left_s() <= 0):
-            raise NO_LEADER.error()
+        if _requires_leader(call):
+            await self._require_leader()
         if method.form is Form.LOGIN:
             request = parse_request(method.request, await self._login_request(call))
         else:
@@ -101,6 +103,18 @@ class EtcdHandlers:
         with self._gate.memory.holding(caller.memory, caller.address):
             await self._stream_of(call, caller).write(raw)
         call.finish()
+
+    async def _require_leader(self) -> None:
+        """Raise if there is no leader. A leader in doubt waits, or a write's outcome would be unknown."""
+        service = self.node.service
+        for _ in range(
+            STEP_DOWN_TIMEOUTS * service.timing.election_timeout_ms // service.timing.heartbeat_ms
+        ):
+            if not service.driver.pace.misses_majority():
+                break
+            await asyncio.sleep(service.timing.heartbeat_ms / 1e3)
+        if not service.leader_id or self._leader_left_s() <= 0:
+            raise NO_LEADER.error()
 
     async def _login_request(self, call: PortCall) -> bytes:
         if not isinstance(call, Call):  # the gateway limits the size and the time by itself

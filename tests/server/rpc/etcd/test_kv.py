@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 import sys
+from functools import partial
 
 import grpc
 import pytest
@@ -12,6 +13,7 @@ from raftstate.pb.etcd import rpc_pb2 as pb
 from raftstate.server.rpc.etcd import answers, ranges
 from tests.server.rpc.etcd.doors import OPTIONS, Refused, free_ports, under
 from tests.support.waiting import until_async
+from tests.system.docs.pages import ROOT
 
 
 @pytest.fixture
@@ -159,6 +161,23 @@ async def test_a_write_waits_for_a_leader(rig):
     assert (await put).header.revision == 2
 
 
+async def test_a_leader_in_doubt_takes_no_write_that_requires_a_leader(rig, monkeypatch):
+    put = partial(rig.channel.unary_unary("/etcdserverpb.KV/Put"), metadata=(("hasleader", "true"),))
+    request = pb.PutRequest(key=b"k").SerializeToString()
+    assert not rig.service.driver.pace.misses_majority()
+    await put(request)
+
+    def doubts():
+        yield True
+        monkeypatch.setattr(type(rig.service), "leader_id", 0)
+        yield False
+
+    monkeypatch.setattr(rig.service.driver.pace, "misses_majority", doubts().__next__)
+    with pytest.raises(grpc.aio.AioRpcError, match="etcdserver: no leader"):
+        await put(request)
+    assert rig.service.revision == 2
+
+
 async def test_errors_have_etcds_texts(rig):
     etcd, put = rig.grpc, {"request_put": {"key": b"k"}}
     for _ in range(3):
@@ -240,3 +259,9 @@ with raftstate.connect("embedded:{tmp_path}/store?listen=127.0.0.1:{free_ports(1
 print([name for name in sys.modules if "etcd" in name or name == "h11"])
 """
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "[]\n"
+
+
+async def test_the_manuals_limits_are_those_of_the_code(rig):
+    page = (ROOT / "docs/keys/etcd-api.md").read_text()
+    assert f"version {(await rig.grpc.call('Status')).version}." in page
+    assert f"| answers | have at most {rig.large_answers.bytes_max >> 20} MiB" in page
