@@ -160,7 +160,7 @@ def test_a_gate_checks_the_space_again_once_enough_bytes_were_proposed() -> None
 
 def test_a_half_open_gate_refuses_commands_that_take_room_and_adds_their_answers() -> None:
     gate = gate_at(Writes.FREEING)
-    fault = Fault(Code.RESOURCE_EXHAUSTED, "no room")
+    fault = Fault(Code.RESOURCE_EXHAUSTED, "no room", "space")
     assert gate.admit(batch_of("put", "put")) == fault
     deletes = batch_of("delete", "delete")
     assert gate.admit(deletes) == Admitted(deletes)
@@ -180,7 +180,7 @@ def test_a_half_open_gate_refuses_commands_that_take_room_and_adds_their_answers
 
 def test_a_closed_gate_refuses_everything() -> None:
     gate = gate_at(Writes.NONE)
-    fault = Fault(Code.RESOURCE_EXHAUSTED, "no room")
+    fault = Fault(Code.RESOURCE_EXHAUSTED, "no room", "space")
     for item in (batch_of("delete"), Close(SessionId(1, 2))):
         assert gate.admit(item) == fault
 
