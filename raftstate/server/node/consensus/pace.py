@@ -147,12 +147,14 @@ class Pace:
         report = self._reports.get(peer)
         return report is None or report.may_lead
 
-    def misses_majority(self) -> bool:
-        """Return whether this node leads, but no majority has answered its last two heartbeats."""
+    def doubts_leader(self) -> bool:
+        """Return whether this node has no leader, or has missed two heartbeats or a majority's answers."""
         driver, raft = self._driver, self._driver.raw.raft
         since_ns = driver.world.clock.monotonic_ns() - 3 * driver.timing.heartbeat_ms * 1_000_000
+        if raft.lead != raft.id:
+            return not raft.lead or driver.leadership.leader_heard_ns < since_ns
         heard = [peer for peer, report in self._reports.items() if report.ticked_ns >= since_ns]
-        return raft.lead == raft.id and not is_majority(raft.tracker.conf_state(), [raft.id, *heard])
+        return not is_majority(raft.tracker.conf_state(), [raft.id, *heard])
 
     def is_faster(self, peer: int, log_stalled_ns: int) -> bool:
         """On a stalled leader: return whether a peer has finished the stalled work, and is clearly faster.

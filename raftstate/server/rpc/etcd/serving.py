@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
@@ -16,7 +17,7 @@ from raftstate.server.rpc.etcd.answers import SMALL_BYTES_MAX, serialized
 from raftstate.server.rpc.etcd.cluster import use_https
 from raftstate.server.rpc.etcd.errors import NO_LEADER, TIMED_OUT, TOO_LARGE, Status, translate
 from raftstate.server.rpc.etcd.methods import Form, Method, methods_of, refused_methods
-from raftstate.server.rpc.etcd.node import Node
+from raftstate.server.rpc.etcd.node import RETRY_S, Node
 from raftstate.server.rpc.etcd.stream import EtcdStream, parse_request
 from raftstate.server.rpc.meter import CallKind, Meter
 from raftstate.server.rpc.port.call import PortCall
@@ -27,8 +28,6 @@ from raftstate.server.rpc.watch import LEADER_SILENT_MS_MAX
 
 OPERATORS_PATHS = ("/etcdserverpb.Cluster/", "/etcdserverpb.Maintenance/", "/etcdserverpb.Auth/")
 URGENT_PATHS = (*OPERATORS_PATHS, "/etcdserverpb.Lease/LeaseKeepAlive")
-STEP_DOWN_TIMEOUTS = 3
-"""A leader without a majority has stepped down after this many election timeouts."""
 LOGIN_BYTES_MAX = 4 << 10
 LOGIN_S_MAX = 5.0
 """Anybody may log in, so that request must be small and prompt."""
@@ -77,7 +76,7 @@ class EtcdHandlers:
 
     async def _answer(self, method: Method, call: PortCall, caller: Caller) -> None:
         if _requires_leader(call):
-            await self._require_leader()
+            await self._require_leader(waits_for_election=False)
         if method.form is Form.LOGIN:
             request = parse_request(method.request, await self._login_request(call))
         else:
@@ -104,17 +103,14 @@ class EtcdHandlers:
             await self._stream_of(call, caller).write(raw)
         call.finish()
 
-    async def _require_leader(self) -> None:
-        """Raise if there is no leader. A leader in doubt waits, or a write's outcome would be unknown."""
+    async def _require_leader(self, *, waits_for_election: bool) -> None:
+        """Raise if there is no leader. Wait while that is in doubt, or a write's outcome would be unknown."""
         service = self.node.service
-        for _ in range(
-            STEP_DOWN_TIMEOUTS * service.timing.election_timeout_ms // service.timing.heartbeat_ms
-        ):
-            if not service.driver.pace.misses_majority():
-                break
-            await asyncio.sleep(service.timing.heartbeat_ms / 1e3)
-        if not service.leader_id or self._leader_left_s() <= 0:
-            raise NO_LEADER.error()
+        deadline_s = time.monotonic() + self._leader_left_s()
+        while service.driver.pace.doubts_leader():
+            if time.monotonic() >= deadline_s or not (service.leader_id or waits_for_election):
+                raise NO_LEADER.error()
+            await asyncio.sleep(RETRY_S)
 
     async def _login_request(self, call: PortCall) -> bytes:
         if not isinstance(call, Call):  # the gateway limits the size and the time by itself
@@ -142,8 +138,8 @@ class EtcdHandlers:
     @asynccontextmanager
     async def _streaming(self, call: PortCall, caller: Caller) -> AsyncIterator[None]:
         """As `Caller.streaming`. If the client requires a leader, this also ends when the node is cut off."""
-        if _requires_leader(call) and self._leader_left_s() <= 0:
-            raise NO_LEADER.error()
+        if _requires_leader(call):
+            await self._require_leader(waits_for_election=True)  # a refusal ends the watches of Go's client
         await caller.rights(max_age_ms=None)  # each request checks the rights themselves
         async with caller.streaming():
             checking = (

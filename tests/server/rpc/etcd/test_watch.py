@@ -138,6 +138,12 @@ async def test_only_a_stream_that_requires_a_leader_hears_that_there_is_none(rig
     assert "stopping" in await patient.details()  # after the other text, Go's client would not resume
 
 
+async def test_no_watch_that_requires_a_leader_begins_while_that_is_in_doubt(rig, monkeypatch):
+    monkeypatch.setattr(type(rig.service), "leader_silent_ms", 1_990)
+    monkeypatch.setattr(rig.service.driver.pace, "doubts_leader", lambda: True)
+    assert await rig.grpc.open("Watch", ("hasleader", "true")).details() == "etcdserver: no leader"
+
+
 async def contender(door, lease, method="Lock", **fields):
     """Begin a call that must wait."""
     watches = door.rig.service.watch_hub.watch_count
