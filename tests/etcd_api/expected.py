@@ -51,6 +51,9 @@ ON_RAFTSTATE = {
         **_GO_ON_BOTH,
         "server.TestV3TooLargeRequest": "it expects 2 MiB to be refused; our limit is 8 MiB",
         "client.TestTxnError": "it expects etcd's limit of 128 operations; ours is 1,024",
+        "server.TestV3LeasePrmote": (
+            "a new leader gives a lease 2 s of grace, not a new TTL; this fails if a restart takes longer"
+        ),
         "server.TestV3Hash": _HASH,
         "server.TestV3HashKV": _HASH,
         "server.TestV3HashRestart": _HASH,
