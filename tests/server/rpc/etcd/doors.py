@@ -212,7 +212,7 @@ async def running(folder, **changes):
     node = Node(settings, stores, lambda: None, listen_peers=False, default_metrics=False)
     try:
         await node.start()
-        await until_async(lambda: node.service.machine_version == MACHINE_VERSION)
+        await until_async(lambda: node.service.leader_id and node.service.machine_version == MACHINE_VERSION)
         url = f"http://127.0.0.1:{json_port}"
         async with (
             grpc.aio.insecure_channel(f"127.0.0.1:{port}", OPTIONS) as channel,
