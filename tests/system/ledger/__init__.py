@@ -4,6 +4,7 @@
 
 shapes      the programs, each with the list of its calls: sagas, branches and children
 races       more programs: races, pay runs, loops and messages
+trips       more programs, in which one handler undoes all that was done
 sizes       more programs, each just past one of the library's limits
 cases       enumerates shapes, edits and faults
 release     one version of a shape's code, as definitions of jobs

@@ -2,6 +2,9 @@
 
 Unchanged code gets each fault at each place. Each edit is deployed at each wait after the edited call: alone,
 with a cancel that the new code meets, and after a cancel that the old code has begun to handle.
+
+Each edit is also deployed after a kill in the edited step, or in the next one with an effect. The kill comes
+early, or once the step is recorded as running. A cancel may follow. An added step may fail for good.
 """
 
 from __future__ import annotations
@@ -9,14 +12,31 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
-from tests.system.ledger import races, sizes  # noqa: F401 - they register their shapes
+from tests.system.ledger import races, sizes, trips  # noqa: F401 - they register their shapes
 from tests.system.ledger.shapes import SHAPES, Shape
 
 ADDITIONS = ("add a step before", "add a flaky step before", "add a wait before", "add a child before")
-EDITS = (*ADDITIONS, "remove", "rename", "swap", "nest", "un-nest", "make a child of", "rename the error of")
+FAILING = "add a failing step before"
+EDITS = (
+    *ADDITIONS,
+    FAILING,
+    "remove",
+    "rename",
+    "swap",
+    "nest",
+    "un-nest",
+    "make a child of",
+    "rename the error of",
+)
 KILLS = ("kill before", "kill after")
 CANCELS = ("cancel at", "kill and cancel before", "kill and cancel after")
-FAULTS = (*CANCELS, *KILLS, "late worker at", "restore at", "bug at", "message during", "retry at")
+KILL_AS_CANCEL_LANDS = "cancel, and kill as it lands, at"
+LATE_KILLS = ("kill long after", "kill and cancel long after")
+"""These wait until the step is recorded as running."""
+OTHER_FAULTS = ("late worker at", "restore at", "bug at", "message during", "retry at")
+FAULTS = (*CANCELS, KILL_AS_CANCEL_LANDS, *KILLS, *LATE_KILLS, *OTHER_FAULTS)
+KILL = "the kill"
+"""The place of a deploy that replaces the killed worker."""
 START = "the start"
 """The place before the first worker."""
 
@@ -47,12 +67,16 @@ class Case:
 
     @property
     def has_cancel(self) -> bool:
-        return self.fault in CANCELS
+        return "cancel" in self.fault
+
+    @property
+    def has_kill(self) -> bool:
+        return "kill" in self.fault
 
     @property
     def may_answer_yes(self) -> bool:
         """Whether yes is the true answer to a hold: a call was only added, and no race depends on it."""
-        return self.edit in ADDITIONS and not self.shape.racing
+        return self.edit in (*ADDITIONS, FAILING) and not self.shape.racing
 
 
 def verb_of(call: str) -> str:
@@ -71,7 +95,13 @@ def all_cases() -> list[Case]:
     """Return all cases, always in the same order."""
     found = []
     for shape in SHAPES.values():
-        for case in (Case(shape), *_faults(shape), *_bugs(shape), *_deploys(shape)):
+        for case in (
+            Case(shape),
+            *_faults(shape),
+            *_bugs(shape),
+            *_deploys(shape),
+            *_deploys_after_kills(shape),
+        ):
             found += [case, replace(case, has_option=True)] if case.has_cancel else [case]
     return found
 
@@ -114,6 +144,8 @@ def _faults(shape: Shape) -> Iterator[Case]:
                 *["cancel at"] * _can_undo(shape),
                 *["retry at"] * bool(shape.retry_from),
             ]
+        if "cancel at" in faults and not (shape.on_threads or call in shape.in_child):
+            faults.append(KILL_AS_CANCEL_LANDS)
         yield from (Case(shape, fault=fault, place=call) for fault in faults)
     if shape.has_deadline:
         yield from (Case(shape, fault="late worker at", place=place) for place in (START, "wait a"))
@@ -138,6 +170,7 @@ def _edits(shape: Shape) -> Iterator[tuple[str, str]]:
         if is_wait(call):
             edits.append("rename")
         yield from ((edit, call) for edit in edits)
+    yield from ((FAILING, call) for call in shape.guarded)
     if shape.swapped:
         yield "swap", shape.swapped
     if len(shape.fails) == 1:
@@ -161,3 +194,17 @@ def _deploys(shape: Shape) -> Iterator[Case]:
             yield Case(shape, edit, edited, wait, "cancel at", next(filter(is_wait, path)))
             if path[0] == "charge a" and not shape.together:
                 yield Case(shape, edit, edited, wait, "cancel at", path[0])
+
+
+def _deploys_after_kills(shape: Shape) -> Iterator[Case]:
+    path = shape.path
+    effects = [call for call in path if is_step(call) and verb_of(call) not in ("note", "look")]
+    faults = ("kill after", "kill and cancel after", *LATE_KILLS)
+    faults = [each for each in faults if "cancel" not in each or _can_undo(shape)]
+    for edit, edited in _edits(shape):
+        later = [call for call in path[path.index(edited) :] if call in effects] if edited in path else []
+        for place in later[: 1 + (edited in effects)]:
+            yield from (Case(shape, edit, edited, KILL, fault, place) for fault in faults)
+    # A renamed step runs again, as the manual says. Only one that was recorded as running gets a warning.
+    for call in (each for each in effects if each in shape.edited):
+        yield from (Case(shape, "rename", call, KILL, fault, call) for fault in faults if fault in LATE_KILLS)

@@ -2,9 +2,10 @@
 
 right       the ledger is right
 held        the job has stopped to ask, and its ledger is right after a rollback, and after a true yes
-named       a cancel without the option has left the ledger wrong, and the log and the timeline name the steps
+named       the ledger is wrong after a cancel without the option, an added step's error, or a deploy after a
+            kill; and the log, the timeline and Home name the steps
 excepted    the ledger is wrong after one of the three things that the manual doesn't promise
-wrong       anything else
+wrong       anything else, also a warning that has no cause
 """
 
 from __future__ import annotations
@@ -14,11 +15,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from tests.system.ledger.cases import Case, verb_of
+from tests.system.ledger.cases import FAILING, KILL, LATE_KILLS, Case, verb_of
 
 VERDICTS = ("right", "held", "named", "excepted", "wrong")
 HELD_FOR_GOOD = "held by the old code"
 WARNING = "may not have been undone"
+UNNAMED = "a step of its lost try"
+"""Stands in a warning for a step that has left no record."""
 
 
 @dataclass
@@ -30,6 +33,8 @@ class Books:
     step_names: dict[str, str] = field(default_factory=dict)
     """The name of the step that has each effect."""
     is_cancelled: bool = False
+    is_sold_out: bool = False
+    """Whether an added step has failed for good."""
     after_cancel: list[str] = field(default_factory=list)
     """The charges and shipments that began after the cancel, and had not been tried before it."""
     accepted: set[int] = field(default_factory=set)
@@ -45,6 +50,7 @@ class Books:
     """Why the trial could not take the job to its end. No exception excuses that."""
     logged: list[str] = field(default_factory=list)
     timeline_errors: list[str] = field(default_factory=list)
+    on_home: list[str] = field(default_factory=list)
 
 
 class Problem(NamedTuple):
@@ -59,7 +65,8 @@ def verdict(case: Case, books: Books) -> str:
     found = list(problems(case, books))
     if not found:
         return "held" if books.was_held else "right"
-    if case.has_cancel and not case.has_option and all(_is_named(each, books) for each in found):
+    may_be_named = (case.has_cancel and not case.has_option) or case.edit == FAILING or case.deploy == KILL
+    if may_be_named and all(_is_named(case, each, books) for each in found):
         return "named"
     is_held_for_good = books.status == HELD_FOR_GOOD and case.shape.exception != "tasks that are done"
     if books.mishap or is_held_for_good:
@@ -78,7 +85,9 @@ def is_excepted(case: Case) -> bool:
 def problems(case: Case, books: Books) -> Iterator[Problem]:
     """Yield all that is wrong, the gravest first."""
     counts = Counter(books.effects.values())
-    yield from (Problem(f"{effect} twice") for effect, count in counts.items() if count > 1)
+    for effect in (each for each, count in counts.items() if count > 1):
+        has_new_key = case.edit in ("rename", "make a child of") and effect == case.edited
+        yield Problem(f"{effect} twice", effect if has_new_key and case.deploy == KILL else None)
     if sum(verb_of(effect) == "buy" for effect in counts) > 1:
         yield Problem("bought from both")
     if books.mishap:
@@ -87,10 +96,13 @@ def problems(case: Case, books: Books) -> Iterator[Problem]:
     yield from _unsettled(counts)
     if case.has_option:
         yield from (Problem(f"{effect} began after the cancel") for effect in books.after_cancel)
-    if not books.is_cancelled and books.was_in_time:
+    if not (books.is_cancelled or books.is_sold_out) and books.was_in_time:
         yield from (Problem(f"{effect} is missing") for effect in _owed(case, books) if not counts[effect])
     for message in sorted(books.accepted - books.read - books.listed):
         yield Problem(f"message {message} is neither read nor listed")
+    has_cause = case.edit or case.has_kill or (case.has_cancel and not case.has_option)
+    if books.on_home and not has_cause:
+        yield Problem(f"it warns without a cause: {books.on_home[0]:.200}")
 
 
 def _wrong_end(case: Case, books: Books) -> Iterator[Problem]:
@@ -98,7 +110,7 @@ def _wrong_end(case: Case, books: Books) -> Iterator[Problem]:
         is_planned = books.status == "dead" and case.shape.dies_of in books.error
     else:
         is_planned = books.status == "done" or (books.status == "cancelled" and books.is_cancelled)
-    if not is_planned:
+    if not (is_planned or (books.is_sold_out and books.error.endswith(": sold out"))):
         yield Problem(f"the job is {books.status}: {books.error:.200}".removesuffix(": "))
 
 
@@ -121,11 +133,13 @@ def _owed(case: Case, books: Books) -> list[str]:
     return owed
 
 
-def _is_named(problem: Problem, books: Books) -> bool:
+def _is_named(case: Case, problem: Problem, books: Books) -> bool:
     if problem.not_undone is None:
         return False
-    name = books.step_names.get(problem.not_undone, problem.not_undone)
+    names = [books.step_names.get(problem.not_undone, problem.not_undone)]
+    if case.has_kill and case.fault not in LATE_KILLS and problem.not_undone == case.place:
+        names.append(UNNAMED)
     return all(
-        any(WARNING in text and name in text for text in texts)
-        for texts in (books.logged, books.timeline_errors)
+        any(name in text.rpartition(WARNING)[0] for text in texts for name in names)
+        for texts in (books.logged, books.timeline_errors, books.on_home)
     )

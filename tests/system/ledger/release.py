@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from datetime import datetime
+from functools import partial
 from types import ModuleType
 from typing import Any
 
 import raftstate
 from tests.system.ledger.cases import verb_of
 from tests.system.ledger.shapes import order
-from tests.system.ledger.world import FLAKY, World
+from tests.system.ledger.world import FLAKY, SOLD_OUT, World
 
 HAS_OPTION = "cancel_scope" in inspect.signature(raftstate.job).parameters
 """Whether the installed release knows `cancel_scope=`."""
@@ -105,6 +106,8 @@ class Calls:
                 await self._step("look new", "look new")
             case "add a flaky step before":
                 await self._step(FLAKY, FLAKY)
+            case "add a failing step before":
+                await self._step(SOLD_OUT, SOLD_OUT)
             case "add a wait before":
                 await self._receive("wait new", "wait new")
             case "add a child before":
@@ -130,15 +133,15 @@ class Calls:
         """Run some steps, which an edit may nest in a step."""
         await (self._nest(name, body) if self._edit_at(name) == "nest" else body())
 
-    async def outer(self, name: str, *calls: str) -> None:
-        """Run a step with inner steps."""
+    async def outer(self, name: str, *calls: str, body: Callable[[], Awaitable[Any]] | None = None) -> None:
+        """Run a step with inner steps. `body`: makes these calls, if they don't just follow each other."""
 
-        async def body() -> None:
+        async def inside() -> None:
             self._world.note_outer_step(calls)
-            for each in calls:
-                await self(each)
+            for each in [body] if body else [partial(self, call) for call in calls]:
+                await each()
 
-        await self._nest(name, body)
+        await self._nest(name, inside)
 
     async def child(self, call: str, name: str = "") -> None:
         """Let a child run a step."""
@@ -158,7 +161,7 @@ class Calls:
             result = method(*args, **options)
             return result if self._on_thread else await result
         except raftstate.JobCancelled:
-            self._world.note_cancel_raised(args[0])
+            self._world.note_cancel_raised(self._life, args[0])
             raise
 
     async def _receive(self, call: str, name: str, until: datetime | None = None) -> int | None:
@@ -169,7 +172,7 @@ class Calls:
         return message
 
     async def _step(self, call: str, name: str) -> None:
-        self._world.books.step_names[call] = name
+        self._world.books.step_names.setdefault(call, name)
         # The arguments are only the effect, as in a real program: a hold compares them.
         await self._outcome(self.job.step, name, self._act_on_thread if self._on_thread else self._act, call)
 

@@ -38,6 +38,8 @@ class Shape:
     """The calls that a cancel at its first wait leads to."""
     edited: tuple[str, ...] = ()
     """The calls that get each edit that fits them."""
+    guarded: tuple[str, ...] = ()
+    """The calls before which an added step may fail for good, because a handler then undoes all."""
     swapped: str | None = None
     """The first of two calls that the program makes by `in_any_order`."""
     fails: tuple[str, ...] = ()
@@ -68,9 +70,9 @@ SHAPES: dict[str, Shape] = {}
 
 def shape(name: str, path: str, **traits: Any) -> Callable[[Program], Program]:
     """Register a program. Lists of calls are given as one text, with commas."""
-    for key in ("handler", "edited", "fails", "together", "racing", "in_child", "unreplayed", "owes"):
-        if key in traits:
-            traits[key] = tuple(traits[key].split(", "))
+    for key, value in traits.items():
+        if getattr(Shape, key) == ():
+            traits[key] = tuple(value.split(", "))
 
     def register(program: Program) -> Program:
         SHAPES[name] = Shape(name, program, tuple(path.split(", ")), **traits)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.system.ledger.cases import CANCELS, EDITS, FAULTS, Case, all_cases, quick_cases, sample
+from tests.system.ledger.cases import EDITS, FAULTS, Case, all_cases, quick_cases, sample
 from tests.system.ledger.judge import Books, verdict
 from tests.system.ledger.runner import Result, regressions, run_apart
 from tests.system.ledger.shapes import SHAPES
@@ -15,7 +15,8 @@ from tests.system.ledger.shapes import SHAPES
 SAGA = SHAPES["saga"]
 CANCEL = Case(SAGA, fault="cancel at", place="wait a")
 CANCEL_WITH_OPTION = Case(SAGA, fault="cancel at", place="wait a", has_option=True)
-TOLD = "these steps may not have been undone: 'charge a'"
+TOLD = "'charge a' may not have been undone"
+EVERYWHERE = {"logged": [TOLD], "timeline_errors": [TOLD], "on_home": [TOLD]}
 
 
 def assert_none_is_wrong(cases: list[Case]) -> None:
@@ -67,7 +68,7 @@ def test_the_quick_cases_have_each_shape_edit_and_fault() -> None:
     assert {case.shape.name for case in cases} == set(SHAPES)
     assert {case.edit for case in cases} == {"", *EDITS}
     assert {case.fault for case in cases} == {"", *FAULTS}
-    assert {case.fault for case in cases if case.has_option} == set(CANCELS)
+    assert {case.fault for case in cases if case.has_option} == {each for each in FAULTS if "cancel" in each}
 
 
 def books(*effects: str, **facts: Any) -> Books:
@@ -88,6 +89,7 @@ def cancelled(*effects: str, **facts: Any) -> Books:
         (books("charge a"), "wrong: a is neither shipped nor refunded"),
         (books("charge a", "ship a", "refund a"), "wrong: a is shipped and refunded"),
         (books("refund a"), "wrong: a is refunded without a charge"),
+        (books("charge a", "ship a", **EVERYWHERE), f"wrong: it warns without a cause: {TOLD}"),
         (books(), "wrong: charge a is missing"),
         (books("buy fast", "buy slow"), "wrong: bought from both"),
         (books("charge a", "ship a", status="dead", error="Oops"), "wrong: the job is dead: Oops"),
@@ -111,8 +113,8 @@ def test_only_the_option_forbids_a_shipment_after_the_cancel() -> None:
     assert verdict(CANCEL_WITH_OPTION, found) == "wrong: ship a began after the cancel"
 
 
-def test_a_warning_excuses_a_missing_refund_only_after_a_cancel_without_the_option() -> None:
-    found = cancelled("charge a", logged=[TOLD], timeline_errors=[TOLD])
+def test_in_unchanged_code_a_warning_excuses_only_a_cancel_without_the_option() -> None:
+    found = cancelled("charge a", **EVERYWHERE)
 
     assert verdict(CANCEL, found) == "named"
     assert verdict(CANCEL_WITH_OPTION, found) == "wrong: a is neither shipped nor refunded"
@@ -122,14 +124,13 @@ def test_a_warning_excuses_a_missing_refund_only_after_a_cancel_without_the_opti
 @pytest.mark.parametrize(
     "found",
     [
-        cancelled("charge a", logged=[TOLD]),
-        cancelled("charge a", timeline_errors=[TOLD]),
-        cancelled("charge a", logged=["charge a"], timeline_errors=["charge a"]),
-        cancelled("charge a", "charge b", logged=[TOLD], timeline_errors=[TOLD]),
-        cancelled("charge a", "charge a", logged=[TOLD], timeline_errors=[TOLD]),
+        *(cancelled("charge a", **EVERYWHERE | {place: []}) for place in EVERYWHERE),
+        cancelled("charge a", **{place: ["charge a"] for place in EVERYWHERE}),
+        cancelled("charge a", "charge b", **EVERYWHERE),
+        cancelled("charge a", "charge a", **EVERYWHERE),
     ],
 )
-def test_the_log_and_the_timeline_must_both_name_each_step(found: Books) -> None:
+def test_the_log_the_timeline_and_home_must_all_name_each_step(found: Books) -> None:
     assert verdict(CANCEL, found).startswith("wrong")
 
 

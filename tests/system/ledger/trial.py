@@ -18,7 +18,7 @@ import raftstate
 from raftstate.errors import ClosedError
 from raftstate.protocol.operations import RevokeLease
 from tests.system.ledger import judge
-from tests.system.ledger.cases import START, Case, is_wait
+from tests.system.ledger.cases import KILL, START, Case, is_wait
 from tests.system.ledger.release import Release
 from tests.system.ledger.world import Life, World
 
@@ -43,7 +43,7 @@ class Trial:
 
     def __init__(self, case: Case, name: str, folder: Path, answers_yes: bool) -> None:
         self.case, self._name, self._folder, self._answers_yes = case, name, folder, answers_yes
-        self.world = World(case, name, self._cancel, lambda: self._send("wait a"))
+        self.world = World(case, name, self._cancel, lambda: self._send("wait a"), self._running_steps)
         self.books, self._tell = self.world.books, self.world.tell
         self._old = self._release = Release(self.world, is_new=False)
         self._client = AsyncExitStack()
@@ -128,7 +128,8 @@ class Trial:
         for _ in range(_WORKERS_MAX):
             if await self._work():
                 await self._connect(self._copy)
-                if self.case.has_cancel:
+                self._deploy_at(KILL)
+                if self.case.has_cancel and not self.books.is_cancelled:
                     await self._cancel()
                 continue
             await self.job.refresh()
@@ -178,11 +179,17 @@ class Trial:
             if has_run and self.job.status == "waiting" and any(wait.until for wait in self.job.waiting_for):
                 return
 
+    async def _running_steps(self) -> list[str]:
+        return [step.name for event in await self.job.timeline(limit=1_000) for step in event.running]
+
     async def _read_timelines(self) -> None:
         jobs = [self.job]
         if self.case.shape.has_children and self.case.has_cancel:
             jobs += [await self.store.queue(link.queue).job(link.id) for link in await self.job.children()]
         for job in jobs:
+            rows = job._rows
+            listed = await rows.of((await self.store.range(*rows.warned)).kvs)
+            self.books.on_home += [each.warning for each in listed]
             for event in await job.timeline(limit=1_000):
                 if event.kind == "message" and event.status == "unread":
                     self.books.listed.add(event.result)
@@ -200,12 +207,10 @@ class Trial:
         topic = min(topics, key=lambda each: (path.index(each) if each in path else len(path), each))
         if "wait new" in topics:
             topic = "wait new"
-        if topic == case.deploy and not self._is_deployed:
-            self._tell("DEPLOY")
-            self._is_deployed, self._release = True, Release(world, is_new=True)
+        self._deploy_at(topic)
         fault = case.fault if topic == case.place and case.fault != "bug at" and not world.has_struck else ""
         world.has_struck |= bool(fault)
-        if fault == "cancel at":
+        if fault and case.has_cancel:
             await self._cancel()
         elif fault == "retry at":
             await self._retry_from_step()
@@ -216,6 +221,11 @@ class Trial:
                 await self._send(each)
             if fault == "late worker at":
                 await self._pass_deadline()
+
+    def _deploy_at(self, place: str) -> None:
+        if place == self.case.deploy and not self._is_deployed:
+            self._tell("DEPLOY")
+            self._is_deployed, self._release = True, Release(self.world, is_new=True)
 
     async def _free(self, question: object) -> bool:
         """Answer a hold, or roll back. Return False if there is nothing to roll back."""

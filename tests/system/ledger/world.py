@@ -10,12 +10,15 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
 from raftstate.errors import ClosedError
-from tests.system.ledger.cases import Case, verb_of
+from tests.system.ledger.cases import KILL_AS_CANCEL_LANDS, LATE_KILLS, Case, verb_of
 from tests.system.ledger.judge import Books
 
 FLAKY = "look flaky"
 """A step that fails once, with an error that no shape handles."""
+SOLD_OUT = "look sold out"
+"""A step that always fails, with the error that the shapes handle."""
 _BUGGY_TRIES = 2
+_POLL_S = 0.3
 _LINGER_S = 0.2
 """How long a step stays beside a cancel that may be raised only after that step's end."""
 
@@ -37,7 +40,7 @@ class Life:
 
 
 class World:
-    """`name`: that of the job and its queue. `cancel` and `send` act on the job."""
+    """`name`: that of the job and its queue. `cancel` and `send` act on the job, and `running` reads it."""
 
     def __init__(
         self,
@@ -45,9 +48,10 @@ class World:
         name: str,
         cancel: Callable[[], Awaitable[None]],
         send: Callable[[], Awaitable[None]],
+        running: Callable[[], Awaitable[list[str]]],
     ) -> None:
         self.case, self.name = case, name
-        self._cancel, self._send = cancel, send
+        self._cancel, self._send, self._running = cancel, send, running
         self.loop = asyncio.get_running_loop()
         self.books = Books()
         self.story: list[str] = []
@@ -102,10 +106,12 @@ class World:
         if not self.books.is_cancelled:
             self._in_begun_steps.update(calls)
 
-    def note_cancel_raised(self, call: object) -> None:
+    def note_cancel_raised(self, life: Life, call: object) -> None:
         self.tell(f"  JobCancelled in {call}")
-        self._is_cancel_raised = True
+        is_first, self._is_cancel_raised = not self._is_cancel_raised, True
         self.loop.call_soon_threadsafe(self._changed.set)
+        if is_first and self.case.fault == KILL_AS_CANCEL_LANDS:
+            self._kill(life)
 
     # ---- steps
 
@@ -126,10 +132,13 @@ class World:
         elif call in case.shape.together and case.place in case.shape.together and not self.has_struck:
             await self._outlast_fault(life)
 
-        fails = self.attempts[call] == 1 and call in (FLAKY, *case.shape.fails)
+        fails = call == SOLD_OUT or (self.attempts[call] == 1 and call in (FLAKY, *case.shape.fails))
+        books.is_sold_out |= call == SOLD_OUT
         self.tell(f"  {call}{' fails' * fails}, key {key[:8]}")
         if not fails and verb_of(call) != "look":
             books.effects.setdefault(key, call)
+        while fault in LATE_KILLS and books.step_names[call] not in await self._running():  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
         if fault.endswith("after"):
             self._kill(life)
         if fails:
@@ -142,7 +151,7 @@ class World:
         if fault.endswith("before"):
             self._kill(life)
         elif not fault.endswith("after"):
-            await (self._cancel() if fault == "cancel at" else self._send())
+            await (self._cancel() if self.case.has_cancel else self._send())
             self.has_struck = True
             self._changed.set()
 
