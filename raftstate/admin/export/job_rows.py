@@ -27,7 +27,6 @@ from raftstate.models.queue.stored.log import line_of
 from raftstate.models.queue.stored.rounds import RoundEnd
 from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.queue.stored.wait_record import (
-    CancelWarning,
     Causes,
     ChildOutcome,
     JobLink,
@@ -35,6 +34,7 @@ from raftstate.models.queue.stored.wait_record import (
     Parent,
     RunningRecord,
     StepPause,
+    StoredWarning,
     WaitRecord,
 )
 from raftstate.models.queue.stream.rows import EventRow
@@ -63,7 +63,8 @@ _TYPES: dict[Element, Any] = {
     StepRow.FORMER_ORDER: list[Entry],
     StepRow.FINGERPRINT: bytes,
     StepRow.CANCEL_SCOPE: str,
-    StepRow.CANCEL_WARNING: CancelWarning,
+    StepRow.HAS_SLOW_STEPS: bool,
+    StepRow.WARNING: StoredWarning,
     StepRow.PAUSE: StepPause,
     StepRow.DESCENDANT: JobLink,
     StepRow.LAST_RETRY: LastRetry,

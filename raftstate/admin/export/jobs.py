@@ -239,7 +239,7 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
         if job.failure is not None:
             job = replace(job, failure=replace(job.failure, details=details))
         warning = found.pop((job_rows.WARNING,), b"")
-        if warning and job.status == "cancelled":
+        if warning:
             job = replace(job, warning=codec.decode(warning))
         found = {key: attach(raw, found.get((NOTES, *key), b"")) for key, raw in found.items()}
         job = job.with_data(data := found.pop(("data",))).with_result(found.pop(("result",)))

@@ -134,7 +134,7 @@ class JobClaim:
         return self._plain_rows.on(OutageProofStore(self._plain_rows.store, self.leave_if_stopped))
 
     @cached_property
-    def _lasting_rows(self) -> JobRows:
+    def lasting_rows(self) -> JobRows:
         """Like `rows`, but requests are retried even after the run is stopped."""
         return self._plain_rows.on(OutageProofStore(self._plain_rows.store, self._note_outage))
 
@@ -290,7 +290,7 @@ class JobClaim:
             return await self._write_lasting(puts, hoping)
 
     async def _write_lasting(self, puts: tuple[Put | Delete, ...], hoping: tuple[Compare, ...]) -> bool:
-        claimed, commit = self.record, self._lasting_rows.commit
+        claimed, commit = self.record, self.lasting_rows.commit
         is_stored_as_hoped = bool(await commit(self._fenced(Change(hoping, puts))))
         is_stored_anyway = False
         if hoping and not is_stored_as_hoped:  # the fence may still hold, so try without `hoping`
@@ -305,7 +305,7 @@ class JobClaim:
 
     async def _write_after_lost_claim(self, claimed: JobRecord, puts: tuple[Put | Delete, ...]) -> None:
         """Store rows if the job has not started again. The record's current revision is the fence."""
-        rows, tried_revision = self._lasting_rows, 0
+        rows, tried_revision = self.lasting_rows, 0
         while True:
             current = await rows.stored(claimed.id)
             if current is None or current.revision == tried_revision or not current.follows(claimed):
@@ -321,7 +321,7 @@ class JobClaim:
         for change in commits:
             if held in change.compares:  # a commit without the fence may not be safe to repeat
                 with suppress(InvalidArgumentError, ClockOffsetError):  # the child has been refused, too
-                    await self._lasting_rows.commit(change)
+                    await self.lasting_rows.commit(change)
 
     def entry(self, entry: TimelineRow) -> Put:
         """Return the put that adds an entry to the timeline."""

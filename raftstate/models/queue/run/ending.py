@@ -3,7 +3,7 @@
 1. `left_with` notes the function's error.
 2. `finish` lets the handlers of a tidy cancel end, and the running steps. See `after_interruption`, too.
 3. `close` cancels the function's other tasks, and stores the last results.
-4. `conclude` decides how the try has ended.
+4. `conclude` decides how the try has ended, and warns of steps that may not have been undone.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raftstate.errors import ConflictError, InvalidArgumentError, JobCancelledError
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.steps.kept import is_final
-from raftstate.models.queue.run.cancel.warning import warn_of_doubts
+from raftstate.models.queue.run import warning
 from raftstate.models.queue.run.changes.hold import check_lost_class
 from raftstate.models.queue.run.claim import Suspended
 from raftstate.models.queue.run.escaping import is_cancel, unwrap_error
@@ -27,7 +27,7 @@ from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.run.tasks import LINGER_S
 from raftstate.models.queue.stored.failures import encode_error, unstorable_end
 from raftstate.models.queue.stored.rows import log
-from raftstate.models.queue.stored.wait_record import Ending, Parked, Requeued, Tidied
+from raftstate.models.queue.stored.wait_record import Again, Ending, Parked, Requeued, Tidied
 
 
 def left_with(run: JobRun, error: BaseException) -> BaseException:
@@ -74,17 +74,13 @@ async def finish(run: JobRun) -> None:
         final = next(filter(is_final, calls.tasks.errors_after(run.error, known)), None)
         if final is not None:
             run.error, run.late_failure = final, encode_error(final)
-    if calls.hold is None:
-        with suppress(ConflictError, Suspended):
-            if calls.cancels.is_told:
-                is_last = isinstance(run.ending, Tidied) or (run.ending is None and _is_tidy(run.error))
-                calls.cancels.warning = await warn_of_doubts(run, is_last)
+    with suppress(ConflictError, Suspended):
+        await calls.slow.delete_dropped()
+        if calls.hold is None:
             await _write_pending_reports(run)
 
 
-async def after_interruption(
-    run: JobRun, result: bytes | Failure | Ending
-) -> bytes | Failure | Ending | None:
+def after_interruption(run: JobRun, result: bytes | Failure | Ending) -> bytes | Failure | Ending | None:
     """Return the result if it still counts after the timeout or a stop has interrupted `finish`; else None.
 
     After a tidy cancel, the interruption may have cut another task's refund short. So the job must run again,
@@ -92,12 +88,7 @@ async def after_interruption(
     """
     if not isinstance(outcome_of(run, result), Tidied):
         return result
-    if run.claim.is_stopped or run.calls.cancels.scope == "job":
-        return None
-    if run.has_calls:
-        with suppress(ConflictError, Suspended):
-            run.calls.cancels.warning = await warn_of_doubts(run, is_last_run=True)
-    return result
+    return None if run.claim.is_stopped or run.calls.cancels.scope == "job" else result
 
 
 def _has_unrelated_error(run: JobRun) -> bool:
@@ -152,6 +143,7 @@ async def close(run: JobRun) -> None:
     """Cancel the function's other tasks, and wait until the results of its steps are stored."""
     run.claim.is_stopped = True
     if run.has_calls:
+        run.calls.cancels.cut_short = warning.unfinished_handlers(run)
         run.calls.steps.is_closed = True
         run.calls.journal.close()
         run.calls.slow.close()
@@ -178,19 +170,28 @@ async def conclude(run: JobRun, result: bytes | Failure | Ending | None) -> byte
             outcome = unstorable_end(error, failure)
             with suppress(InvalidArgumentError):  # `retry` then runs the failed calls again
                 await forget_errors(calls.journal, run.error, run.claim.is_typed)
+    if isinstance(outcome, Tidied):
+        calls.cancels.doubts += calls.cancels.cut_short
+    if outcome is not None and calls.hold is None and calls.journal.is_loaded:
+        run.warning = await warning.warn(run, _is_last_run(run, outcome))
     for journal in {journal for journal, _ in calls.errors.raised}:
         journal.errors.release()
     return outcome
+
+
+def _is_last_run(run: JobRun, outcome: bytes | Failure | Ending) -> bool:
+    """Return whether an outcome ends the job, or its round."""
+    if isinstance(outcome, Failure):
+        return outcome.is_final or run.claim.record.is_last_try(run.claim.rules)
+    return isinstance(outcome, bytes | Again | Tidied)
 
 
 def outcome_of(run: JobRun, result: bytes | Failure | Ending) -> bytes | Failure | Ending:
     """Return how the try has ended, given what the function has returned or raised."""
     if run.has_calls and run.calls.hold is not None:
         return run.calls.hold
-    if isinstance(run.ending, Tidied):
-        return Tidied(run.calls.cancels.warning)
     if run.ending is not None:
-        if isinstance(result, bytes):
+        if isinstance(result, bytes) and not isinstance(run.ending, Tidied):
             log.warning(
                 "%s has returned after a wait had suspended it; don't catch BaseException", run.claim.what
             )
@@ -199,7 +200,7 @@ def outcome_of(run: JobRun, result: bytes | Failure | Ending) -> bytes | Failure
     if run.has_calls and run.calls.cancels.is_told and (ended_by_cancel or isinstance(result, bytes)):
         if _waits_for_handlers(run) and run.late_failure:  # a handler has failed to undo its work
             return run.late_failure
-        return Tidied(run.calls.cancels.warning)
+        return Tidied()
     if isinstance(result, Failure) and run.not_before_ms:
         result = replace(result, not_before_ms=run.not_before_ms)
     return run.late_failure or result

@@ -1,7 +1,8 @@
 """Publishes which steps of a job are running, for its timeline.
 
 An attempt gets a row once it has run for `SLOW_S`, so short steps write nothing. The commit that stores its
-result or its failure deletes that row. The key has the try's token, so nobody reads the rows of another try.
+result or its failure deletes that row. The key has the try's token, so the timeline shows only this try's.
+An interrupted run leaves its rows. A cancel lets those steps finish, and a `warning` names any that never do.
 
 The job never waits for these writes. One that fails is repeated at the next tick.
 """
@@ -20,9 +21,12 @@ import msgspec
 from raftstate.errors import RaftstateError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.records import now_ms
+from raftstate.models.codec import codec
 from raftstate.models.queue.run.claim import JobClaim, Suspended
+from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX, StepRow
 from raftstate.models.queue.stored.wait_record import RUNNING_MAX, RunningRecord
+from raftstate.models.queue.timeline.events import RunningStep, running_steps
 from raftstate.protocol.operations import Delete, Put
 
 SLOW_S = 0.5
@@ -47,6 +51,14 @@ class SlowSteps:
         """The attempts that may have a row, even if they have ended."""
         self._numbers = count()
         self._next: asyncio.TimerHandle | asyncio.Task[None] | None = None
+        self.interrupted: dict[bytes, RunningStep] = {}
+        """The steps that earlier runs have left as running, by the keys of their rows."""
+
+    async def load(self) -> None:
+        """Read `interrupted`, if there may be any."""
+        claim = self._claim
+        if claim.record.attempts or await claim.stored(claim.keys.of_run(StepRow.HAS_SLOW_STEPS)):
+            self.interrupted = await running_steps(claim.rows, claim.record, None)
 
     def begin(self, name: str) -> None:
         """Take note that a step's function is called now."""
@@ -69,6 +81,12 @@ class SlowSteps:
     def drop(self, name: str) -> None:
         """Take note that an attempt has ended without an outcome. The next tick deletes its row."""
         self._running.pop(name, None)
+
+    async def delete_dropped(self) -> None:
+        """Do that now, because the run ends. Otherwise those steps would count as interrupted."""
+        dropped = [each for each in self._shown if self._running.get(each.name) is not each]
+        if dropped:
+            await self._claim.write(*(Delete(each.key) for each in dropped))
 
     def close(self) -> None:
         """Write no more."""
@@ -96,13 +114,12 @@ class SlowSteps:
             self._tick_after(SLOW_S / 2)
 
     async def _write(self, unstored: list[_Attempt], ended: list[_Attempt]) -> None:
-        keys = self._claim.keys
-        own = keys.running(self._claim.token)  # tries in another store may have had higher tokens
-        others = (
-            Delete(keys.running(), range_end=own),
-            Delete(own + b"\xff", range_end=keys.running() + b"\xff"),
+        keys, names = self._claim.keys, {each.name for each in unstored}
+        replaced = [key for key, step in self.interrupted.items() if step.name in names][:RUNNING_MAX]
+        stale = {*replaced, *(each.key for each in ended)} - {each.key for each in unstored}
+        change = Change(
+            (), (Put(keys.of_run(StepRow.HAS_SLOW_STEPS), codec.encode(True)), *map(Delete, stale))
         )
-        change = Change((), (*others, *(Delete(each.key) for each in ended)))
         for each in unstored:
             since_ms = now_ms() - int((time.monotonic() - each.begun_s) * 1_000)
             row = msgspec.msgpack.encode(RunningRecord(each.name[:NAME_LENGTH_MAX], since_ms))
@@ -113,3 +130,9 @@ class SlowSteps:
                     each.is_stored = True
                 self._shown = [each for each in self._shown if each not in ended]
         self._tick_after(SLOW_S / 2)
+
+
+def has_timed_out(job: JobRecord, step: RunningStep) -> bool:
+    """Return whether a failed try has left a step's row, and not a worker that was lost or stopped."""
+    failed = (each for each in job.attempts if each.outcome == "failed")
+    return any(it.ended_at is not None and it.started_at <= step.since <= it.ended_at for it in failed)

@@ -36,6 +36,8 @@ WHOLE_QUEUE = b""
 """Takes the place of a key's hash in the rows that count for the whole queue."""
 _ATTEMPTS_KEPT, _ATTEMPT_ERROR_MAX = 20, 300
 """Limits on the history of tries. It is part of the record, which is rewritten at each change of state."""
+ROUND_WARNING_MS = 7 * 86_400_000
+"""How long a job that loops keeps the warning of an earlier round."""
 _WARNING_MAX = 4_000
 """The record must stay small enough to be stored. The timeline has the whole text."""
 
@@ -169,7 +171,27 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
     `added_ms` here, because 0.4.0 would drop a new field.
     """
     warning: str = ""
-    """For a cancelled job: the steps that its tidy cancel may not have undone."""
+    """The steps that may not have been undone."""
+    round_warned_ms: int = 0
+    """If the warning is from an earlier round: when that has ended."""
+
+    def with_warning(self, text: str) -> JobRecord:
+        """Return the job with the warning of its present round, if there is one."""
+        return replace(self, warning=text[:_WARNING_MAX], round_warned_ms=0) if text else self
+
+    def is_last_try(self, rules: Rules) -> bool:
+        """Return whether it has no retry left."""
+        return self.tries - self.excused > rules.retries
+
+    @property
+    def has_lost_try(self) -> bool:
+        """Whether a worker has died while it ran this round."""
+        return any(each.outcome == "lost" for each in self.attempts)
+
+    @property
+    def follows_lost_try(self) -> bool:
+        """Whether it runs, and the try before was lost."""
+        return self.tries > 1 and bool(self.attempts) and self.attempts[-1].outcome == "lost"
 
     @property
     def added_ms(self) -> int:
@@ -253,7 +275,7 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
             self, attempts=attempts, failure=failure or self.failure, resumes_after=None, timed_wait=None
         )
 
-    def ended(self, store: Store, status: Status, keep_s: float, warning: str = "") -> JobRecord:
+    def ended(self, store: Store, status: Status, keep_s: float) -> JobRecord:
         """Return a copy that has ended now with this status, and expires after `keep_s`."""
         keep_ms = int(keep_s * 1e3)
         until_ms = later_ms(store) + keep_ms if keep_ms else earlier_ms(store)
@@ -265,7 +287,6 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
             waits=(),
             ended_ms=now_ms(),
             until_ms=until_ms,
-            warning=warning[:_WARNING_MAX],
             resumes_after=None,
             timed_wait=None,
         )
@@ -322,6 +343,8 @@ def lists_of(job: JobRecord) -> tuple[ListRow, ...]:
     else:
         rows = ((waiting, "now", -job.priority, job.queued_us),)
         rows += () if waiting == "waiting" else ((f"{waiting} by key", job.key_hash, *rows[0][2:]),)
+    if job.round_warned_ms and job.is_under_way:
+        rows += (("warned", -job.round_warned_ms - ROUND_WARNING_MS),)
     return (*rows, ("owner", job.owner_hash, job.created_ms)) if job.owner_hash else rows
 
 

@@ -14,9 +14,10 @@ from msgspec.structs import replace
 from raftstate.errors import OutOfRangeError
 from raftstate.models.base.change import Change
 from raftstate.models.base.filters import time_of
+from raftstate.models.base.records import earlier_ms, now_ms
 from raftstate.models.base.store import Timeout
 from raftstate.models.codec.codec import decode_row, encode_row
-from raftstate.models.queue.stored.record import Attempt, JobRecord
+from raftstate.models.queue.stored.record import ROUND_WARNING_MS, Attempt, JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import below
 from raftstate.protocol.operations import Delete, Put
@@ -39,11 +40,19 @@ class RoundEnd(msgspec.Struct, frozen=True):
 
 
 def next_round(rows: JobRows, job: JobRecord, data: bytes) -> tuple[JobRecord, Change]:
-    """Return a job as it begins again with these data, and the change that stores large data."""
+    """Return a job as it begins again with these data, and the change of its other rows."""
     ready = replace(job.suspended(), generation=job.generation + 1, attempts=(), trace="")
     ready = replace(ready, ended_ms=0, until_ms=0, result=b"", result_notes=b"").with_data(data)
+    if job.warning:
+        warned_ms = job.round_warned_ms or now_ms()
+        is_over = warned_ms + ROUND_WARNING_MS < earlier_ms(rows.store)
+        ready = replace(
+            ready, warning="" if is_over else job.warning, round_warned_ms=0 if is_over else warned_ms
+        )
+    start, end = below(rows.keys_of(job).running())
     stale = Change((), (Delete(rows.key_in(job.id, "data")),))
-    return ready, rows.put_data(ready, data) if ready.data is None else stale
+    change = rows.put_data(ready, data) if ready.data is None else stale
+    return ready, change + Change((), (Delete(start, range_end=end),))
 
 
 async def keep_round(rows: JobRows, done: JobRecord, timeout: Timeout = None) -> Change:

@@ -25,11 +25,11 @@ keeps, and ignore a schedule's `overlap` and labels. So such jobs and their chil
 "guarded" in place of "restricted" in the names of their lists. "waiting", "restricted" and "guarded" are the
 *families* of lists.
 
-A cancelled job with a warning is in one more list. Earlier releases drop the warning when they retry the
-job. They leave this row behind then, and after a delete. So readers check the record, and `upkeep`
-deletes such rows.
+A job that has ended with a warning is in one more list, and so is one whose round has. Earlier releases drop
+the warning when they retry the job. They leave this row behind then, and after a delete. So readers check the
+record, and `upkeep` deletes such rows.
 
-    ("warned", -deadline, id)                 its tidy cancel may not have undone all steps
+    ("warned", -deadline, id)                 some of its steps may not have been undone
 
 The other rows:
 
@@ -153,7 +153,7 @@ class JobRows(Records[JobRecord]):
 
     @property
     def warned(self) -> tuple[bytes, bytes]:
-        """The interval that lists the cancelled jobs with a warning, except expired ones."""
+        """The interval that lists the jobs with a warning, except expired ones."""
         return self.span("warned")[0], self.key("warned", -earlier_ms(self.store))
 
     def keys_of(self, job: _JobGeneration) -> JobKeys:
@@ -315,7 +315,7 @@ class JobRows(Records[JobRecord]):
             if old.parent is not None and not (goes_on and new and new.parent):  # it ends, or is replaced
                 change += await notify_parent(self, old, new, timeout)
         elif new is not None and new.is_under_way:  # it is added, or retried
-            if new.warning:
+            if new.warning and not new.round_warned_ms:
                 new = replace(new, warning="")
             if new.group is not None:
                 new, change = await self._join_group(new, new.group, timeout)

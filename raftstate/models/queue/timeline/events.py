@@ -26,7 +26,6 @@ from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import (
     NEVER_MS,
-    RUNNING_MAX,
     ChildOutcome,
     JobLink,
     RunningRecord,
@@ -50,8 +49,8 @@ class JobEvent(msgspec.Struct, frozen=True):
         kind: "try", "step", "attempt" (a failed call of a step's function), "wait", "child", "cancel" (the
             call that has raised a tidy cancel), "message" (the job has ended without reading it), "retry"
             (from the step that it names), "changed" (a replay has not come to the call that it names, so the
-            code has changed), "held" (the job was put on hold before that call), or "warning" (a cancel that
-            began in that call may not have undone all steps).
+            code has changed), "held" (the job was put on hold before that call), or "warning" (some steps
+            may not have been undone; after a cancel, it names the call that raised that).
         name: that of the call; for a try, its worker; for a message, its topic.
         status: "done" or "failed". A try or a child can also be "running" or "cancelled", a try "lost", a
             child "dead", "deleted" or "replaced", and a wait "waiting", "timed out" or "cancelled". A message
@@ -100,7 +99,7 @@ class TimelineRow(msgspec.Struct, frozen=True, omit_defaults=True):
     child: JobLink | None = None
     arguments: str | None = None
     began: int | None = None
-    """The run's counter when the call began. `notes` writes this field and the next four."""
+    """The run's counter when the call began. `notes` writes this field and the next five."""
     outer: str | None = None
     """The step that the call runs in."""
     joined: tuple[str, ...] | None = None
@@ -109,6 +108,10 @@ class TimelineRow(msgspec.Struct, frozen=True, omit_defaults=True):
     """Other steps that have begun, with the counter at that time."""
     after: dict[str, int] = {}
     """Waits that have ended, with the counter at that time."""
+    follows_loss: bool = False
+    """Whether the call came first after a lost try, and no earlier run has recorded it."""
+    precedes_losses: bool = False
+    """For a cancel: whether it has landed before any try was lost."""
     dropped_by: int = 0
     """The number of the retry that has dropped the call."""
     dropped_row: bytes | None = None
@@ -140,6 +143,11 @@ async def timeline(
     reads = (event_in(rows, job, row, timeout) for row in page.kvs)
     found = dict(zip(places, await asyncio.gather(*reads), strict=True))
     found |= {place: event for place, event in _try_events(job).items() if place > last}
+    if job.round_warned_ms and (place := (0, 0, 1)) > last:  # that round's timeline may be gone
+        at = time_of(job.round_warned_ms)
+        found[place] = JobEvent(
+            _event_id(place), "warning", "an earlier round", "done", at, at, error=job.warning
+        )
     if page.more:  # the store may cut a page short, and later tries must not overtake the rest
         limit = min(limit, sorted(found).index(places[-1]) + 1)
     elif job.until_ms:  # it has ended, and this is no earlier round
@@ -163,20 +171,21 @@ async def _with_running(
 ) -> list[JobEvent]:
     if events and (events[-1].kind, events[-1].status) == ("try", "running"):
         # Running steps are not separate events, because a cursor past them would skip their results.
-        events[-1] = replace(events[-1], running=await running_steps(rows, job, timeout, job.revision))
+        running = await running_steps(rows, job, timeout, job.revision)
+        events[-1] = replace(events[-1], running=tuple(running.values()))
     return events
 
 
 async def running_steps(
     rows: JobRows, job: JobRecord, timeout: Timeout, *token: int
-) -> tuple[RunningStep, ...]:
-    """Return the slow steps of one try, or those that any have left; see `slow_steps`."""
-    span, found = below(rows.keys_of(job).running(*token)), []
-    with suppress(DataLossError):  # nothing depends on these rows
-        for row in (await rows.store.range(*span, limit=RUNNING_MAX, skip_count=True, timeout=timeout)).kvs:
+) -> dict[bytes, RunningStep]:
+    """Return the slow steps of one try, or those that any have left, by their keys; see `slow_steps`."""
+    span, found = below(rows.keys_of(job).running(*token)), {}
+    with suppress(DataLossError):  # a job can go on without these rows
+        async for row in scan(rows.store, *span, timeout=timeout):
             step = codec.decode_row(row.value, RunningRecord, "a running step")
-            found.append(RunningStep(step.name, time_of(step.since_ms)))
-    return tuple(found)
+            found[row.key] = RunningStep(step.name, time_of(step.since_ms))
+    return found
 
 
 async def _unread_events(

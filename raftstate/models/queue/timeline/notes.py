@@ -24,6 +24,8 @@ class CallOrder:
         self._numbers = numbers
         self.began: dict[str, int] = {}
         """All calls that the run has made."""
+        self.after_loss: set[str] = set()
+        """See `TimelineRow.follows_loss`."""
         self._outer: dict[str, str] = {}
         self._joined: dict[str, tuple[str, ...]] = {}
         self._new_steps: dict[str, int] = {}
@@ -75,6 +77,7 @@ class CallOrder:
             joined=self._joined.get(name),
             beside=beside,
             after=after,
+            follows_loss=name in self.after_loss,
         )
         if entry.kind in ("wait", "child") and (beside or after):
             self._sent_notes[entry.kind, name] = entry

@@ -67,7 +67,7 @@ async def run_try(
     was_stopped, running.may_interrupt = run.claim.is_stopped, False
     outcome = run.early_outcome if outcome is None else outcome
     if outcome is not None and not is_finished:
-        outcome = await ending.after_interruption(run, outcome)
+        outcome = ending.after_interruption(run, outcome)
     if outcome is None and not was_stopped:
         outcome = Failure(f"it took longer than {rules.timeout_s} s")
 
@@ -79,7 +79,7 @@ async def run_try(
 
     # 3. The function has waited, called `again`, given the job back, or handled a tidy cancel.
     if isinstance(outcome, Ending):
-        parked = await retrying(partial(recorder.record_ending, record, outcome, data))
+        parked = await retrying(partial(recorder.record_ending, record, outcome, data, run.warning))
         if parked is not None:
             pool.kept_rows.keep(rules.name, run.claim.rows_to_keep(parked))
         return
@@ -88,6 +88,7 @@ async def run_try(
     if isinstance(outcome, Failure):
         record = await retrying(partial(recorder.as_counted, record))
     after = outcomes.after_try(job._rows.store, rules, record, outcome)
+    after = after if after.is_under_way else after.with_warning(run.warning)
     outcomes.log_failure(rules, after)
     if after.status == "done" and not (outcomes.holds_others_back(record) or pool.has_on_end):
         # This end can't change which job is next, so the next claim need not wait for it.

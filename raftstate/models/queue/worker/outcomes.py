@@ -40,7 +40,7 @@ def after_try(store: Store, rules: Rules, job: JobRecord, outcome: bytes | Failu
     if isinstance(outcome, bytes):
         return replace(job.ended(store, "done", rules.keep_s).with_result(outcome), failure=None)
     counted = job.tries - job.excused
-    if outcome.is_final or counted > rules.retries:
+    if outcome.is_final or job.is_last_try(rules):
         return job.with_outcome("failed", outcome).ended(store, "dead", rules.keep_dead_s)
     job = job.with_outcome("failed", replace(outcome, details=b""))  # the record is written again at each try
     pause_s = min(rules.wait_s * 2.0 ** min(counted - 1, 60), max(rules.wait_s, _PAUSE_S_MAX))
@@ -73,7 +73,7 @@ def after_loss(store: Store, rules: Rules, job: JobRecord) -> JobRecord:
     job = job.with_outcome("lost", Failure("its worker died, or lost its lease"))
     if job.is_shared and rules.retries:  # without retries, a job must never begin twice
         job = replace(job, excused=job.excused + 1)
-    elif job.tries - job.excused > rules.retries:
+    elif job.is_last_try(rules):
         return job.ended(store, "dead", rules.keep_dead_s)
     return replace(job, status="waiting", worker=0, due_ms=0)
 

@@ -14,9 +14,11 @@ from raftstate.models.base.change import Change
 from raftstate.models.base.merging import Merger
 from raftstate.models.base.outages import OUTAGES
 from raftstate.models.base.scan import read_keys
+from raftstate.models.codec.codec import encode_row
 from raftstate.models.queue import mailbox
 from raftstate.models.queue.inbox import warn_of_unread
 from raftstate.models.queue.job import AsyncJob
+from raftstate.models.queue.run.warning import log_warning, of_interrupted
 from raftstate.models.queue.stored import adding
 from raftstate.models.queue.stored.failures import unstorable_end
 from raftstate.models.queue.stored.record import ENDED, JobRecord, Rules
@@ -24,9 +26,11 @@ from raftstate.models.queue.stored.rounds import keep_round, next_round
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.queue.stored.wait_record import Again, Ending, Parked, Requeued, Tidied
+from raftstate.models.queue.timeline.events import TimelineRow, running_steps
 from raftstate.models.queue.worker import outcomes
 from raftstate.models.queue.worker.pools.pool import Pool
 from raftstate.protocol.clocks import without_deadlines
+from raftstate.protocol.operations import Put
 
 T = TypeVar("T")
 
@@ -49,7 +53,9 @@ class Recorder:
                 return outcomes.reset_retries(job)
         return job
 
-    async def record_ending(self, job: JobRecord, ending: Ending, data: bytes) -> JobRecord | None:
+    async def record_ending(
+        self, job: JobRecord, ending: Ending, data: bytes, warning: str
+    ) -> JobRecord | None:
         """Park a job, give it back, let it begin anew, or end it as cancelled; unless it was taken.
 
         Return the stored record if the job is parked now.
@@ -60,19 +66,17 @@ class Recorder:
             with nullcontext() if ending.not_before_ms else without_deadlines():  # or the try would count
                 await self._fail_if_unstorable(job, moving, data)
         elif isinstance(ending, Tidied):
-            cancelled = job.with_outcome("cancelled").ended(
-                self._rows.store, "cancelled", self._rules.keep_s, ending.warning
-            )
-            await self.record(job, cancelled, data)
+            cancelled = job.with_outcome("cancelled").ended(self._rows.store, "cancelled", self._rules.keep_s)
+            await self.record(job, cancelled.with_warning(warning), data)
         else:
-            return await self._fail_if_unstorable(job, self._suspend(job, ending), data)
+            return await self._fail_if_unstorable(job, self._suspend(job, ending, warning), data)
         return None
 
-    async def _suspend(self, job: JobRecord, ending: Parked | Again) -> JobRecord | None:
+    async def _suspend(self, job: JobRecord, ending: Parked | Again, warning: str) -> JobRecord | None:
         rows = self._rows
         restricted = await adding.restrict(rows, job, None)
         if isinstance(ending, Again):
-            ready, change = next_round(rows, restricted, ending.data)
+            ready, change = next_round(rows, restricted.with_warning(warning), ending.data)
             if self._rules.keep_rounds is not None:
                 ready = replace(ready, is_guarded=True)
                 change += await keep_round(rows, job.ended(self._rows.store, "done", 0))
@@ -84,6 +88,21 @@ class Recorder:
             return replace(parked, revision=revision)
         await rows.move(job, replace(parked.without_waits(), due_ms=0))  # a wait can end already
         return None
+
+    async def record_loss(self, job: JobRecord) -> JobRecord | None:
+        """Record that a job's worker has died. Return the new record; None: another worker came first."""
+        rows, change = self._rows, Change()
+        after, text = outcomes.after_loss(rows.store, self._rules, await self.as_counted(job)), ""
+        if after.status == "dead" and (steps := await running_steps(rows, job, None, job.revision)):
+            text = of_interrupted([step.name for step in steps.values()])
+            key = rows.keys_of(job).of_run("timeline", after.ended_ms, job.revision, 0)
+            entry = encode_row(TimelineRow.of_remark("warning", "", text))
+            after, change = after.with_warning(text), Change((), (Put(key, entry, owner=job.sealed_for),))
+        if not await rows.move(job, after, change):
+            return None
+        if text:
+            log_warning(rows.name_of(job.id), text)
+        return after
 
     async def record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
         """Replace the claimed record `job` by `after`, unless it was taken from this worker.

@@ -21,10 +21,9 @@ tasks go on, and the job ends with its function.
 With both scopes, a step that a lost worker may have begun finishes first. Its task then has work to undo, and
 must get the cancel. So the scope is *widened*: the cancel reaches all open calls and later waits, as with
 "job". Later steps still go on until the function or their `TaskGroup` ends. If some work may not have been
-undone, a warning says so.
+undone, `run.warning` says so.
 
 - `check` finds out whether a cancel was requested.
 - `landing` decides which call raises it, and when.
 - `handlers` knows which tasks have got it. `groups` keeps a `TaskGroup` from cutting their handlers short.
-- `warning` names the steps that may not have been undone.
 """

@@ -33,8 +33,6 @@ class CancelCheck:
     """Whether a call has raised `JobCancelledError`, in this run or an earlier one."""
     seen_s = math.inf
     """When a new call of this run first saw the request, by `time.monotonic`."""
-    warning = ""
-    """The steps that the cancel may not have undone; see `warning`."""
     first_call: str | None = None
     """The call that raised the cancel first, in an earlier run. None once this run has replayed that call."""
 
@@ -51,6 +49,8 @@ class CancelCheck:
         """The steps that have begun after the request, only so that the calls within them get the cancel."""
         self.doubts: list[str] = []
         """Reasons why a handler may not have undone its work in this run; see `warning`."""
+        self.cut_short: list[str] = []
+        """Further doubts, for the tasks that this run has left unfinished. They count if the job ends now."""
         self._above: list[bytes] = []
         """The rows that a cancel of an ancestor writes."""
         self._fresh_until_s = 0.0

@@ -16,7 +16,6 @@ import asyncio
 import time
 
 from raftstate.models.base.change import Change, unmoved
-from raftstate.models.base.filters import ms_of
 from raftstate.models.base.steps.running import FINISH_S
 from raftstate.models.base.store import Row
 from raftstate.models.codec import codec
@@ -26,6 +25,7 @@ from raftstate.models.queue.run.changes.unreplayed import finished_calls, read_h
 from raftstate.models.queue.run.claim import Suspended
 from raftstate.models.queue.run.journal.open_call import Call
 from raftstate.models.queue.run.raised import WORK, Raised
+from raftstate.models.queue.run.slow_steps import has_timed_out
 from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.run.tasks import LINGER_S
 from raftstate.models.queue.stored.wait_keys import StepRow
@@ -150,19 +150,13 @@ async def _passes_over(run: JobRun, call: Call) -> bool:
 async def _may_have_begun(run: JobRun, steps: list[Call]) -> bool:
     """Return whether an earlier run may have been interrupted in one of these steps. It must then finish."""
     job, names = run.claim.record, {each.name for each in steps}
-    is_lost = job.tries > 1 and bool(job.attempts) and job.attempts[-1].outcome == "lost"
-    if is_lost and not all(each.follows_new_outcome for each in steps):
+    # With the scope "job", all tasks had stopped before the cancel was stored.
+    had_stopped = run.claim.rules.cancel_scope == "job" and run.calls.cancels.is_told
+    if job.follows_lost_try and not had_stopped and not all(each.follows_new_outcome for each in steps):
         return True
     # A slow step has left a row, as when its worker's `grace` was over. One that has timed out is over.
-    failed = [
-        (ms_of(it.started_at), ms_of(it.ended_at))
-        for it in job.attempts
-        if it.outcome == "failed" and it.ended_at
-    ]
-    return any(
-        step.name in names and not any(start <= ms_of(step.since) <= end for start, end in failed)
-        for step in await running_steps(run.claim.rows, job, None)
-    )
+    running = await running_steps(run.claim.rows, job, None)
+    return any(step.name in names and not has_timed_out(job, step) for step in running.values())
 
 
 async def _widen_scope(run: JobRun) -> None:
@@ -188,7 +182,8 @@ async def raise_cancel(run: JobRun, call: Call) -> None:
     if cancels.is_told:
         await outcomes.fail_call(run, call, Raised(call, error), Change())
         raise error
-    puts = Put(cancels.key, codec.encode(call.name)), claim.entry(TimelineRow("cancel", call.name))
+    entry = TimelineRow("cancel", call.name, precedes_losses=not claim.record.has_lost_try)
+    puts = Put(cancels.key, codec.encode(call.name)), claim.entry(entry)
     if not await call.journal.store(call, Change((unmoved(cancels.key, None),), puts)):
         cancels.is_told = await claim.rows.store.get(cancels.key) is not None
         return

@@ -82,12 +82,12 @@ class StrictOrder:
         ]
         calls = self._history.calls.values() if left else ()
         steps = [it for it in calls if it.is_step and it.name in (asked if it.last("step") else self._begun)]
-        spans = [(step.began, end) for step in steps if (end := _optional_until(step)) is not None]
+        spans = [(step.began, end) for step in steps if (end := optional_until(step)) is not None]
         self._unasked = [call for call in left if not any(start <= call.began < end for start, end in spans)]
         return self._unasked
 
 
-def _optional_until(step: Call) -> Moment | None:
+def optional_until(step: Call) -> Moment | None:
     """Return the end of the period, from a step's start, whose calls a replay may skip; None: there is none.
 
     If the step did not succeed in its first run, those calls may belong to the handler of its error or its

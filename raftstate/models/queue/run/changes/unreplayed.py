@@ -1,7 +1,8 @@
 """Finds the *unreplayed* calls: those that an earlier run has finished, and this run has not made yet.
 
 A tidy cancel needs them, because the function can't undo a step whose code it has not reached. Calls that a
-deploy is known to have removed don't count.
+deploy is known to have removed don't count. They do count as *missed*, which is for the `warning` at a job's
+end: code that an error has skipped looks just like code that was removed.
 
 An example: the first run finished the steps "a", "b", "c" and "d", and crashed. A deploy removes "a". This
 run has replayed "b" so far. Then "c" and "d" are unreplayed. "a" is not: this run has got past it without
@@ -19,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator
 from itertools import groupby
 
+from raftstate.models.queue.run.changes.strict import optional_until
 from raftstate.models.queue.run.journal.order import name_in, short_name
 from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.timeline.history import Call, History
@@ -61,6 +63,46 @@ async def unreplayed_calls(run: JobRun) -> list[str]:
             still_to_come = _names_after_last_replayed(of_run, begun_in_this_run)
             names += (name for name in still_to_come if name not in listed)
     return [name for name in dict.fromkeys(names) if name not in begun_in_this_run]
+
+
+def missed_steps(run: JobRun, history: History) -> list[str]:
+    """Return the finished steps and children that this run has not made, although unchanged code would."""
+    calls, record = run.calls, run.calls.journal.record
+    begun = {short_name(name) for name in calls.order.began}
+    listed = {name_in(key) for key in record.listed}
+    optional = {name_in(key) for key in record.optional_calls()}
+    has_thread_pool = any(not it.lineage and it.caller is not run.thread for it in calls.journal.errors.calls)
+    # The handler of an error that a try has forgotten may have made the calls within these periods.
+    attempted = (call for call in history.calls.values() if call.is_step and call.name in calls.order.began)
+    periods = [(step.began, end) for step in attempted if (end := optional_until(step)) is not None]
+
+    def is_missed(call: Call) -> bool:
+        name = short_name(call.map_name or call.name)
+        if name in begun or call.name in calls.order.began or name in optional:
+            return False
+        if name in listed:
+            return True
+        # Without a stored order, only the history can tell. A pool's threads never have an order.
+        may_be_inner_or_pooled = has_thread_pool or call not in own
+        return not (may_be_inner_or_pooled or any(start <= call.began < end for start, end in periods))
+
+    own = set(_outside_replayed_steps(history, begun))
+    return [call.name for call in finished_calls(history) if call.outer is None and is_missed(call)]
+
+
+def missed_inner_steps(run: JobRun, history: History) -> list[str]:
+    """Return the finished steps that this run has not made, within steps in which a call has raised.
+
+    After a failed attempt, a step may make other calls. So only those since its last one count.
+    """
+    scopes, missed = {journal.scope for journal, _ in run.calls.errors.raised}, []
+    this_run = history.runs_of({run.claim.token})
+    for call in finished_calls(history):
+        if call.outer is not None and call.outer in scopes and call.name not in run.calls.order.began:
+            attempts = (it.moment for step in history.outer_steps(call) for it in step.written)
+            if not any(call.began < moment and moment.run not in this_run for moment in attempts):
+                missed.append(call.name)
+    return missed
 
 
 def _names_after_last_replayed(steps: Iterable[Call], begun_in_this_run: Container[str]) -> list[str]:

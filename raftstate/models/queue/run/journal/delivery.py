@@ -119,7 +119,7 @@ class Journal:
         if is_busy or caller is not self._main or not self.record.pass_own(f"{count} {short_name(name)}"):
             return False
         self._outcomes[name] = count + 1
-        if self.errors.raised:
+        if self.errors.raised or sys.exception() is not None:
             call = Made(name, kind, caller)
             self.errors.note_call(call)
             self.errors.note_end(call)

@@ -46,6 +46,7 @@ from raftstate.models.queue.worker.pools.processes import (
     Order,
     Request,
     Setup,
+    Warned,
     encode_message,
 )
 from raftstate.protocol.clocks import Clocks, sets_no_deadline
@@ -256,6 +257,8 @@ def _run_order(order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runn
     last: TryEnd | Last = outcome
     if is_async or run.has_calls or run.claim.has_wrong_clock:
         last = (runner.run if is_async else _run_on_job_loop)(_finish(job, outcome))
+    if run.warning:
+        parent.send(Warned(run.warning))
     with parent.lock:
         parent.job = None
     flush()

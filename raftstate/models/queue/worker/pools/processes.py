@@ -92,6 +92,12 @@ class Answer(NamedTuple):
     value: object
 
 
+class Warned(NamedTuple):
+    """A run's warning, sent before its outcome."""
+
+    text: str
+
+
 class Early(NamedTuple):
     """A function's outcome, sent while its steps still run. It is used if the job times out first."""
 
@@ -189,6 +195,9 @@ class _Child:
                     continue
                 if isinstance(message, Early) and self.job is not None:
                     self.job._run.early_outcome = message.outcome
+                    continue
+                if isinstance(message, Warned) and self.job is not None:
+                    self.job._run.warning = message.text
                     continue
                 if isinstance(message, Last):
                     self.is_gone, message = True, message.outcome

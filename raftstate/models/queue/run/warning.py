@@ -1,0 +1,166 @@
+"""Tells a person which steps "may not have been undone": in the log, in the timeline and on Home.
+
+A handler can undo only the steps that its own run has come to. So the last run of a job or a round names the
+steps that it has not replayed:
+
+    the step                                         it is named
+    has finished                                     if the function has got an error or a cancel
+    was recorded as running                          always
+    may have begun in a lost try, without a record   see `_unrecorded_steps`
+
+Any run may also have *doubts*: events that may have kept a handler from its work, such as a cancel that
+strikes a refund. They are stored, because a replay may not meet them again. They concern all finished steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raftstate.errors import DataLossError
+from raftstate.models.base.filters import ms_of
+from raftstate.models.codec import codec
+from raftstate.models.queue.run.cancel.check import DOUBTS_MAX
+from raftstate.models.queue.run.changes.unreplayed import finished_calls, missed_inner_steps, missed_steps
+from raftstate.models.queue.run.escaping import is_cancel
+from raftstate.models.queue.run.raised import WORK
+from raftstate.models.queue.run.slow_steps import has_timed_out
+from raftstate.models.queue.run.state import JobRun
+from raftstate.models.queue.stored.rows import log
+from raftstate.models.queue.stored.wait_keys import StepRow
+from raftstate.models.queue.stored.wait_record import StoredWarning
+from raftstate.models.queue.timeline.events import RunningStep, TimelineRow
+from raftstate.models.queue.timeline.history import History, format_names
+from raftstate.protocol.operations import Put
+
+_NAMES_MAX = 60
+_UNNAMED = "a step of its lost try"
+
+_Finding = tuple[list[str] | None, str]
+"""Some steps, and the reason. None stands for a step whose name nobody knows."""
+
+
+async def warn(run: JobRun, is_last_run: bool) -> str:
+    """Return the warning of a run that is closed; empty: none. Log and store it if it is new."""
+    claim, calls = run.claim, run.calls
+    running = list(calls.slow.interrupted.values()) if is_last_run else []
+    has_inner_error = any(journal.scope is not None for journal, _ in calls.errors.raised)
+    may_miss = calls.has_earlier_rows and (_has_got_error(run) if is_last_run else has_inner_error)
+    has_doubts = calls.last_warning.doubts or calls.cancels.doubts or calls.cancels.is_told
+    if not (running or may_miss or has_doubts or (is_last_run and claim.record.has_lost_try)):
+        return ""  # most jobs end here, without a request
+    try:
+        history = await History.read(claim.lasting_rows, claim.record, 0, None)
+    except DataLossError as error:
+        log.error("%s can't check whether it has replayed all steps: %s", claim.what, error)
+        return calls.last_warning.text
+
+    own_doubts = *calls.cancels.doubts, *_doubts_within_steps(run, history)
+    doubts = list(dict.fromkeys([*calls.last_warning.doubts, *own_doubts]))[:DOUBTS_MAX]
+    findings = [*_doubted_steps(run, history, doubts)]
+    if is_last_run:
+        findings[:0] = *_recorded_steps(run, history, running), *_unrecorded_steps(run, history)
+    text = _format([(names, reason) for names, reason in findings if names != []])
+    if text and text != calls.last_warning.text:
+        log_warning(claim.what, text, is_cancelled=calls.cancels.is_told)
+        first = next((call.name for call in history.in_order() if call.last("cancel")), "")
+        row = Put(claim.keys.of_run(StepRow.WARNING), codec.encode_row(StoredWarning(doubts, text)))
+        await claim.write_lasting(row, claim.entry(TimelineRow.of_remark("warning", first, text)))
+    return text
+
+
+def of_interrupted(names: list[str]) -> str:
+    """Return the warning for steps that were running when a job's last try was lost."""
+    return _format([_interrupted(names)])
+
+
+def log_warning(what: str, text: str, *, is_cancelled: bool = False) -> None:
+    """Log the warning of a job."""
+    joint = " was cancelled, and" if is_cancelled else ":"
+    log.warning("%s%s %s. Check these steps, and undo them by hand", what, joint, text)
+
+
+def unfinished_handlers(run: JobRun) -> list[str]:
+    """Return a doubt for each task that has done work, and has not handled the job's cancel to its end."""
+    last_work = {call.caller: call.name for call in run.calls.journal.errors.calls if call.kind in WORK}
+    tasks = run.calls.handlers.unfinished(last_work.keys() - {run.task})
+    return [f"the task of {last_work[task]!r:.80} has not handled the cancel to its end" for task in tasks]
+
+
+def _format(findings: list[_Finding]) -> str:
+    if not findings:
+        return ""
+    names = list(dict.fromkeys(name for names, _ in findings for name in names or ()))
+    has_unnamed = any(names is None for names, _ in findings)
+    steps = " and ".join(filter(None, (format_names(names, _NAMES_MAX), _UNNAMED * has_unnamed)))
+    return f"{steps} may not have been undone: {'; '.join(reason for _, reason in findings)}"
+
+
+def _has_got_error(run: JobRun) -> bool:
+    calls = run.calls
+    is_handling = any(call.handling is not None for call in calls.journal.errors.calls)
+    return bool(calls.errors.raised) or calls.cancels.is_told or is_handling
+
+
+def _interrupted(names: list[str]) -> _Finding:
+    return names, f"a worker was interrupted in {format_names(names)}, and no run has come there again"
+
+
+def _recorded_steps(run: JobRun, history: History, running: list[RunningStep]) -> Iterator[_Finding]:
+    if _has_got_error(run):
+        missed = missed_steps(run, history)
+        yield missed, f"the function has not come to the finished {format_names(missed)}"
+    if run.error is not None or run.calls.cancels.is_told:  # then unchanged code may end before such a step
+        running = [step for step in running if not has_timed_out(run.claim.record, step)]
+    yield _interrupted(list({step.name: None for step in running if not _is_replayed(run, history, step)}))
+
+
+def _is_replayed(run: JobRun, history: History, step: RunningStep) -> bool:
+    """Return whether a run has come to an interrupted step again. A child of its name has another key."""
+    call = history.get(step.name)
+    if call is None:
+        return step.name in run.calls.order.began
+    has_ended_since = call.last("step") or any(each.time_ms >= ms_of(step.since) for each in call.written)
+    return call.is_step and bool(has_ended_since or step.name in run.calls.order.began)
+
+
+def _unrecorded_steps(run: JobRun, history: History) -> Iterator[_Finding]:
+    """Yield the steps that a lost try may have begun. A step's first half second leaves no record.
+
+    Unchanged code begins that step first in the next try. But a deploy may have put another call there.
+    """
+    if not run.claim.record.has_lost_try:
+        return
+    raised = [each for _, each in run.calls.errors.raised]
+    cancelled = (each.call.name for each in raised if is_cancel(each.error) and each.call.kind in WORK)
+    finished = {call.map_name or call.name for call in finished_calls(history)}
+    struck = [name for name in dict.fromkeys(cancelled) if name not in finished]
+    if not any(each.entry.precedes_losses for call in history.calls.values() for each in call.written):
+        yield struck, f"a lost try may have begun {format_names(struck)} before the cancel"
+
+    first = [call for call in history.in_order() if any(each.entry.follows_loss for each in call.written)]
+    names = {call.name for call in first} | run.calls.order.after_loss
+    failed = [each.call.name for each in raised if each.call.name in names]
+    failed += (call.name for call in first if call.last("attempt") and not call.last("step"))
+    if failed:
+        yield None, f"{failed[0]!r:.80} has raised first after that try, and a deploy may have added it"
+    children = [call.name for call in first if call.last("child") and call.is_join]
+    yield children, f"a lost try may have begun {format_names(children)}, if that was a step before a deploy"
+
+
+def _doubts_within_steps(run: JobRun, history: History) -> Iterator[str]:
+    """A later run skips the inner steps, so each run looks for those that it has missed."""
+    calls = run.calls
+    for call in finished_calls(history):
+        struck = [each.name for each in history.outer_steps(call) if each.name in calls.cancels.raised_in]
+        if struck and call.name not in calls.order.began:
+            yield f"the cancel has struck {struck[0]!r:.80}, which has finished inner steps"
+    if missed := missed_inner_steps(run, history):
+        yield f"after an error, a step has not come to its finished {format_names(missed)}"
+
+
+def _doubted_steps(run: JobRun, history: History, doubts: list[str]) -> Iterator[_Finding]:
+    if doubts:
+        undoing = {call.name for call in run.calls.journal.errors.calls if call.handling is not None}
+        names = [call.name for call in finished_calls(history) if (call.map_name or call.name) not in undoing]
+        lacks_option = run.calls.cancels.is_told and run.claim.rules.cancel_scope != "job"
+        yield names, "; ".join(doubts) + '. Define the job with cancel_scope="job"' * lacks_option
