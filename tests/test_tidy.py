@@ -167,6 +167,16 @@ def test_only_one_module_spells_the_rows_of_a_job() -> None:
     assert users == ["models.queue.stored.wait_keys"]
 
 
+def test_only_one_module_of_the_jobs_reads_frames_and_the_insides_of_asyncio() -> None:
+    insides = re.compile(
+        r"\b(get_refer\w+|_getframe|currentframe|get_stack|get_coro|walk_(tb|stack)|(cr|gi|ag|tb)_(frame|await)"
+        r"|f_(back|code|globals|locals)|_fut_waiter|_must_cancel|_exiting|_callbacks)\b|asyncio(\.\w+)*\._[a-zA-Z]"
+    )
+    of_jobs = [path for path in modules() if name_of(path).startswith(("models.queue", "models.base.steps"))]
+    users = [name_of(path) for path in of_jobs if insides.search(path.read_text())]
+    assert users == ["models.queue.run.introspection"]
+
+
 def test_no_folder_has_too_many_modules() -> None:
     counts = Counter(path.parent for path in modules())
     assert counts[PACKAGE] <= MODULES_AT_THE_TOP_MAX

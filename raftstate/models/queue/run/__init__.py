@@ -12,5 +12,6 @@ stored result. That is a *replay*.
 - `errors` stores errors, `raised` decides which ones a failed try forgets, and `failing` ends that try.
 - `changes` has what a run does after a deploy, and `cancel` what it does after a cancel.
 - `warning` names the steps that may not have been undone.
+- `tasks` tracks the function's tasks. Only `introspection` looks inside them.
 - `state` has the run and defines its terms. `claim` has its reads and writes, and `ending` its end.
 """

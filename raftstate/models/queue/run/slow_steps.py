@@ -23,7 +23,7 @@ from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.records import now_ms
 from raftstate.models.codec import codec
 from raftstate.models.queue.run.claim import JobClaim, Suspended
-from raftstate.models.queue.stored.record import JobRecord
+from raftstate.models.queue.stored.record import JobRecord, is_lost
 from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX, StepRow
 from raftstate.models.queue.stored.wait_record import RUNNING_MAX, RunningRecord
 from raftstate.models.queue.timeline.events import RunningStep, running_steps
@@ -134,5 +134,5 @@ class SlowSteps:
 
 def has_timed_out(job: JobRecord, step: RunningStep) -> bool:
     """Return whether a failed try has left a step's row, and not a worker that was lost or stopped."""
-    failed = (each for each in job.attempts if each.outcome == "failed")
+    failed = (each for each in job.attempts if each.outcome == "failed" and not is_lost(each))
     return any(it.ended_at is not None and it.started_at <= step.since <= it.ended_at for it in failed)

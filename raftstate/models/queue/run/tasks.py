@@ -1,21 +1,20 @@
 """Tracks the tasks and threads in which a job's function makes calls: steps, waits and starts of children.
 
 A job may only *park* (give up its worker during a wait) when none of them can make progress. To find that
-out, this module inspects what each task awaits. That decides how soon a job frees its worker, and how the
-tasks that it leaves behind end. A replay of unchanged code does not depend on it. After a deploy it tells a
-race from a `gather`, and after a tidy cancel it tells which tasks have got that from others.
+out, this module asks `introspection` what each task awaits. That decides how soon a job frees its worker, and
+how the tasks that it leaves behind end. A replay of unchanged code does not depend on it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Container, Generator, Iterable, Iterator
-from types import FrameType
+from collections.abc import Generator
 from typing import Any
 
 from raftstate.models.base.steps.blocks import block
 from raftstate.models.queue.run.escaping import unwrap_error
+from raftstate.models.queue.run.introspection import Task, awaits_lock, is_task, parts_of, tasks_in_groups
 
 LINGER_S = 0.02
 """Tasks or threads that share a job count as idle when none of them has made a call for this long."""
@@ -29,8 +28,6 @@ _STILL_S = 1.0
 """The limit of `until_still`. A task that reports its progress in a loop is never still."""
 _CANCEL_S = 1.0
 """How long the end of a try waits for the tasks that it has cancelled."""
-
-Task = asyncio.Task[Any]
 
 
 class JobTasks:
@@ -116,9 +113,9 @@ class JobTasks:
         """Return how long a task or future gets to make progress; 0: it is done, or blocked only by waits."""
         if awaited.done() or awaited in self._idle:
             return 0
-        if isinstance(awaited, asyncio.Task) and _awaits_lock(awaited):
+        if is_task(awaited) and awaits_lock(awaited):
             return LOCK_S
-        if (parts := _parts_of(awaited)) is not None:
+        if (parts := parts_of(awaited)) is not None:
             return max(map(self._grace_s, parts), default=0)
         return HANDLER_S
 
@@ -145,94 +142,3 @@ class JobTasks:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks, timeout=_CANCEL_S)
-
-
-def tasks_in_groups() -> set[asyncio.Future[Any]]:
-    """Return the tasks that groups wait for. If one is cancelled, its group goes on as if it were done."""
-    found: set[asyncio.Future[Any]] = set()
-    pending: list[asyncio.Future[Any]] = [
-        task
-        for task in asyncio.all_tasks()
-        if any(frame.f_globals.get("__name__") == "asyncio.taskgroups" for frame in frames_of(task))
-    ]
-    while pending:
-        parts = set(_parts_of(pending.pop()) or ()) - found
-        found |= parts
-        pending += parts
-    return found
-
-
-def awaited_tasks(task: Task) -> list[Task] | None:
-    """Return the tasks that a task awaits directly. None: it awaits a queue, a lock or an event."""
-    if _awaits_lock(task):
-        return None
-    found, pending = list[Task](), list(_parts_of(task) or ())
-    while pending:
-        if isinstance(part := pending.pop(), asyncio.Task):
-            found.append(part)
-        else:
-            pending += _parts_of(part) or ()
-    return found
-
-
-def hides_tasks(task: Task) -> bool:
-    """Return whether a task awaits tasks that `awaited_tasks` can't list: in `as_completed`, or in anyio."""
-    places = [(frame.f_globals.get("__name__", ""), frame.f_code.co_name) for frame in frames_of(task)]
-    is_in_group = any(module.startswith("anyio.") and name == "__aexit__" for module, name in places)
-    return is_in_group or ("asyncio.tasks", "_wait_for_one") in places
-
-
-def awaits_race(main: object, in_calls: Container[object]) -> bool:
-    """Return whether a function may go on when the first of several tasks ends. In doubt, it may."""
-
-    def races(task: Task) -> bool:
-        if task.done() or task in in_calls:
-            return False
-        awaited = awaited_tasks(task)
-        is_unknown = task is main and not awaited
-        return is_unknown or any(map(_is_race, frames_of(task))) or any(map(races, awaited or ()))
-
-    return isinstance(main, asyncio.Task) and races(main)
-
-
-def _is_race(frame: FrameType) -> bool:
-    """Return whether a frame is that of `as_completed`, or of an `asyncio.wait` for less than all."""
-    if frame.f_globals.get("__name__") != "asyncio.tasks":
-        return False
-    until = frame.f_locals.get("return_when", asyncio.ALL_COMPLETED)
-    return frame.f_code.co_name == "_wait_for_one" or until != asyncio.ALL_COMPLETED
-
-
-def _parts_of(awaited: asyncio.Future[Any]) -> Iterable[asyncio.Future[Any]] | None:
-    """Return the futures that a task or a `gather` awaits; None: it awaits something else, such as a socket.
-
-    asyncio has an API for this only since Python 3.14, so this reads private attributes. If they are removed,
-    jobs still park, but `HANDLER_S` later.
-    """
-    if not isinstance(awaited, asyncio.Task):
-        return getattr(awaited, "_children", None)
-    for frame in frames_of(awaited):
-        module = frame.f_globals.get("__name__")
-        if module == "asyncio.taskgroups":
-            return getattr(frame.f_locals.get("self"), "_tasks", None)
-        if module == "asyncio.tasks" and frame.f_code.co_name == "_wait":
-            return frame.f_locals.get("fs")
-        if module == "asyncio.tasks" and asyncio.isfuture(limited := frame.f_locals.get("fut")):
-            return [limited]  # `wait_for`
-    inner = getattr(awaited, "_fut_waiter", None)
-    return None if inner is None else [inner]
-
-
-def _awaits_lock(task: Task) -> bool:
-    """Return whether a task waits for a lock, an event or a queue. anyio does so for sockets, too."""
-    modules = [frame.f_globals.get("__name__", "") for frame in frames_of(task)]
-    is_anyio = any(each.startswith("anyio.") for each in modules)
-    return not is_anyio and bool({"asyncio.locks", "asyncio.queues"} & set(modules[-1:]))
-
-
-def frames_of(task: Task) -> Iterator[FrameType]:
-    """Yield the frames of a task that waits, the outermost first."""
-    coroutine: object = task.get_coro()
-    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
-        yield frame
-        coroutine = getattr(coroutine, "cr_await", None)

@@ -36,6 +36,8 @@ WHOLE_QUEUE = b""
 """Takes the place of a key's hash in the rows that count for the whole queue."""
 _ATTEMPTS_KEPT, _ATTEMPT_ERROR_MAX = 20, 300
 """Limits on the history of tries. It is part of the record, which is rewritten at each change of state."""
+PROCESS_EXITED, PROCESS_KILLED = "its process exited", "its process was killed"
+"""How the error of a try begins if its child process has died, in all releases."""
 ROUND_WARNING_MS = 7 * 86_400_000
 """How long a job that loops keeps the warning of an earlier round."""
 _WARNING_MAX = 4_000
@@ -96,6 +98,11 @@ class Attempt(msgspec.Struct, frozen=True):
     ended_at: datetime | None
     outcome: Outcome
     error: str | None
+
+
+def is_lost(attempt: Attempt) -> bool:
+    """Return whether a try has ended with the death of its worker, or of that worker's child process."""
+    return attempt.outcome == "lost" or (attempt.error or "").startswith((PROCESS_EXITED, PROCESS_KILLED))
 
 
 class JobRecord(Record, frozen=True, omit_defaults=True):
@@ -185,13 +192,13 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
 
     @property
     def has_lost_try(self) -> bool:
-        """Whether a worker has died while it ran this round."""
-        return any(each.outcome == "lost" for each in self.attempts)
+        """Whether a try of this round was lost."""
+        return any(map(is_lost, self.attempts))
 
     @property
     def follows_lost_try(self) -> bool:
         """Whether it runs, and the try before was lost."""
-        return self.tries > 1 and bool(self.attempts) and self.attempts[-1].outcome == "lost"
+        return self.tries > 1 and any(map(is_lost, self.attempts[-1:]))
 
     @property
     def added_ms(self) -> int:

@@ -6,13 +6,13 @@ would approve everything, and `job.sleep(...)` would not wait.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Self
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.queue.definition import Topic
 from raftstate.models.queue.run.escaping import Escaping
+from raftstate.models.queue.run.introspection import is_called_for_task_repr
 from raftstate.models.queue.typed.at_once import NOT_REPLAYED
 
 
@@ -140,7 +140,7 @@ class Call(Coroutine[Any, Any, Any]):
         return f"<{_describe(self._what)}, which needs `await`>"
 
     def __bool__(self) -> bool:
-        if sys._getframe(1).f_globals.get("__name__") == "asyncio.base_tasks":
+        if is_called_for_task_repr():
             return True  # newer versions of Python ask this for the `repr` of a task
         raise _missing_await(self._what)
 

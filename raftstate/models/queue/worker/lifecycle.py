@@ -18,6 +18,7 @@ from raftstate.errors import (
 )
 from raftstate.models.base.outages import AGAIN_S, OUTAGES
 from raftstate.models.base.sigterm import Sigterm, listeners
+from raftstate.models.queue.run import introspection
 from raftstate.models.queue.stored.record import Rules
 from raftstate.models.queue.stored.rows import JobRows, are_empty, log
 from raftstate.models.queue.worker.places import Places
@@ -135,6 +136,8 @@ class AsyncWorker:
         self._sigterm.begin(asyncio.current_task())
         listeners.add(self.stop)
         try:
+            if failure := await introspection.self_test():
+                log.error("queue %r: this worker runs no job with several tasks: %s", self._name, failure)
             # No retries: a wrong URL or a missing right should show at once.
             await self._prepare()
             await self._pool.start()

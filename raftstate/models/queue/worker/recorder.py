@@ -10,7 +10,8 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from raftstate.errors import ClockOffsetError, DataLossError, InvalidArgumentError
-from raftstate.models.base.change import Change
+from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.filters import ms_of
 from raftstate.models.base.merging import Merger
 from raftstate.models.base.outages import OUTAGES
 from raftstate.models.base.scan import read_keys
@@ -21,7 +22,7 @@ from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.run.warning import log_warning, of_interrupted
 from raftstate.models.queue.stored import adding
 from raftstate.models.queue.stored.failures import unstorable_end
-from raftstate.models.queue.stored.record import ENDED, JobRecord, Rules
+from raftstate.models.queue.stored.record import ENDED, JobRecord, Rules, is_lost
 from raftstate.models.queue.stored.rounds import keep_round, next_round
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_keys import StepRow
@@ -89,20 +90,21 @@ class Recorder:
         await rows.move(job, replace(parked.without_waits(), due_ms=0))  # a wait can end already
         return None
 
-    async def record_loss(self, job: JobRecord) -> JobRecord | None:
-        """Record that a job's worker has died. Return the new record; None: another worker came first."""
-        rows, change = self._rows, Change()
-        after, text = outcomes.after_loss(rows.store, self._rules, await self.as_counted(job)), ""
-        if after.status == "dead" and (steps := await running_steps(rows, job, None, job.revision)):
-            text = of_interrupted([step.name for step in steps.values()])
-            key = rows.keys_of(job).of_run("timeline", after.ended_ms, job.revision, 0)
-            entry = encode_row(TimelineRow.of_remark("warning", "", text))
-            after, change = after.with_warning(text), Change((), (Put(key, entry, owner=job.sealed_for),))
-        if not await rows.move(job, after, change):
-            return None
-        if text:
-            log_warning(rows.name_of(job.id), text)
-        return after
+    async def warn_of_loss(self, job: JobRecord, after: JobRecord) -> JobRecord:
+        """If a job is dead because its try was lost, warn of the steps that were running. Return `after`."""
+        rows = self._rows
+        if after.status != "dead" or not is_lost(after.attempts[-1]):
+            return after
+        if not (steps := (await running_steps(rows, job, None, job.revision)).values()):
+            return after
+        text = of_interrupted([step.name for step in steps])
+        # All workers that race for this job get the same key, so one of them logs.
+        key = rows.keys_of(job).of_run("timeline", max(ms_of(step.since) for step in steps), job.revision, 0)
+        put = Put(key, encode_row(TimelineRow.of_remark("warning", "", text)), owner=job.sealed_for)
+        with without_deadlines():
+            if await rows.commit(Change((rows.unmoved(job), unmoved(key, None)), (put,))):
+                log_warning(rows.name_of(job.id), text)
+        return after.with_warning(text)
 
     async def record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
         """Replace the claimed record `job` by `after`, unless it was taken from this worker.

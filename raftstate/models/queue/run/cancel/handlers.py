@@ -18,9 +18,10 @@ from collections.abc import Container, Iterable, Iterator
 from weakref import WeakSet
 
 from raftstate.models.queue.run.escaping import is_cancel
+from raftstate.models.queue.run.introspection import Task, awaited_tasks, hides_tasks
 from raftstate.models.queue.run.journal.delivery import Journal
-from raftstate.models.queue.run.raised import WORK, Caller, Made, Task
-from raftstate.models.queue.run.tasks import HANDLER_S, LOCK_S, JobTasks, awaited_tasks, hides_tasks
+from raftstate.models.queue.run.raised import WORK, Caller, Made
+from raftstate.models.queue.run.tasks import HANDLER_S, LOCK_S, JobTasks
 
 
 class Handlers:

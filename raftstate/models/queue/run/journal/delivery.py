@@ -21,6 +21,7 @@ from raftstate.models.base.steps.running import FINISH_S
 from raftstate.models.queue.run import journal
 from raftstate.models.queue.run.cancel.check import CancelCheck
 from raftstate.models.queue.run.claim import JobClaim
+from raftstate.models.queue.run.introspection import awaits_race
 from raftstate.models.queue.run.journal import decisions
 from raftstate.models.queue.run.journal.open_call import Call
 from raftstate.models.queue.run.journal.order import OTHER, OWN, Entry, name_in, short_name
@@ -28,7 +29,7 @@ from raftstate.models.queue.run.journal.pacer import TURNS, Pacer
 from raftstate.models.queue.run.journal.record import Record
 from raftstate.models.queue.run.journal.writer import Writer
 from raftstate.models.queue.run.raised import Caller, Kind, Made, RaisedErrors
-from raftstate.models.queue.run.tasks import LINGER_S, awaits_race
+from raftstate.models.queue.run.tasks import LINGER_S
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.timeline.events import TimelineRow
 

@@ -32,7 +32,7 @@ from raftstate.models.base.failures import Failure, failure_of
 from raftstate.models.base.middleware import MiddlewareStore
 from raftstate.models.base.store import Timeout
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.run import ending
+from raftstate.models.queue.run import ending, introspection
 from raftstate.models.queue.stored.failures import encode_error, encode_result
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.sync import Job
@@ -277,6 +277,8 @@ async def _finish(job: AsyncJob, result: bytes | Failure) -> TryEnd | Last:
 
 
 async def _as_task_of(job: AsyncJob, function: Coroutine[Any, Any, T]) -> T:
+    if introspection.failure is None:
+        await introspection.self_test()
     job._run.begin_task()
     with check_awaits(job):
         return await function

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import signal
-import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, NamedTuple
@@ -21,6 +19,7 @@ from raftstate.models.queue.definition import Definition
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.run import ending
 from raftstate.models.queue.run.calls import WorkerCalls
+from raftstate.models.queue.run.introspection import is_from_signal
 from raftstate.models.queue.run.kept_rows import KeptRows
 from raftstate.models.queue.stored.failures import encode_error, encode_result
 from raftstate.models.queue.stored.rows import log
@@ -234,7 +233,7 @@ class TaskPool(Pool):
             # `cancelling` alone says nothing: before Python 3.13, a task group that fails leaves it set.
             task = asyncio.current_task()
             is_cancelled = isinstance(error, asyncio.CancelledError) and task and task.cancelling()
-            if is_cancelled or (isinstance(error, SystemExit) and _is_from_signal(error)):
+            if is_cancelled or (isinstance(error, SystemExit) and is_from_signal(error)):
                 raise
             return encode_error(ending.left_with(job._run, error))
 
@@ -242,10 +241,3 @@ class TaskPool(Pool):
 async def _await_if_needed(result: object) -> object:
     # A plain function has done its work by now, so refusing its result would only repeat that work.
     return await result if inspect.isawaitable(result) else result
-
-
-def _is_from_signal(error: SystemExit) -> bool:
-    """Return whether a signal's handler has raised this. It runs within whatever code was interrupted."""
-    handlers = [signal.getsignal(number) for number in signal.valid_signals()]
-    codes = {getattr(getattr(each, "func", each), "__code__", None) for each in handlers}
-    return any(frame.f_code in codes for frame, _ in traceback.walk_tb(error.__traceback__))

@@ -30,7 +30,7 @@ from raftstate.models.base.failures import Failure
 from raftstate.models.base.middleware import send
 from raftstate.models.base.store import Store, clocks_of
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.stored.record import JobRecord, Rules
+from raftstate.models.queue.stored.record import PROCESS_EXITED, PROCESS_KILLED, JobRecord, Rules
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.worker.pools.pool import STOP_S, Calls, OnLateResult, Pool, TryEnd, cannot_start
 from raftstate.protocol.clocks import Clocks, sets_no_deadline
@@ -259,10 +259,10 @@ class _Child:
 
 def _exit_failure(code: int) -> Failure:
     if code >= 0:
-        return Failure(f"its process exited with code {code}")
+        return Failure(f"{PROCESS_EXITED} with code {code}")
     name = next((each.name for each in signal.Signals if each == -code), f"signal {-code}")
     hint = ", perhaps for lack of memory" if name == "SIGKILL" else ""
-    return Failure(f"its process was killed by {name}{hint}")
+    return Failure(f"{PROCESS_KILLED} by {name}{hint}")
 
 
 class ProcessPool(Pool):

@@ -1,0 +1,185 @@
+"""However a job ends, it names the steps that it has not replayed. `tests/system/ledger` has more cases."""
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+
+import pytest
+
+import raftstate
+from raftstate import AsyncJobContext
+from raftstate.models.queue.run import slow_steps
+from raftstate.models.queue.stored import rounds
+from tests.models.queue.typed.cancelling import ended
+from tests.models.queue.typed.running import A, B
+from tests.support.waiting import until, until_async
+
+TOLD = "'charge' may not have been undone"
+
+
+@pytest.fixture(autouse=True)
+def _quick_rows(monkeypatch):
+    monkeypatch.setattr(slow_steps, "SLOW_S", 0.01)
+
+
+async def on_home(store, job):
+    rows = job._rows
+    return [each.warning for each in await rows.of((await store.range(*rows.warned)).kvs)]
+
+
+async def until_shown(job, name):
+    async def is_shown():
+        return any(step.name == name for event in await job.timeline() for step in event.running)
+
+    await until_async(is_shown)
+
+
+async def hang():
+    await asyncio.Event().wait()
+
+
+async def assert_told(store, job, definition, caplog, is_told=True):
+    job, warnings = await ended(store, job, definition)
+    assert [each.startswith(TOLD) for each in warnings] == [True] * is_told
+    assert await on_home(store, job) == warnings
+    assert caplog.text.count("may not have been undone") == is_told
+
+
+@pytest.mark.parametrize("new_name", ["charge", "charge card"])
+async def test_a_step_that_a_stop_has_cut_is_named_unless_it_runs_again(store, caplog, new_name):
+    is_new = False
+
+    @raftstate.job(strict=True)
+    async def order(job: AsyncJobContext) -> None:
+        await (job.step(new_name, until_shown, added, new_name) if is_new else job.step("charge", hang))
+        await job.receive(A)
+
+    added = await store.queue(order).add()
+    async with store.worker(order, grace=0):
+        await until_shown(added, "charge")
+    is_new = True
+    await store.work(order, until_empty=True)
+    await added.send(A, 1)
+
+    await assert_told(store, added, order, caplog, is_told=new_name != "charge")
+
+
+async def test_an_inner_step_that_the_function_has_cut_gets_no_warning(store, caplog, monkeypatch):
+    @raftstate.job
+    async def order(job: AsyncJobContext) -> None:
+        async def ask() -> None:
+            slow = asyncio.create_task(job.step("slow offer", hang))
+            await until_shown(added, "slow offer")
+            monkeypatch.setattr(slow_steps.SlowSteps, "_write", lambda *_: hang())  # no tick deletes its row
+            slow.cancel()
+            await asyncio.wait([slow])
+
+        await job.step("ask", ask)
+        await job.receive(A)
+
+    added = await store.queue(order).add()
+    await store.work(order, until_empty=True)
+    await added.send(A, 1)
+
+    await assert_told(store, added, order, caplog, is_told=False)
+
+
+async def test_an_added_step_within_a_step_that_a_stop_has_cut(store, caplog):
+    is_new = False
+
+    @raftstate.job
+    async def order(job: AsyncJobContext) -> None:
+        async def pay() -> None:
+            with suppress(ValueError):
+                if is_new:
+                    await job.step("check", int, "sold out")
+                await job.step("charge", int)
+                worker.stop()
+                await hang()
+
+        await job.step("pay", pay)
+        await job.receive(A)
+
+    added, worker = await store.queue(order).add(), store.worker(order, grace=0)
+    async with worker:
+        await worker.wait()
+    is_new = True
+    await store.work(order, until_empty=True)
+    await added.send(A, 1)
+
+    added, warnings = await ended(store, added, order)
+    assert "a step has not come to its finished 'charge'" in warnings[-1]
+    assert await on_home(store, added) == warnings[-1:]
+
+
+async def test_a_loop_keeps_the_warning_of_a_round_for_a_while(store, caplog, monkeypatch):
+    is_new = False
+
+    @raftstate.job
+    async def bill(job: AsyncJobContext, month: int) -> None:
+        try:
+            if is_new and month == 1:
+                raise LookupError("the function's own error counts, too")
+            await job.step("charge", int)
+            await job.receive(A)
+        except LookupError:
+            await job.step("apologize", int)
+            await job.receive(B)
+        await job.again(month + 1)
+
+    added = await store.queue(bill).add(1)
+    await store.work(bill, until_empty=True)
+    is_new = True
+    await added.send(A, 1)
+    await store.work(bill, until_empty=True)
+    await added.send(B, 1)
+
+    await assert_told(store, added, bill, caplog)
+    assert (added.status, added.round) == ("waiting", 3)
+
+    monkeypatch.setattr(rounds, "ROUND_WARNING_MS", -60_000)
+    await added.send(A, 1)
+    assert (await ended(store, added, bill))[1] == await on_home(store, added) == []
+
+
+# ---- processes that die
+
+
+def crash_once_shown(url, queue):
+    with raftstate.connect(url) as store:
+        job = store.queue(queue).job("only")
+        until(lambda: any(event.running for event in job.timeline()))
+        if queue == "cancelled":
+            job.cancel(tidy=True)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def crashing(job):
+    if job.tries == 1:
+        job.step("charge", crash_once_shown, job.data, job.queue)
+    job.step("charge card", int)
+    job.step("ship", int)
+
+
+@pytest.mark.gate
+@pytest.mark.sqlite
+@pytest.mark.parametrize("status", ["done", "dead", "cancelled"])
+@pytest.mark.parametrize("victim", ["worker", "child process"])
+def test_a_step_that_was_running_at_a_crash_is_named(tmp_path, status, victim):
+    url = f"sqlite:///{tmp_path}/state.db"
+    with raftstate.connect(url, keys=False) as store:
+        queue = store.queue(status, wait=0, retries=int(status != "dead"))
+        added = queue.add(url, id="only")
+        if victim == "worker":
+            work = f"raftstate.connect({url!r}).queue({status!r}).work(crashing, ttl=5)"
+            code = f"import raftstate; from {__name__} import crashing; {work}"
+            assert subprocess.run([sys.executable, "-c", code]).returncode == -signal.SIGKILL
+        queue.work(crashing, processes=1, until_empty=True)
+        added.refresh()
+
+        (warning,) = [event.error for event in added.timeline() if event.kind == "warning"]
+        assert "a worker was interrupted in 'charge'" in warning
+        assert (added.status, added._async._record.warning) == (status, warning)
