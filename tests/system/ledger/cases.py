@@ -199,12 +199,19 @@ def _deploys(shape: Shape) -> Iterator[Case]:
 def _deploys_after_kills(shape: Shape) -> Iterator[Case]:
     path = shape.path
     effects = [call for call in path if is_step(call) and verb_of(call) not in ("note", "look")]
+    effects = [call for call in effects if call not in shape.in_child]
     faults = ("kill after", "kill and cancel after", *LATE_KILLS)
     faults = [each for each in faults if "cancel" not in each or _can_undo(shape)]
     for edit, edited in _edits(shape):
         later = [call for call in path[path.index(edited) :] if call in effects] if edited in path else []
+        if edited in shape.unreplayed and ("wait" in edit or "child" in edit):
+            continue  # a step can't wait
         for place in later[: 1 + (edited in effects)]:
-            yield from (Case(shape, edit, edited, KILL, fault, place) for fault in faults)
+            # The early kill is the harder one, so only the edited step gets the late one, too.
+            fitting = (
+                each for each in faults if each not in LATE_KILLS or edited == place or edit == FAILING
+            )
+            yield from (Case(shape, edit, edited, KILL, fault, place) for fault in fitting)
     # A renamed step runs again, as the manual says. Only one that was recorded as running gets a warning.
     for call in (each for each in effects if each in shape.edited):
         yield from (Case(shape, "rename", call, KILL, fault, call) for fault in faults if fault in LATE_KILLS)

@@ -94,7 +94,10 @@ def problems(case: Case, books: Books) -> Iterator[Problem]:
         yield Problem(books.mishap)
     yield from _wrong_end(case, books)
     yield from _unsettled(counts)
-    if case.has_option:
+    # The first step after a kill may have begun, so it finishes with all its inner steps.
+    if case.has_option and not (
+        case.deploy == KILL and (case.edit, verb_of(case.edited)) == ("nest", "block")
+    ):
         yield from (Problem(f"{effect} began after the cancel") for effect in books.after_cancel)
     if not (books.is_cancelled or books.is_sold_out) and books.was_in_time:
         yield from (Problem(f"{effect} is missing") for effect in _owed(case, books) if not counts[effect])

@@ -35,7 +35,7 @@ def test_a_case_of_each_shape_edit_and_fault_keeps_the_books_right() -> None:
 @pytest.mark.sqlite
 @pytest.mark.timeout(1_200)  # on a busy machine, its many cases take longer than the usual limit
 def test_a_share_of_all_cases_keeps_the_books_right() -> None:
-    assert_none_is_wrong(sample(all_cases(), 11))
+    assert_none_is_wrong(sample(all_cases(), 19))
 
 
 @pytest.mark.gate
