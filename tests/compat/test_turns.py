@@ -202,12 +202,13 @@ class Table:
         return Counter(name for _, name in self.effects(queue, label) if not name.startswith("saw "))
 
     def check(self, also: tuple[str, ...] = (), changed: tuple[str, ...] = ()) -> None:
-        """Check each job's end, its effects and its "changed" events. `also`: further expected effects."""
+        """Check each job's end, its effects, its changes and warnings. `also`: further expected effects."""
         found, expected = {}, {}
         for queue in self.queues:
             for job in self.store.queue(queue).jobs():
                 label = job.data[1]
-                events = tuple(each.name for each in job.timeline() if each.kind == "changed")
+                kinds = ("changed",) if changed else ("changed", "warning")
+                events = tuple(each.name for each in job.timeline() if each.kind in kinds)
                 found[queue, label] = job.status, self.steps(queue, label), events
                 wanted = steps_of(label) + Counter(also)
                 expected[queue, label] = STATUSES.get(label, "done"), wanted, changed

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import re
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -202,6 +203,10 @@ class Trial:
         for event in events:
             if event.kind == "changed":
                 history.fail("changed", f"the timeline says that the code has changed, at {event.name}")
+            if event.kind == "warning" and not history.figures["kills"]:
+                is_of_cancel = self._is_cancelled and not re.search("not come to|interrupted", event.error)
+                if not is_of_cancel:
+                    history.fail("warning", f"unchanged code without a kill is told that {event.error}")
         unread = {event.result for event in events if event.kind == "message"}
         for message in self._sent:
             if message in unread and message in history.readers:
