@@ -25,8 +25,8 @@ from raftstate.models.codec import codec
 from raftstate.models.queue.run.claim import JobClaim, Suspended
 from raftstate.models.queue.stored.record import JobRecord, is_lost
 from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX, StepRow
-from raftstate.models.queue.stored.wait_record import RUNNING_MAX, RunningRecord
-from raftstate.models.queue.timeline.events import RunningStep, running_steps
+from raftstate.models.queue.stored.wait_record import RUNNING_MAX, RunningRecord, RunningStep
+from raftstate.models.queue.timeline.events import running_steps
 from raftstate.protocol.operations import Delete, Put
 
 SLOW_S = 0.5

@@ -27,8 +27,8 @@ from raftstate.models.queue.run.slow_steps import has_timed_out
 from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.stored.wait_keys import StepRow
-from raftstate.models.queue.stored.wait_record import StoredWarning
-from raftstate.models.queue.timeline.events import RunningStep, TimelineRow
+from raftstate.models.queue.stored.wait_record import RunningStep, StoredWarning
+from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.models.queue.timeline.history import History, format_names
 from raftstate.protocol.operations import Put
 

@@ -11,10 +11,10 @@ from typing import NamedTuple
 from raftstate.models.base.change import Change, batches
 from raftstate.models.queue.run.cancel.check import CancelCheck
 from raftstate.models.queue.run.claim import JobClaim
+from raftstate.models.queue.run.introspection import Task
 from raftstate.models.queue.run.journal.decisions import OUTCOME_BYTES_MAX, batch_length, size_of
 from raftstate.models.queue.run.journal.open_call import Call
 from raftstate.models.queue.run.journal.record import Record
-from raftstate.models.queue.run.raised import Task
 from raftstate.protocol.operations import Delete, Put
 
 _ROWS_MAX, _ROW_BYTES_MAX = 20, 200_000
