@@ -10,7 +10,7 @@ import re
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cache
 from pathlib import Path
 
@@ -55,7 +55,7 @@ LAYERS = {
         environment
         peers""",
     "models": """
-        things
+        interface things
         maintenance
         agent memory
         conversation workflow queue web_session files
@@ -82,6 +82,18 @@ UPWARDS = {
     # A program of its own, which nothing imports.
     ("models.queue.worker.pools.child", "models.queue.sync.Job"),
 }
+TOOLS = ("ui", "cli", "admin", "integrations")
+# The tools may use these private names. They belong to other classes, and the models merely have namesakes.
+NOT_OF_MODELS = re.compile(
+    r"""
+    .*\.(_async|_asdict|_replace)               # of `SyncWrapper` and of named tuples
+    | (.*client(\(\))?|store|queue)\._run       # of `SyncWrapper`; a job's `_run` is the model's
+    | .*client(\._async)?\.\w+                  # of the client
+    | other\._parts | sharing\._write | line\._open | self\.for_owner\(.*\)\._entry    # of the tools
+    | sys\._getframe
+    """,
+    re.VERBOSE,
+)
 MODULES_IN_A_FOLDER_MAX = 25
 MODULES_AT_THE_TOP_MAX = 8
 THIRD_PARTY_OF_CORE = {"msgspec"}
@@ -110,7 +122,7 @@ def modules() -> list[Path]:
 @cache
 def nodes_of(path: Path) -> list[ast.AST]:
     """Return the nodes of a module's syntax tree that the rules are about."""
-    kinds = (ast.Import, ast.ImportFrom, ast.Call, ast.Attribute, ast.Expr, ast.ExceptHandler)
+    kinds = (ast.Import, ast.ImportFrom, ast.Call, ast.Attribute, ast.Expr, ast.ExceptHandler, ast.ClassDef)
     return [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, kinds)]
 
 
@@ -159,6 +171,73 @@ def test_imports_run_one_way(package: str) -> None:
 def test_nodes_know_nothing_of_models() -> None:
     used = {name for path in (PACKAGE / "server").rglob("*.py") for name in imports_of_raftstate(path)}
     assert [name for name in used if name.startswith(("models.", "__init__"))] == []
+
+
+def is_private(name: str) -> bool:
+    return name.startswith("_") and not name.endswith("__")
+
+
+def private_attributes(nodes: Iterable[ast.AST]) -> Iterator[tuple[str, str]]:
+    """Yield the object and the name of each private attribute that is used, also by `getattr` and its kin."""
+    for node in nodes:
+        match node:
+            case ast.Attribute(owner, name) | ast.Call(
+                ast.Name("getattr" | "hasattr" | "setattr" | "delattr"), [owner, ast.Constant(str(name)), *_]
+            ) if is_private(name):
+                yield ast.unparse(owner), name
+
+
+@cache
+def private_names_in(module: str) -> set[str]:
+    """Return the private names that occur in a module, or in all modules of a package."""
+    paths = (path for path in modules() if f"raftstate.{name_of(path)}.".startswith(f"{module}."))
+    return {name for path in paths for name in re.findall(r"\b_\w+", path.read_text())}
+
+
+def reaches_into_models(nodes: list[ast.AST]) -> Iterator[str]:
+    """Yield a module's uses of the models' private names. It knows no types, so it goes by the names."""
+    origins = {}
+    for node in nodes:
+        if isinstance(node, ast.ImportFrom) and (module := node.module or "").startswith("raftstate.models"):
+            origins |= {alias.asname or alias.name: module for alias in node.names}
+            yield from (f"import {alias.name}" for alias in node.names if is_private(alias.name))
+    for owner, name in private_attributes(nodes):
+        is_of_models = name in private_names_in("raftstate.models") and owner not in ("self", "cls")
+        if is_of_models and not NOT_OF_MODELS.fullmatch(f"{owner}.{name}"):
+            yield f"{owner}.{name}"
+    for subclass in (node for node in nodes if isinstance(node, ast.ClassDef)):
+        for base in origins.keys() & {ast.unparse(each).partition("[")[0] for each in subclass.bases}:
+            used = {name for owner, name in private_attributes(ast.walk(subclass)) if owner == "self"}
+            yield from (f"self.{name}" for name in used & private_names_in(origins[base]))
+
+
+def test_the_tools_use_no_private_name_of_the_models() -> None:
+    found = [
+        f"{name_of(path)}: {use}"
+        for path in modules()
+        if part_of("", name_of(path)) in TOOLS
+        for use in reaches_into_models(nodes_of(path))
+    ]
+    assert not found, "use a public call, or add one to raftstate/models/interface:\n" + "\n".join(found)
+
+
+@pytest.mark.parametrize(
+    ("code", "found"),
+    [
+        ("job._async._record", ["job._async._record"]),
+        ("client.queue(name)._rows", ["client.queue(name)._rows"]),
+        ("self._job._run.claim", ["self._job._run"]),
+        ("getattr(job, '_record', None)", ["job._record"]),
+        ("from raftstate.models.queue.queue import _change_all as change", ["import _change_all"]),
+        (
+            "from raftstate.models import AsyncJob\nclass A(AsyncJob):\n def f(self): self._rows",
+            ["self._rows"],
+        ),
+        ("client._run(read(client._async, self._rows))", []),
+    ],
+)
+def test_each_way_to_a_private_name_is_seen(code: str, found: list[str]) -> None:
+    assert list(reaches_into_models(list(ast.walk(ast.parse(code))))) == found
 
 
 def test_only_one_module_spells_the_rows_of_a_job() -> None:

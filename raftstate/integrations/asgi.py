@@ -12,9 +12,9 @@ from typing import Any, Literal
 import raftstate
 from raftstate._util.logs import hiding_logger, warn_once
 from raftstate.errors import InvalidArgumentError
-from raftstate.models.base import records
 from raftstate.models.base.arguments import check_whole
 from raftstate.models.codec.migrations import Migrations
+from raftstate.models.interface.web_sessions import cookie_age_ms, is_cleared_but_logged_in, save_for_response
 from raftstate.models.web_session.rows import HANDLE_LENGTH, SECRET_LENGTH, is_token
 from raftstate.models.web_session.web_session import AsyncWebSession
 
@@ -100,7 +100,9 @@ class SessionMiddleware:
         self._open = partial(store.session, keep=keep, migrations=migrations)
         self._cookie = cookie
         self._max_age_ms = None if max_age is None else max_age * 1_000
-        self._renews = renew
+        self._renew_after_ms: int | None = None
+        if renew and self._max_age_ms is not None:  # not at once, so that most requests need not write
+            self._renew_after_ms = min(self._max_age_ms // 100, _RENEWAL_MS_MAX)
         self._lifetime = "" if max_age is None else f"; Max-Age={max_age}"
         self._flags = f"; Path={path}; HttpOnly; SameSite={same_site.title()}"
         self._flags += ("; Secure" if secure else "") + (f"; Domain={domain}" if domain else "")
@@ -117,11 +119,11 @@ class SessionMiddleware:
         async def save_and_send(message: Message) -> None:
             if message["type"] in _STARTS:
                 headers = [*message.get("headers", ()), (b"vary", b"Cookie")]
-                # A dead id is left in the browser: by now, the answer to a login may have replaced it.
-                if message.get("status", 0) < 500 and await self._save(session, had_values, scope):
-                    id = session.id if session.stored else None
-                    if id != cookie_id or session._request.is_reissued:
-                        value = "; Max-Age=0" if id is None else id + self._lifetime
+                if message.get("status", 0) < 500:
+                    if is_cleared_but_logged_in(session):
+                        _warn(scope, "has called `session.clear()`, which leaves the user logged in")
+                    if await save_for_response(session, cookie_id, had_values, self._renew_after_ms):
+                        value = session.id + self._lifetime if session.stored else "; Max-Age=0"
                         headers.append((b"set-cookie", f"{self._cookie}={value}{self._flags}".encode()))
                 message = {**message, "headers": headers}
             await send(message)
@@ -141,21 +143,9 @@ class SessionMiddleware:
         values = dict.fromkeys(value.strip(' "') for name, _, value in pairs if name.strip() == self._cookie)
         for id in [each for each in values if is_token(each, HANDLE_LENGTH + SECRET_LENGTH)][:_COOKIES_MAX]:
             session = await self._open(id).__aenter__()
-            if session.stored and (self._max_age_ms is None or _age_ms(session) < self._max_age_ms):
+            if session.stored and (self._max_age_ms is None or cookie_age_ms(session) < self._max_age_ms):
                 return session
         return await self._open().__aenter__()
-
-    async def _save(self, session: AsyncWebSession, had_values: bool, scope: Message) -> bool:
-        if session._was_cleared and session.owner is not None and not session._request.has_logged_in:
-            _warn(scope, "has called `session.clear()`, which leaves the user logged in")
-        # A site that does not use `log_in` may also log out by deleting its only key.
-        is_emptied = had_values and not session and session.owner is None
-        if session.stored and (session._was_cleared or is_emptied):
-            session._request.change_id(is_emptied=not session._was_cleared)
-        elif session.stored and self._renews and self._max_age_ms is not None:
-            # Most requests need not write.
-            session._request.is_reissued = _age_ms(session) >= min(self._max_age_ms // 100, _RENEWAL_MS_MAX)
-        return await session.save()
 
 
 class _Logout(partial[Any]):
@@ -191,12 +181,6 @@ def _warn(scope: Message, mistake: str) -> None:
     name = getattr(endpoint, "__qualname__", "an endpoint")
     cause = getattr(endpoint, "__module__", None), name, mistake
     warn_once(log, cause, "%s %s. To log out, call `await request.session.end()`", name, mistake)
-
-
-def _age_ms(session: AsyncWebSession) -> int:
-    record = session._request.record
-    assert record is not None
-    return records.now_ms() - (record.issued_ms or record.created_ms)
 
 
 def _check(text: str, field: str, pattern: str, wanted: str) -> None:

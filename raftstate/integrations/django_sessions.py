@@ -45,9 +45,8 @@ class _Values(Contents):
 
     def __init__(self, key: str | None, serializer: Any) -> None:
         """Read a session. If the key is unknown, begin a new one."""
-        super().__init__()
         # Programs rely on what the serializer does to values, as on JSON making keys into text.
-        self._convert = lambda value: serializer().loads(serializer().dumps(value))
+        super().__init__(lambda value: serializer().loads(serializer().dumps(value)))
         self.session_request = _Request(_rows(), key if isinstance(key, str) else "", 0, None)
         if self.session_request.handle:
             client()._run(self.session_request.load(self))

@@ -6,7 +6,7 @@ they can be rebuilt.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
@@ -21,11 +21,16 @@ from raftstate.protocol.limits import ALL_KEYS
 from raftstate.protocol.types import RangeResult
 
 
+async def refuse_writes(*_: object) -> NoReturn:
+    """Raise. This is the middleware of the stores that an export reads."""
+    raise AssertionError("an export only reads")
+
+
 class WithoutDamage(MiddlewareStore):
     """A snapshot of a store, without its damaged things. Call `find_damage` first."""
 
     def __init__(self, snapshot: MiddlewareStore) -> None:
-        super().__init__(snapshot, snapshot._middleware)
+        super().__init__(snapshot, refuse_writes)
         self._things = Things(self)
         self._hidden: set[Thing] = set()
         self._hidden_keys: set[bytes] = set()

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from raftstate.admin.export.checks import require_size
-from raftstate.admin.export.damage import WithoutDamage
+from raftstate.admin.export.damage import WithoutDamage, refuse_writes
 from raftstate.admin.export.file import ExportedThing, bad_line, entries_of
 from raftstate.admin.export.keys import RowThing
 from raftstate.admin.export.lines import FORMAT, End, Line, Start, Thing, Wanted
@@ -29,7 +29,7 @@ from raftstate.models.base.change import Change, batches
 from raftstate.models.base.log.log import ENTRY_BYTES_MAX
 from raftstate.models.base.merging import ITEMS_MAX
 from raftstate.models.base.middleware import MiddlewareStore, send
-from raftstate.models.base.store import Committed, Row, Store, compare_clocks, load_keys, refuse_missing_keys
+from raftstate.models.base.store import Row, Store, compare_clocks, load_keys, refuse_missing_keys
 from raftstate.protocol.compare import where
 from raftstate.protocol.types import RangeResult
 
@@ -44,11 +44,8 @@ class _Snapshot(MiddlewareStore):
     """A store as of its first read. So a job that ends during an export is neither missed nor doubled."""
 
     def __init__(self, store: Store) -> None:
-        super().__init__(store, self._refuse)
+        super().__init__(store, refuse_writes)
         self._revision = 0
-
-    async def _refuse(self, *_: object) -> Committed:
-        raise AssertionError("an export only reads")
 
     async def _pin_revision(self, key: bytes) -> int:
         if not self._revision:  # ask with a key that the user may read

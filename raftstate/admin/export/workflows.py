@@ -29,6 +29,7 @@ from raftstate.models.base.names import names
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Store
 from raftstate.models.codec import codec
+from raftstate.models.interface.workflow_events import append_new_events, events_with_revisions
 from raftstate.models.workflow import lists, runs, steps
 from raftstate.models.workflow.checkpoints import (
     CheckpointRecord,
@@ -57,7 +58,6 @@ _EVENT_FIELDS = "id", "causation_id", "correlation_id"
 _ATTEMPT_FIELDS = "step", "number", "started_at", "ended_at", "error", "traceback"
 _HALF_MS = timedelta(microseconds=500)
 """Times of attempts are stored in ms, rounded down from a float."""
-_PAGE = 100
 
 _encode = msgspec.msgpack.encode
 
@@ -246,17 +246,13 @@ async def _export_parts(rows: CheckpointRows, expiry: WorkflowExpiry) -> AsyncIt
             return _checkpoint_line(last)
         return source if isinstance(source, Part) else await _step_line(rows, source)
 
-    events = AsyncEvents(rows, datetime.now, expiry)
-    position, has_events = 0, await events.exist(None)
-    while has_events and (page := await events._log.page(after=position, limit=_PAGE)):
-        for entry in page:
-            while stored and stored[-1].order <= (entry.created, 0):
-                yield await read(stored.pop().source)
-            event, position = events._event(entry), entry.position
-            data = data_of(codec.encode(event.data))
-            yield EventLine(
-                of=name, at=event.at, event=event.type, data=data, **same_fields(event, *_EVENT_FIELDS)
-            )
+    async for event, revision in events_with_revisions(AsyncEvents(rows, datetime.now, expiry)):
+        while stored and stored[-1].order <= (revision, 0):
+            yield await read(stored.pop().source)
+        data = data_of(codec.encode(event.data))
+        yield EventLine(
+            of=name, at=event.at, event=event.type, data=data, **same_fields(event, *_EVENT_FIELDS)
+        )
     while stored:
         yield await read(stored.pop().source)
 
@@ -299,9 +295,7 @@ class _Writer:
         change, items = self._waiting, self._waiting_events
         self._waiting, self._waiting_events, self._waiting_bytes = Change(), [], 0
         if items:
-            append = await self._events._log.prepare_append(items, are_new=True)
-            change += append.change + await self._events._mark_if_first(append)
-            self._events._log.appended(append, await apply(self.rows.store, change))
+            await append_new_events(self._events, items, lambda own: apply(self.rows.store, change + own))
         elif change.operations:
             await apply(self.rows.store, change)
 

@@ -33,11 +33,12 @@ from raftstate.cli.models import queue_retry
 from raftstate.cli.models.queue_add import LabelOption, add, json_argument, labels_argument
 from raftstate.cli.models.queue_metrics import metrics
 from raftstate.cli.models.queue_work import work
+from raftstate.client.sync_client import Client
 from raftstate.errors import NotFoundError
 from raftstate.models import Job, Queue, QueueLimits, Wait
-from raftstate.models.queue.diagnosis.held import answer_commands, hold_reason
-from raftstate.models.queue.diagnosis.hints import hints_for_job
-from raftstate.models.queue.stored.limits import cut_starts
+from raftstate.models.interface.job_lists import line_of
+from raftstate.models.interface.jobs import job_hints, repair_rates
+from raftstate.models.queue.diagnosis.held import answer_commands
 from raftstate.models.queue.stored.wait_record import HELD
 from raftstate.models.queue.timeline.dialogue import ModelTurn
 
@@ -100,7 +101,7 @@ def show(
     filters |= {"labels": labels_argument(label), "limit": limit + 1, "after": after}
     with options.reader() as client:
         if name is not None and id is not None:
-            _show_job(options, _require_job(client.queue(name), id))
+            _show_job(options, client, _require_job(client.queue(name), id))
             return
         queues = map(client.queue, client.queues() if name is None else [name])
         matching = (job for queue in queues for job in queue.jobs(**filters))
@@ -119,22 +120,19 @@ def _list_jobs(options: ClusterOptions, jobs: list[Job], *, shows_queue: bool) -
     headings = *["queue"] * shows_queue, "job", "status", "tries", "added (UTC)", "data", "error", *waits
     with options.listing(*headings, right=["tries"]) as add_row:
         for job in jobs:
+            fields = _fields(job) | {"cursor": job.cursor}
             names = [cell(job.queue), cell(job.id)] if shows_queue else [cell(job.id)]
-            texts = [
-                short_cell(json_text(job.data)),
-                short_cell(job._async._record.warning or job.error or ""),
-            ]
+            texts = [short_cell(json_text(job.data)), short_cell(fields["warning"] or job.error or "")]
             if waits:
                 texts.append(short_cell("; ".join(map(_describe_wait, job.waiting_for)), 120))
-            fields = _fields(job) | {"cursor": job.cursor}
             add_row(fields, *names, job.status, str(job.tries), format_time(job.created_at), *texts)
 
 
-def _show_job(options: ClusterOptions, job: Job) -> None:
+def _show_job(options: ClusterOptions, client: Client, job: Job) -> None:
     result = job.result(timeout=options.timeout) if job.status == "done" else None
     fields = _fields(job) | plain({"result": result, "progress": job.last_progress()})
     lines, attempts, labels, rounds, runs = job.logs(), job.attempts(), job.labels(), job.rounds(), job.runs()
-    hints = job._run(hints_for_job(job._async._rows, job._async._record, options.timeout))
+    hints = client._run(job_hints(job._async, options.timeout))
     if options.json:
         fields |= plain({"hints": hints, "traceback": job.traceback, "log": lines, "attempts": attempts})
         print_json(fields | plain({"labels": labels, "rounds": rounds, "runs": runs}))
@@ -467,7 +465,7 @@ def limits(
                 fair=fair or old.fair,
             )
         if repair_rate:
-            client._run(cut_starts(queue._async._rows))
+            client._run(repair_rates(queue._async))
         fields = msgspec.structs.asdict(queue.limits())
     options.report(fields, "\n".join(f"{field:<14} {json_text(value)}" for field, value in fields.items()))
 
@@ -517,6 +515,6 @@ def _fields(job: Job) -> dict[str, Any]:
     fields: dict[str, Any] = plain(
         {name: getattr(job, name) for name in (*_FIELDS, "error", *_TIMES, *_LINKS)}
     )
-    record = job._async._record
+    line = line_of(job._async)
     fields["overlap"] = job.overlap if job.cron else None
-    return fields | {"held": hold_reason(record), "warning": record.warning or None}
+    return fields | {"held": line.held, "warning": line.warning}

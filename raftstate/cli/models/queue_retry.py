@@ -12,6 +12,7 @@ from raftstate.admin.plural import counted
 from raftstate.cli._shared.common import plain, printable
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models import Job, Queue, RetryPlan
+from raftstate.models.interface.jobs import retry_if_dead
 from raftstate.models.queue.listing import has_error
 
 _NAMES_SHOWN = 20
@@ -82,8 +83,7 @@ def confirm(plans: Plans, *, is_json: bool, yes: bool) -> None:
 
 def retry_dead(queue: Queue, jobs: list[Job], owner: str | None, from_step: str | None) -> set[str]:
     """Retry dead jobs as `Queue.retry_all` does, and return the ids of those that were retried."""
-    retrying = queue._async._retry_jobs([job._async for job in jobs], "dead", owner, from_step, None)
-    return {job.id for job in queue._run(retrying)}
+    return queue._run(retry_if_dead(queue._async, [job._async for job in jobs], from_step, owner))
 
 
 def retry_from(job: Job, from_step: str | None) -> bool:

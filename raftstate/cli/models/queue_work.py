@@ -16,6 +16,7 @@ from raftstate.client.runtime.event_loops import run_for
 from raftstate.errors import InvalidArgumentError
 from raftstate.models import Definition
 from raftstate.models.codec.signatures import signature_of
+from raftstate.models.interface.jobs import needs_asyncio
 from raftstate.models.queue.queue import GRACE_S, TTL_S
 
 _TASKS = 8
@@ -131,7 +132,7 @@ def _run_definitions(
     concurrency: int | None,
     run_options: dict[str, Any],
 ) -> None:
-    coroutines = [each for each in definitions if each._is_async]
+    coroutines = [each for each in definitions if needs_asyncio(each)]
     if not coroutines:
         _check_pool_size(concurrency, "--concurrency", "threads")
     names = ", ".join(repr(each.name) for each in definitions)

@@ -122,9 +122,9 @@ class Contents(dict[str, Any]):
     As with JSON, a key that is a number is stored as text, and the next request finds it as that.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, convert: Callable[[Any], Any] = without_subclasses) -> None:
         super().__init__()
-        self._convert: Callable[[Any], Any] = without_subclasses
+        self._convert = convert
         """Turns each value into the one to store."""
         self._is_open = False
         self._was_cleared = False

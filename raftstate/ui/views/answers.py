@@ -11,10 +11,7 @@ from msgspec import Meta
 from raftstate.admin.answers import check_answer
 from raftstate.errors import ConflictError
 from raftstate.models import AsyncJob, Wait
-from raftstate.models.queue import inbox
-from raftstate.models.queue.stored.adding import encode_data
-from raftstate.models.queue.stored.rows import JobRows
-from raftstate.models.queue.stored.wait_record import WaitRecord
+from raftstate.models.interface.jobs import answer_wait
 from raftstate.ui import formats, schema_forms
 from raftstate.ui.arguments import Input
 from raftstate.ui.logins import Visitor
@@ -32,15 +29,15 @@ class _OnWait(OnJob, frozen=True):
         Meta(description="The wait's `since` as you have seen it. If it is a new wait, nothing is done."),
     ] = None
 
-    def _open_wait(self, job: AsyncJob) -> WaitRecord:
-        for each in job._record.waits:
+    def _open_wait(self, job: AsyncJob) -> Wait:
+        for each in job.waiting_for:
             is_named = (each.kind, each.name) == ("message", self.wait)
-            if is_named and self.since in (None, each.to_public().since):
+            if is_named and self.since in (None, each.since):
                 return each
         raise ConflictError(f"job {self.id!r} no longer waits for {self.wait!r}; nothing was done")
 
     async def _wait(self, visitor: Visitor) -> Wait:
-        return self._open_wait(await open_job(visitor, self.queue, self.id)).to_public()
+        return self._open_wait(await open_job(visitor, self.queue, self.id))
 
     def _will_get(self, wait: Wait, what: str) -> str:
         text, rest = formats.asked(wait.question)
@@ -50,10 +47,9 @@ class _OnWait(OnJob, frozen=True):
         return f"Job “{self.id}” will get {what} as the answer to {question}, and will go on.{details}"
 
     async def _answer(self, visitor: Visitor, data: object) -> None:
-        rows, encoded = JobRows(visitor.store, self.queue), encode_data(data)
         while True:
             job = await open_job(visitor, self.queue, self.id)
-            if await inbox.answer(rows, job._record, self._open_wait(job), encoded):
+            if await answer_wait(job, self._open_wait(job).name, data):
                 return
 
 

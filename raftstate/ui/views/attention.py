@@ -8,12 +8,13 @@ from typing import Any
 import msgspec
 
 from raftstate.models import Wait
-from raftstate.models.queue.diagnosis.hints import Hint, distinct, hints_for_queue
-from raftstate.models.queue.stored.rows import JobRows
+from raftstate.models.interface.job_lists import JobLine, newest_dead
+from raftstate.models.interface.jobs import queue_hints
+from raftstate.models.queue.diagnosis.hints import Hint, distinct
 from raftstate.ui.logins import Visitor
 from raftstate.ui.views import queues, workflows
 from raftstate.ui.views.lists import UNREADABLE
-from raftstate.ui.views.queues import JobLine, Queue
+from raftstate.ui.views.queues import Queue
 from raftstate.ui.views.workflows import WorkflowLine
 
 _SHOWN_MAX = 5
@@ -98,13 +99,13 @@ async def attention(visitor: Visitor, known: list[Queue]) -> Attention:
 
 async def _hints(visitor: Visitor, known: list[Queue]) -> list[Hint]:
     sample = max(1, _SAMPLE // max(1, len(known)))
-    searches = (hints_for_queue(JobRows(visitor.store, each.name), sample, _HINTS_S) for each in known)
+    searches = (queue_hints(visitor.client.queue(each.name), sample, _HINTS_S) for each in known)
     found = distinct(hint for hints in await asyncio.gather(*searches) for hint in hints)
     return [each for each in found if each.kind != "held"]  # held jobs have a list of their own
 
 
 async def _dead(visitor: Visitor, queue: Queue) -> DeadJobs:
-    return DeadJobs(queue.name, queue.stats.dead, await queues.newest_dead(visitor, queue.name))
+    return DeadJobs(queue.name, queue.stats.dead, await newest_dead(visitor.client.queue(queue.name)))
 
 
 async def _question(visitor: Visitor, line: JobLine) -> Question | None:

@@ -13,10 +13,10 @@ from msgspec import Meta
 from raftstate.admin.answers import check_answer, typed_wait
 from raftstate.errors import ConflictError, NotFoundError
 from raftstate.models import AsyncJob, Attempt, JobLink, Round, ScheduledRun, Wait
-from raftstate.models.queue.diagnosis.held import hold_reason
-from raftstate.models.queue.diagnosis.hints import Hint, hints_for_job
+from raftstate.models.interface.job_lists import line_of
+from raftstate.models.interface.jobs import job_hints
+from raftstate.models.queue.diagnosis.hints import Hint
 from raftstate.models.queue.stored.record import ENDED, Overlap, Status
-from raftstate.models.queue.stored.rounds import in_round
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span, span_of
@@ -93,14 +93,14 @@ class Delivered(msgspec.Struct, frozen=True):
 async def job(visitor: Visitor, *, queue: Name, id: Name, rows: Rows = ROWS, round: RoundNumber = 0) -> Job:
     """Show a job with its data, its result or error, and its tries, steps, waits and children."""
     found = await open_job(visitor, queue, id)
-    record = found._record
-    pictured = await in_round(found._rows, record, round or None)
-    lines, progress, notes, drawn, hints = await asyncio.gather(
+    summary = line_of(found)
+    lines, attempts, progress, notes, drawn, hints = await asyncio.gather(
         found.logs(),
+        found.attempts(),
         found.last_progress(),
         notes_about(visitor, _subject(queue, id)),
-        picture.of_job(visitor, queue, pictured, rows),
-        hints_for_job(found._rows, record, _HINTS_S),
+        picture.of_job(visitor, found, round or found.round, rows),
+        job_hints(found, _HINTS_S),
     )
     logged = [
         Entry(line.at, "log", line.message, f"try {line.attempt}, {line.level}", is_bad=line.level == "error")
@@ -116,20 +116,20 @@ async def job(visitor: Visitor, *, queue: Name, id: Name, rows: Rows = ROWS, rou
         timeline=timeline(_lifecycle(found, logged), notes),
         lines_left_out=len(lines) - len(logged),
         owner=found.owner,
-        zone=record.cron and record.zone,
+        zone=summary.zone,
         parent=found.parent,
         waiting_for=list(found.waiting_for),
-        attempts=list(record.history),
+        attempts=attempts,
         picture=drawn,
         hints=hints,
         dialogue=None if drawn is None else dialogue_in(drawn, notes),
         labels=await found.labels(),
         round=found.round,
-        rounds=await found.rounds() if record.generation else [],
+        rounds=await found.rounds() if found.round > 1 else [],
         overlap=found.overlap,
         runs=await found.runs() if found.cron else [],
-        held=hold_reason(record),
-        warning=record.warning or None,
+        held=summary.held,
+        warning=summary.warning,
     )
 
 

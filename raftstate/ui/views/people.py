@@ -12,6 +12,7 @@ from msgspec import Meta
 from raftstate.client.connection.engine import POSTGRES, engine_of, require_erasing
 from raftstate.errors import InvalidArgumentError
 from raftstate.models import AgentStatus, FileInfo
+from raftstate.models.interface.job_lists import JobLine
 from raftstate.ui.arguments import Input
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
@@ -43,7 +44,7 @@ class Person(msgspec.Struct, frozen=True):
     conversations: Page[conversations.ConversationLine] | None = None
     threads: Page[threads.ThreadLine] | None = None
     memories: Page[memories.MemoryLine] | None = None
-    jobs: Page[queues.JobLine] | None = None
+    jobs: Page[JobLine] | None = None
     workflows: Page[workflows.WorkflowLine] | None = None
     agents: Page[AgentStatus] | None = None
     files: Page[FileInfo] | None = None

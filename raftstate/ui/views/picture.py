@@ -16,11 +16,11 @@ from msgspec.structs import replace
 
 from raftstate.admin.agent_steps import AgentSteps
 from raftstate.errors import DataLossError
-from raftstate.models import FailedAttempt, JobEvent, JobLink, Run, Wait
+from raftstate.models import AsyncJob, FailedAttempt, JobEvent, JobLink, Run, Wait
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.store import Row
-from raftstate.models.queue.diagnosis.overview import Items, overview
-from raftstate.models.queue.stored.record import JobRecord
+from raftstate.models.interface.jobs import round_overview
+from raftstate.models.queue.diagnosis.overview import Items
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.timeline.dialogue import ToolCall
 from raftstate.models.workflow.rows import CheckpointRows
@@ -127,9 +127,9 @@ class Picture(msgspec.Struct, frozen=True):
         return f"{min(1, max(0, share)):.2%}"
 
 
-async def of_job(visitor: Visitor, queue: str, job: JobRecord, rows: int) -> Picture | None:
-    """Return the picture of a job; None: it has not begun."""
-    events, maps, left_out = await overview(JobRows(visitor.store, queue), job, rows)
+async def of_job(visitor: Visitor, job: AsyncJob, round: int, rows: int) -> Picture | None:
+    """Return the picture of a job's round; None: it has not begun."""
+    events, maps, left_out = await round_overview(job, round, rows)
     children = await asyncio.gather(*(_child_bar(visitor, each) for each in events if each.kind == "child"))
     bars, steps = iter(children), AgentSteps()
     calls = _without_joins(
@@ -155,8 +155,8 @@ async def of_job(visitor: Visitor, queue: str, job: JobRecord, rows: int) -> Pic
         text = steps.read(track.name, track.result) if track.kind == "step" else None
         calls[at] = replace(track, call=steps.call_of(track.kind, track.name), text=text)
     tries = [replace(_bar(each), worker=each.name) for each in events if each.kind == "try"]
-    error = job.failure.text if job.failure is not None and job.status in ("dead", "waiting") else None
-    return _picture(Track("tries", "", tries), calls, left_out, None if job.waits else error)
+    has_failed = round == job.round and job.status in ("dead", "waiting") and not job.waiting_for
+    return _picture(Track("tries", "", tries), calls, left_out, job.error if has_failed else None)
 
 
 def _without_joins(tracks: Iterable[Track]) -> list[Track]:

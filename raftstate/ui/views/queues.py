@@ -6,25 +6,23 @@ import asyncio
 import re
 import shlex
 from collections.abc import Awaitable, Callable
-from datetime import datetime
-from typing import Annotated, ClassVar, Literal, TypeVar, cast
+from typing import Annotated, ClassVar, TypeVar, cast
 
 import msgspec
 from msgspec import Meta
 
 from raftstate.errors import ConflictError
-from raftstate.models import QueueLimits, QueueStats, Wait
-from raftstate.models.base.filters import time_of
+from raftstate.models import AsyncQueue, QueueLimits, QueueStats
 from raftstate.models.base.scan import ListReader
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
-from raftstate.models.queue.diagnosis.dead import DeadGroup, dead_groups
-from raftstate.models.queue.diagnosis.held import hold_reason
-from raftstate.models.queue.diagnosis.hints import Hint, hints_for_queue
-from raftstate.models.queue.stored.labels import Labels, parse_labels, read_labels, searched_hashes
-from raftstate.models.queue.stored.record import JobRecord, Status, lists_of, owner_hashes
-from raftstate.models.queue.stored.rows import JobRows
-from raftstate.models.queue.stored.wait_record import NEVER_MS, WaitingFor
+from raftstate.models.interface.job_lists import Concern, JobFilter, JobLine
+from raftstate.models.interface.jobs import dead_by_error, queue_hints
+from raftstate.models.queue.diagnosis.dead import DeadGroup
+from raftstate.models.queue.diagnosis.hints import Hint
+from raftstate.models.queue.stored.labels import parse_labels
+from raftstate.models.queue.stored.record import Status
+from raftstate.models.queue.stored.wait_record import WaitingFor
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
 from raftstate.ui.views import lists
@@ -34,11 +32,8 @@ from raftstate.ui.views.notes import Subject
 
 T = TypeVar("T")
 LabelText = Annotated[str, Meta(description='Only jobs with all these labels: plan=pro city="New York"')]
-Concern = Literal["held", "warning"]
 
 KEYS = lists.named("queue")
-STATUSES: tuple[Status, ...] = ("dead", "running", "waiting", "scheduled", "done", "cancelled")
-"""In the order of lists: those that need somebody come first."""
 _QUEUES_AT_ONCE = 500
 _SAMPLE, _HINTS_S = 10, 2.0
 
@@ -49,32 +44,6 @@ class Queue(msgspec.Struct, frozen=True):
     name: str
     stats: QueueStats
     limits: QueueLimits
-
-
-class JobLine(msgspec.Struct, frozen=True):
-    """A job in a list.
-
-    `active_at`: when it was added, began or ended, whichever was last. `due_at`: when its delay ends, or when
-    a schedule adds its next job. `zone`: that of `cron`. `wait`: what its function waits for; of several
-    waits, one with a question. `held`: why it is on hold. `warning`: the steps that its cancel may not have
-    undone.
-    """
-
-    id: str
-    status: Status
-    tries: int
-    group: str | None
-    error: str | None
-    active_at: datetime
-    queue: str
-    owner: str | None
-    due_at: datetime | None
-    cron: str | None
-    zone: str | None
-    wait: Wait | None
-    added_at: datetime
-    held: str | None
-    warning: str | None
 
 
 class Jobs(Page[JobLine], frozen=True):
@@ -155,22 +124,13 @@ async def jobs(
     that are on hold, or the cancelled ones with a warning. A hold does not count as a question here.
     """
     period, reader = lists.period_of(since, until), ListReader(visitor.store)
-    wanted = labels_from(labels) or {}
+    wanted = JobFilter(status, group, owner, labels_from(labels) or {}, waiting_for, concern, period)
 
     async def shown(row: Row) -> JobLine | None:
-        name = _queue_of(row)
-        rows = JobRows(visitor.store, name)
-        for job in await rows.of([row], read_at=reader.revision, strict=True):
-            line = line_of(name, job)
-            fits = status in (None, job.status) and group in ("", job.group) and owner in ("", job.owner)
-            fits = fits and _waits_for(job, waiting_for) and _has_concern(job, concern)
-            if fits and not job.is_expired(visitor.store) and period.has(line.active_at):
-                has_labels = not wanted or wanted.items() <= (await read_labels(rows, job.id)).items()
-                return line if has_labels else None
-        return None
+        return await wanted.read(visitor.store, _queue_of(row), row, reader.revision)
 
     async def listed() -> Page[JobLine]:
-        spans = await _spans(visitor, queue, status, owner, wanted, waiting_for, concern, after)
+        spans = await _spans(visitor, queue, wanted, after)
         return await lists.page(visitor, spans, lists.rows_of(reader), shown, after, limit)
 
     async def figures() -> Queue | None:
@@ -179,88 +139,30 @@ async def jobs(
     async def hints() -> list[Hint]:
         if not queue or after:
             return []
-        return await hints_for_queue(visitor.client.queue(queue)._rows, _SAMPLE, _HINTS_S)
+        return await queue_hints(visitor.client.queue(queue), _SAMPLE, _HINTS_S)
 
     async def groups() -> list[DeadGroup]:
         is_filtered = any((after, group, owner, labels, waiting_for, concern, since, until))
         if not queue or status not in (None, "dead") or is_filtered:
             return []
-        return await dead_groups(visitor.client.queue(queue)._rows)
+        return await dead_by_error(visitor.client.queue(queue))
 
-    found, queue_figures, queue_hints, dead = await asyncio.gather(listed(), figures(), hints(), groups())
-    return Jobs(**msgspec.structs.asdict(found), queue=queue_figures, hints=queue_hints, dead=dead)
-
-
-def _waits_for(job: JobRecord, wait: WaitingFor | None) -> bool:
-    if wait == "question" and job.hold is not None:
-        return False
-    return wait is None or ("parked", wait, job.created_ms) in lists_of(job)
+    found, queue_figures, its_hints, dead = await asyncio.gather(listed(), figures(), hints(), groups())
+    return Jobs(**msgspec.structs.asdict(found), queue=queue_figures, hints=its_hints, dead=dead)
 
 
-def _has_concern(job: JobRecord, concern: Concern | None) -> bool:
-    return concern is None or bool(job.hold if concern == "held" else job.warning)
-
-
-async def _spans(
-    visitor: Visitor,
-    queue: str,
-    status: Status | None,
-    owner: str,
-    labels: Labels,
-    wait: WaitingFor | None,
-    concern: Concern | None,
-    after: str,
-) -> list[Span]:
+async def _spans(visitor: Visitor, queue: str, wanted: JobFilter, after: str) -> list[Span]:
     """Return the spans of the lists that hold the wanted jobs."""
 
-    async def rows_of(name: str) -> JobRows:
-        return visitor.client.queue(name)._rows
+    async def open_queue(name: str) -> AsyncQueue:
+        return visitor.client.queue(name)
 
-    rows = [await rows_of(queue)] if queue else (await of_each_queue(visitor, rows_of)).items
-    if concern:
-        return [each.held if concern == "held" else each.warned for each in rows]
-    indexes = []
-    if owner:
-        await lists.prepare_owner(visitor, owner)
-        hashes = await owner_hashes(visitor.store, owner, None)
-        indexes.append([each.span("owner", hashed) for each in rows for hashed in hashes])
-    for name, value in labels.items():
-        await lists.prepare_owner(visitor, name)  # labels are hashed as owners are
-        hashes = await searched_hashes(visitor.store, name, value, None)
-        indexes.append([each.span("label", hashed) for each in rows for hashed in hashes])
-    if indexes:
-        return await lists.shortest(visitor, indexes, after)
-    if wait:
-        return [each.span("parked", wait) for each in rows]
-    statuses = [status] if status else STATUSES
-    return [span for wanted in statuses for each in rows for span in each.spans_of(wanted)]
-
-
-async def newest_dead(visitor: Visitor, queue: str) -> JobLine | None:
-    """Return the job of a queue that has died last."""
-    rows = JobRows(visitor.store, queue)
-    first = await visitor.store.range(*rows.kept("dead"), limit=1, skip_count=True)
-    return next((line_of(queue, job) for job in await rows.of(first.kvs)), None)
-
-
-def line_of(queue: str, job: JobRecord) -> JobLine:
-    """Return a job as a list shows it."""
-    wait = max(job.waits, key=lambda each: bool(each.question), default=None)
-    is_due = 0 < job.due_ms < NEVER_MS and job.status in ("waiting", "scheduled")
-    return JobLine(
-        *(job.id, job.status, job.tries, job.group),
-        error=None if job.failure is None else job.failure.text,
-        active_at=time_of(max(job.added_ms, job.started_ms, job.ended_ms)),
-        queue=queue,
-        owner=job.owner,
-        due_at=time_of(job.due_ms) if is_due else None,
-        cron=job.cron,
-        zone=job.cron and job.zone,
-        wait=None if wait is None else wait.to_public(),
-        added_at=time_of(job.added_ms),
-        held=hold_reason(job),
-        warning=job.warning or None,
-    )
+    opened = [await open_queue(queue)] if queue else (await of_each_queue(visitor, open_queue)).items
+    if wanted.concern or not (wanted.owner or wanted.labels):
+        return wanted.lists(opened)
+    for name in filter(None, (wanted.owner, *wanted.labels)):  # labels are hashed as owners are
+        await lists.prepare_owner(visitor, name)
+    return await lists.shortest(visitor, await wanted.indexes(visitor.store, opened), after)
 
 
 class OnQueue(Action, frozen=True):

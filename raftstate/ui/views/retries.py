@@ -1,10 +1,12 @@
-"""Retries of one job, or of all dead jobs with one error. Both can begin at an earlier step."""
+"""Retries of one job, or of all dead jobs with one error. Both can begin at an earlier step.
+
+Most of this module writes the text that a person confirms: a summary, and then the plan, line by line.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 from typing import Annotated, ClassVar
 
 from msgspec import Meta
@@ -12,7 +14,7 @@ from msgspec import Meta
 from raftstate.admin.plural import counted
 from raftstate.errors import ConflictError, DataLossError, PermissionDeniedError
 from raftstate.models import AsyncJob, RetryPlan
-from raftstate.models.queue.diagnosis.dead import signatures_of
+from raftstate.models.interface.jobs import dead_like, retry_if_dead
 from raftstate.models.queue.diagnosis.overview import map_of
 from raftstate.models.queue.stored.record import ENDED
 from raftstate.ui.formats import cut
@@ -24,7 +26,12 @@ from raftstate.ui.views.queues import OnQueue
 FromStep = Annotated[
     str, Meta(description="Drop this step, wait or child, and all that began after it. Empty: drop nothing.")
 ]
-_NAMES_MAX, _UNFOLDED_MAX, _VARIANTS_MAX = 12, 3, 30
+_NAMES_MAX = 12
+"""How many names a line of the plan shows."""
+_CHILDREN_NAMED_MAX = 3
+"""A `map` with more children is shown as one name with their number."""
+_VARIANTS_MAX = 30
+"""How many steps a group's retry offers to begin at."""
 
 
 class RetryJob(OnJob, frozen=True):
@@ -47,10 +54,11 @@ class RetryJob(OnJob, frozen=True):
         job = await open_job(visitor, self.queue, self.id)
         if job.status not in ENDED:
             raise self._refusal(job)
-        again = " It is done already, so its work will be done twice." if job.status == "done" else ""
-        lines = await _plan_lines(job, self.from_step)
-        back = f"Job “{self.id}” will go back into the queue “{self.queue}”, with all its tries."
-        return "\n".join([f"{back} {_effect(self.from_step)}{'' if self.from_step else again}", *lines])
+        summary = f"Job “{self.id}” will go back into the queue “{self.queue}”, with all its tries. "
+        summary += _effect_on_steps(self.from_step)
+        if job.status == "done" and not self.from_step:
+            summary += " It is done already, so its work will be done twice."
+        return "\n".join([summary, *await _read_plan(job, self.from_step)])
 
     async def do(self, visitor: Visitor) -> None:
         """See `Action`."""
@@ -80,38 +88,41 @@ class RetryDeadGroup(OnQueue, frozen=True):
 
     async def will(self, visitor: Visitor) -> str:
         """See `Action`. It names no number, or nobody could confirm it while jobs keep dying."""
-        job = await self._example(visitor)
-        lines = await _plan_lines(job, self.from_step)
-        others = " Jobs without that step stay dead." if self.from_step else ""
-        back = (
-            f"All dead jobs of “{self.queue}” with an error like “{cut(job.error or '', 200)}” will go back"
-            f" into the queue, each with all its tries. {_effect(self.from_step)}{others}"
+        example = await self._example(visitor)
+        summary = (
+            f"All dead jobs of “{self.queue}” with an error like “{cut(example.error or '', 200)}” will go"
+            f" back into the queue, each with all its tries. {_effect_on_steps(self.from_step)}"
         )
-        return "\n".join([back, *([f"For example, in job “{self.like}”:", *lines] if lines else [])])
+        if self.from_step:
+            summary += " Jobs without that step stay dead."
+        plan = await _read_plan(example, self.from_step)
+        if not plan:
+            return summary
+        return "\n".join([summary, f"For example, in job “{self.like}”:", *plan])
 
     async def variants(self, visitor: Visitor, /) -> Mapping[str, Mapping[str, str]]:
-        """See `Action`."""
-        names: list[str] = []
-        with suppress(PermissionDeniedError, DataLossError):
-            plan = await (await self._example(visitor)).retry_plan()
-            names = list(dict.fromkeys(map_of(each) or each for each in (*plan.kept, *plan.again)))
-        names = [each for each in names if each != self.from_step][:_VARIANTS_MAX]
-        return {f"from “{cut(each, 80)}”": {"from_step": each} for each in names}
+        """Offer to begin at each other step of the example. A `map` counts as one step."""
+        try:
+            example = await self._example(visitor)
+            plan = await example.retry_plan()
+        except (PermissionDeniedError, DataLossError):
+            return {}
+        steps = dict.fromkeys(map_of(name) or name for name in (*plan.kept, *plan.again))
+        others = [step for step in steps if step != self.from_step]
+        return {f"from “{cut(step, 80)}”": {"from_step": step} for step in others[:_VARIANTS_MAX]}
 
     async def do(self, visitor: Visitor) -> None:
         """See `Action`."""
-        queue, example = visitor.client.queue(self.queue), await self._example(visitor)
-        dead = [job async for job in queue.jobs(status="dead")]
-        wanted, *found = await signatures_of(queue._rows, [job._record for job in (example, *dead)])
-        jobs = [job for job, signature in zip(dead, found, strict=True) if signature == wanted]
-        await queue._retry_jobs(jobs, "dead", None, self.from_step or None, None)
+        queue = visitor.client.queue(self.queue)
+        jobs = await dead_like(queue, await self._example(visitor))
+        await retry_if_dead(queue, jobs, self.from_step or None)
 
 
 def _from_step_suffix(step: str) -> str:
     return f" from “{cut(step, 200)}”" if step else ""
 
 
-def _effect(from_step: str) -> str:
+def _effect_on_steps(from_step: str) -> str:
     if not from_step:
         return "Steps that have finished will not run again."
     return (
@@ -120,36 +131,47 @@ def _effect(from_step: str) -> str:
     )
 
 
-async def _plan_lines(job: AsyncJob, from_step: str) -> list[str]:
-    """Return what a retry will do, in sentences."""
+async def _read_plan(job: AsyncJob, from_step: str) -> list[str]:
+    """Return the lines that say what a retry will do."""
     try:
         plan = await job.retry_plan(from_step or None)
     except (PermissionDeniedError, DataLossError):
         if from_step:
             raise
         return []  # a plain retry needs neither the history nor the parent's queue
-    return _lines(plan)
+    return _describe_plan(plan)
 
 
-def _lines(plan: RetryPlan) -> list[str]:
-    named = {
+def _describe_plan(plan: RetryPlan) -> list[str]:
+    parts = {
         "Runs again": plan.again,
         "Stays": plan.kept,
         "Children that still run, and are cancelled": [each.name for each in plan.cancelled_children],
         "Dead children that are retried, too": [each.name for each in plan.retried_children],
     }
-    lines = [f"{title}: {_join_names(names)}." for title, names in named.items() if names]
+    lines = [f"{title}: {_join_names(names)}." for title, names in parts.items() if names]
     if plan.dropped_messages:
         lines.append(f"Also dropped: {counted(plan.dropped_messages, 'unread message')}.")
     return lines + [f"Take care: {each}." for each in plan.obstacles]
 
 
-def _join_names(names: Iterable[str]) -> str:
-    """Return names for a sentence. The children of a `map` count as one."""
-    names = list(names)
-    sizes = Counter(filter(None, map(map_of, names)))
-    large = {name: f" ({size:,} children)" for name, size in sizes.items() if size > _UNFOLDED_MAX}
-    folded = dict.fromkeys(map_of(each) if map_of(each) in large else each for each in names)
-    shown = [f"“{cut(each, 80)}”{large.get(each, '')}" for each in filter(None, folded)]
-    more = f" and {len(shown) - _NAMES_MAX:,} more" if shown[_NAMES_MAX:] else ""
-    return ", ".join(shown[:_NAMES_MAX]) + more
+def _join_names(names: Sequence[str]) -> str:
+    """Return the first names for a sentence, and count the rest."""
+    quoted = _quote_names(names)
+    text = ", ".join(quoted[:_NAMES_MAX])
+    if len(quoted) > _NAMES_MAX:
+        text += f" and {len(quoted) - _NAMES_MAX:,} more"
+    return text
+
+
+def _quote_names(names: Sequence[str]) -> list[str]:
+    """Return each name once, in quotes. A large `map` takes the place of its children."""
+    children = Counter(map_of(name) for name in names)
+    quoted: dict[str, str] = {}
+    for name in names:
+        its_map = map_of(name)
+        if its_map is not None and children[its_map] > _CHILDREN_NAMED_MAX:
+            quoted[its_map] = f"“{cut(its_map, 80)}” ({children[its_map]:,} children)"
+        else:
+            quoted.setdefault(name, f"“{cut(name, 80)}”")  # the wait for a map has the map's name
+    return list(quoted.values())

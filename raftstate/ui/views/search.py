@@ -8,11 +8,11 @@ from typing import Annotated
 from msgspec import Meta
 
 from raftstate.errors import InvalidArgumentError
+from raftstate.models.interface.job_lists import JobLine, line_of
 from raftstate.models.queue.stored.labels import checked_labels
 from raftstate.ui.logins import Visitor
 from raftstate.ui.views import lists, queues
 from raftstate.ui.views.lists import LIMIT, Limit, Page
-from raftstate.ui.views.queues import JobLine
 
 Text = Annotated[str, Meta(max_length=20_000, description="A job's id, an owner, or labels as NAME=VALUE.")]
 
@@ -38,7 +38,7 @@ async def search(visitor: Visitor, *, text: Text = "", limit: Limit = LIMIT) -> 
         if labels:
             jobs += [job async for job in queue.jobs(labels=labels, newest_first=True, limit=limit + 1)]
         by_id = {job.id: job for job in (*jobs, await queue.job(text)) if job is not None}
-        return [queues.line_of(name, job._record) for job in by_id.values()]
+        return [line_of(job) for job in by_id.values()]
 
     await lists.prepare_owner(visitor, text)
     each = await queues.of_each_queue(visitor, found_in) if text else Page([], [], None, 0, False)

@@ -10,8 +10,6 @@ A *part* of the history is one turn in the framework's format, or one other mess
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator
-from functools import partial
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
@@ -19,14 +17,12 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import InvalidArgumentError
-from raftstate.integrations._shared.agents.logs import warn
 from raftstate.models import AsyncConversation
-from raftstate.models.base.outages import OutageProofStore
-from raftstate.models.base.ownership import unowned
 from raftstate.models.base.steps.running import idempotency_key, log
-from raftstate.models.conversation.conversation import PAGE
 from raftstate.models.conversation.formats import field_of, role_of
-from raftstate.models.conversation.messages import Message, Native, Shortened, message_of, versions_of
+from raftstate.models.conversation.messages import Message, Native, Shortened
+from raftstate.models.interface.conversations import NativeConversation
+from raftstate.models.interface.running_job import RunningJob, misuse
 from raftstate.models.queue.typed.context import AsyncJobContext
 
 
@@ -75,11 +71,10 @@ class Chat:
     ) -> None:
         if not isinstance(conversation, AsyncConversation):
             expected = "chat must be a conversation, as `job.store.conversation(name)` returns it"
-            raise job._misuse(f"{expected}; got {conversation!r:.80}", "chat")
-        store = OutageProofStore(unowned(conversation._store), job._job._run.claim.leave_if_stopped)
-        self.conversation = AsyncConversation(
-            store, conversation.name, job.owner or conversation._owner, **conversation._options
-        )
+            raise misuse(job, f"{expected}; got {conversation!r:.80}", "chat")
+        self._running = RunningJob(job)
+        self._native = NativeConversation(conversation, self._running.outage_proof, job.owner)
+        self.conversation = self._native.conversation
         self._job, self._framework, self._id = job, framework, id
         self._takes_shortened = takes_shortened
         self._whole: list[str | PlainMessage] = []
@@ -87,23 +82,23 @@ class Chat:
 
     async def begin(self, text: str, message_id: str | None) -> Start:
         """Find the question, or append it. This is the function of a step."""
-        chat, job = self.conversation, self._job
+        chat, job = self._native, self._job
         try:
-            await chat._head(None)
+            await chat.check_owner()
         except InvalidArgumentError as error:
             if error.field != "owner" or job.owner is None:
                 raise
             raise InvalidArgumentError(
-                f"{chat._what} must belong to the job's owner {job.owner!r:.80}, or `forget` would miss it."
+                f"{chat.what} must belong to the job's owner {job.owner!r:.80}, or `forget` would miss it."
                 " Give both the same `owner=`",
                 field="chat",
             ) from error
         # A job's id is unique only in its queue, so it names the question only while that is pending.
-        is_asked = job.id in await chat._pending_ids(None, None) and not await chat._index.has_expired(None)
+        is_asked = await chat.is_pending(job.id)
         id = message_id or (job.id if is_asked else self._id)
-        await chat.append({"role": "user", "content": text}, id=id, pending=True)
-        head, revision = await chat._log.head_now()
-        return Start(id, head.length if head else 0, sorted(await chat._pending_ids(revision, None) - {id}))
+        await self.conversation.append({"role": "user", "content": text}, id=id, pending=True)
+        length, pending = await chat.length_and_pending()
+        return Start(id, length, sorted(pending - {id}))
 
     async def history(self, start: Start) -> list[str | PlainMessage]:
         """Return the history before a turn: the framework's JSON for each of its turns, and other messages.
@@ -114,7 +109,7 @@ class Chat:
         shortened: dict[str, Shortened] = {}
         edited: set[str] = set()
         has_question = False
-        async for message, native in self._messages_up_to(start.length):
+        async for message, native in self._native.messages_up_to(start.length):
             has_question |= message.id == start.question
             if any(not (each.by or "").startswith("migration ") for each in message.edits):
                 edited.add(message.id)
@@ -142,38 +137,25 @@ class Chat:
                 return [each.messages, *(part for id, part in later if id != question)]
         return self._whole
 
-    async def _messages_up_to(self, length: int) -> AsyncIterator[tuple[Message, Native | None]]:
-        """Yield the messages up to a position, each with the framework's messages that it holds."""
-        chat, position = self.conversation, 0
-        while position < length:
-            page = await chat._log.page(after=position, limit=PAGE)
-            if not page:
-                return
-            position = page[-1].position
-            for entry in page:
-                if entry.position <= length:
-                    yield message_of(entry, chat._migrations), versions_of(entry)[0].native
-
     async def finish(self, start: Start, content: Any, turn: Turn) -> None:
         """Append the answer. This is the function of a step."""
-        chat, question = self.conversation, start.question
-        if await chat._index.has_expired(None) or await chat._log.find(question) is None:
-            log.warning("%s was deleted, so the answer of %s is not added", chat._what, self._job._job._what)
+        chat, question = self._native, start.question
+        state = await chat.state_of(question)
+        if state == "gone":
+            log.warning("%s was deleted, so the answer of %s is not added", chat.what, self._running.what)
             return
-        answers = [question] if question in await chat._pending_ids(None, None) else None
+        answers = [question] if state == "pending" else None
         await self._append({"role": "assistant", "content": content}, idempotency_key(), answers, start, turn)
 
     async def keep_stopped(self, start: Start, id: str, turn: Turn) -> None:
         """Append what a stopped turn has done. Its question stays pending, for a later answer."""
-        chat = self.conversation
-        if not await chat._index.has_expired(None) and start.question in await chat._pending_ids(None, None):
+        if await self._native.is_pending(start.question):
             await self._append({"role": "assistant", "content": "", "stopped": True}, id, None, start, turn)
 
     async def _append(
         self, content: Any, id: str, answers: list[str] | None, start: Start, turn: Turn
     ) -> None:
         """Append a message with as much of the framework's messages as fits, so that no answer is lost."""
-        append = partial(self.conversation._append, content, id, answers=answers, by=None, timeout=None)
         whole_turn = Native(self._framework, start.question, turn.messages)
         # From the largest to the smallest: what to store, and what later turns then miss.
         choices: list[tuple[Native | None, str]] = [(whole_turn, "")]
@@ -182,16 +164,15 @@ class Chat:
             choices = [(replace(whole_turn, shortened=shortened), ""), (whole_turn, "its shortened history")]
         for native, lost in (*choices, (None, "its tool calls and files")):
             try:
-                await append(native=native)
+                await self._native.append(content, id, answers, native)
             except InvalidArgumentError:  # too large; any other cause comes again with the last choice
                 if native is None:
                     raise
                 continue
             if lost:
-                await warn(
-                    self._job,
-                    f"the turn is too large for {self.conversation._what}, so later turns won't see {lost}."
-                    " Keep large data elsewhere, and let tools return their addresses",
+                await self._running.warn(
+                    f"the turn is too large for {self._native.what}, so later turns won't see {lost}."
+                    " Keep large data elsewhere, and let tools return their addresses"
                 )
             return
 

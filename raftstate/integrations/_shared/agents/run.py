@@ -28,20 +28,17 @@ from msgspec.structs import replace
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, RaftstateError
 from raftstate.integrations._shared.agents.chat import Chat, PlainMessage, Start, Turn
-from raftstate.integrations._shared.agents.logs import warn
 from raftstate.integrations._shared.agents.model_errors import is_passing, retry_after_s
 from raftstate.integrations._shared.agents.servers import NoEndMarkError, Server, needs_plain_request
 from raftstate.models import AsyncConversation
-from raftstate.models.base.scan import scan
 from raftstate.models.base.steps.running import FINISH_S, idempotency_key, log
-from raftstate.models.base.tuples import pack
 from raftstate.models.conversation.drafts import Draft
+from raftstate.models.interface.running_job import RunningJob, misuse
 from raftstate.models.queue.definition import Topic
 from raftstate.models.queue.run.calls import QUESTION_BYTES_MAX, Time
 from raftstate.models.queue.run.escaping import Escaping
 from raftstate.models.queue.run.raised import note_task
-from raftstate.models.queue.stored.wait_keys import StepRow, below
-from raftstate.models.queue.stream.tokens import Tokens
+from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.queue.timeline.dialogue import (
     APPROVAL,
     SHOWN_CHARACTERS_MAX,
@@ -91,22 +88,21 @@ class AgentRun:
                 f"job must be the context of an `async def` under @raftstate.job; got {job!r:.80}",
                 field="job",
             )
-        steps = job._job._steps
-        self.job, self._job_run = job, job._job._run
-        self.prefix = "".join(f"{_short(each)}: " for each in (steps._running.innermost(), name) if each)
+        self.job, self.running = job, RunningJob(job)
+        self.prefix = "".join(f"{_short(each)}: " for each in (self.running.current_step, name) if each)
         """The beginning of its calls' names."""
-        self.id = blake2b(pack((*steps._running.identity, self.prefix)), digest_size=16).hexdigest()
+        self.id = self.running.stable_id(self.prefix)
         """Identifies the run, and is the same in each replay."""
-        if any(f"{self.prefix}{each}" in steps._begun for each in ("chat question", "model 1")):
-            raise job._misuse("this job has run an agent already; give each run a name= of its own", "name")
+        if any(self.running.has_begun(self.prefix + each) for each in ("chat question", "model 1")):
+            raise misuse(job, "this job has run an agent already; give each run a name= of its own", "name")
         if history not in ("chat", "framework") or (history == "framework" and chat is None):
             expected = 'history must be "chat", or "framework" together with a chat='
-            raise job._misuse(f"{expected}; got {history!r:.80}", "history")
+            raise misuse(job, f"{expected}; got {history!r:.80}", "history")
         self._model_job = job.with_options(
             retries=model_retries,
             retry_on=is_passing,
             wait=retry_after_s,
-            timeout=steps.options.timeout_s,
+            timeout=self.running.step_timeout_s,
             keep_errors=(),
             suspend_after=_SUSPEND_AFTER_S,
         )
@@ -141,27 +137,22 @@ class AgentRun:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         # The job's timeout and a hard cancel come as a CancelledError. So does a wait of another task.
-        is_cut = isinstance(error, asyncio.CancelledError) and self._job_run.ending is None
+        is_cut = isinstance(error, asyncio.CancelledError) and not self.running.is_suspending
         if self._draft is not None and (is_cut or isinstance(error, Exception | Escaping)):
             try:
                 await self._keep_stopped_turn()
                 await self._draft.resume(self._text)
                 await self._draft.cut_off()
             except RaftstateError as failed:
-                log.warning("the chat doesn't show that %s has stopped: %s", self.job._job._what, failed)
+                log.warning("the chat doesn't show that %s has stopped: %s", self.running.what, failed)
 
     async def has_stored(self, kind: str, name: str) -> bool:
         """Return whether an earlier run has stored a `StepRow` of this kind for a call."""
-        claim = self._job_run.claim
-        return bool(await claim.stored(claim.keys.named(kind, name)))
+        return await (self.running.has_waited if kind == StepRow.WAIT else self.running.has_result)(name)
 
     async def has_outcome(self, name: str) -> bool:
         """Return whether an earlier run has stored a step's result, or an error that the program caught."""
-        if await self.has_stored(StepRow.RESULT, name):
-            return True
-        claim = self._job_run.claim
-        errors = below(claim.keys.named(StepRow.ERROR, name))
-        return bool([row async for row in scan(claim.rows.store, *errors)])
+        return await self.running.has_outcome(name)
 
     def nested(self, call: ToolCall) -> AgentRun:
         """Return the run of an agent that answers a call. Its tools are siblings of this run's tools."""
@@ -220,7 +211,7 @@ class AgentRun:
         # Some models begin the ids anew in each turn. And after `again` or a retry from a step, an answer to
         # an earlier call with this id may still come.
         suffixes = dict.fromkeys(self._steps, f" in turn {number}")
-        if self._job_run.claim.record.generation or name in self._job_run.calls.steps.dropped_by:
+        if self.running.is_repeated(name):
             suffixes = {(it.tool, it.id): f" ({idempotency_key()[:8]})" for it in turn.calls}
         calls = (
             replace(it, step=self.name_of(it.tool, it.id) + suffixes.get((it.tool, it.id), ""))
@@ -237,8 +228,8 @@ class AgentRun:
                 raise
             server.note_failed_stream()
             why = "has ended without an end mark" if isinstance(error, NoEndMarkError) else "was refused"
-            await warn(
-                self.job, f"the stream of {name!r} {why}, so {server.name!r} is asked again without one"
+            await self.running.warn(
+                f"the stream of {name!r} {why}, so {server.name!r} is asked again without one"
             )
             return None
         server.note_whole_stream()
@@ -259,7 +250,7 @@ class AgentRun:
             has_written |= bool(text)
             await tokens.add(text)
 
-        tokens = Tokens(self.job._shared.writer, name, add_to_draft)
+        tokens = self.running.tokens(name, add_to_draft)
         await tokens.begin()
         try:
             if draft is not None:
@@ -291,12 +282,12 @@ class AgentRun:
         async def run() -> ToolResult:
             # A deploy may have removed an approval that was asked for already.
             wait = APPROVAL + name
-            if not self._uses[wait] and await self.has_stored(StepRow.WAIT, wait):
+            if not self._uses[wait] and await self.running.has_waited(wait):
                 error = FailedPreconditionError(
                     f"a person was asked about {name!r}, and may have said no, but this code does not ask."
                     f" Let it ask again. To run the call without that, retry the job with from_step={wait!r}"
                 )
-                raise self.job._shared.fail(error)  # a framework may pass an Exception to the model
+                raise self.running.fail(error)  # a framework may pass an Exception to the model
             result = await function()
             return replace(result, text=result.text[:SHOWN_CHARACTERS_MAX])
 
@@ -329,11 +320,10 @@ class AgentRun:
         """Warn once of each server, before the approval of a call is asked for the first time."""
         names = ", ".join(map(repr, sorted(self.stdio_servers - self._warned_servers)))
         self._warned_servers |= self.stdio_servers
-        if names and not await self.has_stored(StepRow.WAIT, APPROVAL + self.step_of(call)):
-            await warn(
-                self.job,
+        if names and not await self.running.has_waited(APPROVAL + self.step_of(call)):
+            await self.running.warn(
                 f"the MCP server {names} runs over stdio, so it may be restarted during this approval,"
-                " and lose its state. If its tools need that state, run it as a service over HTTP",
+                " and lose its state. If its tools need that state, run it as a service over HTTP"
             )
 
     async def require_approved_calls(self) -> None:
@@ -344,9 +334,9 @@ class AgentRun:
         for call in self._calls:
             wait = APPROVAL + call.step
             is_made = self._uses[wait] or self._uses[call.step]
-            if is_made or not await self.has_stored(StepRow.WAIT, wait):
+            if is_made or not await self.running.has_waited(wait):
                 continue
-            if await self.has_stored(StepRow.RESULT, f"{self.prefix}model {self._turns + 1}"):
+            if await self.running.has_result(f"{self.prefix}model {self._turns + 1}"):
                 return  # an earlier run has gone on from here
             if await self._approve(call)():
                 error = FailedPreconditionError(
@@ -354,7 +344,7 @@ class AgentRun:
                     " deploy has removed the tool, or it depends on a tool's change to `deps` or `context`,"
                     " which a replay doesn't repeat. Offer the tool again, and retry the job"
                 )
-                raise self.job._shared.fail(error)
+                raise self.running.fail(error)
 
     def _approve(self, call: ToolCall) -> Callable[[], Awaitable[bool | None]]:
         # Each call has its own topic, so a second click or a late answer can't approve another call.

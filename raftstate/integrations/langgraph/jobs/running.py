@@ -33,9 +33,9 @@ from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.integrations._shared.agents.run import ask_all, shown
 from raftstate.integrations.langgraph.saver import AsyncRaftSaver
 from raftstate.integrations.langgraph.threads import Threads
-from raftstate.models.base.outages import OutageProofStore
 from raftstate.models.base.steps.running import OpenStep, RunningSteps, idempotency_key, open_steps
 from raftstate.models.base.ttl import Keep, keep_ms_of
+from raftstate.models.interface.running_job import RunningJob, misuse
 from raftstate.models.queue.definition import Topic
 from raftstate.models.queue.run.calls import NO_DEFAULT, Time
 from raftstate.models.queue.stream.tokens import Tokens
@@ -101,10 +101,10 @@ async def run_graph(
         raise InvalidArgumentError("run_graph takes an AsyncJobContext, and then what compile() returns")
     # LangGraph keeps no record by which a second attempt could tell whether these have taken effect.
     if isinstance(input, Command) or "checkpoint_id" in (config or {}).get("configurable", ()):
-        raise job._misuse("run_graph takes no Command and no checkpoint_id; give it a plain input", "input")
+        raise misuse(job, "run_graph takes no Command and no checkpoint_id; give it a plain input", "input")
     for each in (graph, *dict(graph.get_subgraphs(recurse=True)).values()):
         if getattr(each, "interrupt_before_nodes", ()) or getattr(each, "interrupt_after_nodes", ()):
-            raise job._misuse(_BREAKPOINTS, "graph")
+            raise misuse(job, _BREAKPOINTS, "graph")
 
     async def ask(step: str, asked: Question) -> None:
         # The id differs from run to run, so a late answer can't reach a question after `again` or a retry.
@@ -209,9 +209,10 @@ class Turn:
 
     def __init__(self, job: AsyncJobContext, graph: Any, name: str, context: Any, keep: Keep) -> None:
         self._job, self._name, self._context, self._saver = job, name, context, graph.checkpointer
+        self._running = RunningJob(job)
         self._names = dict(graph.config.get("configurable", {}), checkpoint_ns="")
         if not isinstance(self._saver, BaseCheckpointSaver):
-            store: Any = OutageProofStore(job.store, job._job._run.claim.leave_if_stopped)
+            store: Any = self._running.outage_proof(job.store)
             is_private = self._names.get("thread_id") is None
             self._saver = AsyncRaftSaver(job.store)
             self._saver._threads = Threads(store, keep_ms_of(keep) if is_private else None)
@@ -263,7 +264,7 @@ class Turn:
     async def end(self, stop: Stop) -> Any:
         """Return the graph's result. Delete a private thread unless the result is only there."""
         if not stop.has_ended:  # a node has called a graph that we could not see
-            raise self._job._misuse(_BREAKPOINTS, "graph")
+            raise misuse(self._job, _BREAKPOINTS, "graph")
         if stop.result is None:
             return self._output(await self._state(stop.checkpoint))
         if self._names["thread_id"] == f"job {self._mark}":
@@ -292,11 +293,11 @@ class Turn:
     def refuse(self, cause: str) -> NoReturn:
         """Fail the try, and say how to go on."""
         advice = f"To run the graph anew, retry the job with from_step='{self._name} begin'"
-        raise FailedPreconditionError(f"the graph of {self._job._job._what} can't go on: {cause}. {advice}")
+        raise FailedPreconditionError(f"the graph of {self._running.what} can't go on: {cause}. {advice}")
 
     async def _resume(self, step: str, questions: tuple[Question, ...], unused: dict[str, Any]) -> Any:
         """Return the input with the answers that no earlier attempt has given; None: there are none."""
-        due, was_dropped = [], step in self._job._job._steps._running.dropped_by
+        due, was_dropped = [], self._running.was_dropped(step)
         for question in questions:
             taken = _taken(await self._saver.aget_tuple(self._config(**question.place)))
             # The answer that each task has taken since it asked, if any.
@@ -320,7 +321,7 @@ class Turn:
             task = metadata["langgraph_checkpoint_ns"].rpartition(":")[2]
             if task not in texts:
                 source = f"{self._name}: {metadata['langgraph_node']} {task}"
-                texts[task] = Tokens(self._job._shared.writer, source)
+                texts[task] = self._running.tokens(source)
                 await texts[task].begin()
                 stack.push_async_callback(texts[task].abandon)
             await texts[task].add(str(message.text))

@@ -1,0 +1,67 @@
+"""Explains, answers and retries jobs from outside, as an operator does."""
+
+from __future__ import annotations
+
+from raftstate.models.queue import inbox
+from raftstate.models.queue.definition import Definition
+from raftstate.models.queue.diagnosis.dead import DeadGroup, dead_groups, signatures_of
+from raftstate.models.queue.diagnosis.hints import Hint, hints_for_job, hints_for_queue
+from raftstate.models.queue.diagnosis.overview import Overview, overview
+from raftstate.models.queue.job import AsyncJob
+from raftstate.models.queue.queue import AsyncQueue
+from raftstate.models.queue.stored.adding import encode_data
+from raftstate.models.queue.stored.limits import cut_starts
+from raftstate.models.queue.stored.rounds import in_round
+
+
+def needs_asyncio(definition: Definition) -> bool:
+    """Return whether a job's function is a coroutine function."""
+    return definition._is_async
+
+
+async def job_hints(job: AsyncJob, limit_s: float) -> list[Hint]:
+    """Return why a job does not move; see `hints_for_job`."""
+    return await hints_for_job(job._rows, job._record, limit_s)
+
+
+async def queue_hints(queue: AsyncQueue, sample: int, limit_s: float) -> list[Hint]:
+    """Return why a queue's jobs don't move; see `hints_for_queue`."""
+    return await hints_for_queue(queue._rows, sample, limit_s)
+
+
+async def round_overview(job: AsyncJob, round: int, count: int) -> Overview:
+    """Return the last `count` events of a round. Raises OutOfRangeError if the round is not kept."""
+    return await overview(job._rows, await in_round(job._rows, job._record, round), count)
+
+
+async def answer_wait(job: AsyncJob, name: str, data: object) -> bool:
+    """Give a message to the wait with this name in `job.waiting_for`, and never to a later one.
+
+    Return False, and store nothing, if the job has changed since it was read. See `inbox.answer`.
+    """
+    wait = next(each for each in job._record.waits if (each.kind, each.name) == ("message", name))
+    return await inbox.answer(job._rows, job._record, wait, encode_data(data))
+
+
+async def dead_by_error(queue: AsyncQueue) -> list[DeadGroup]:
+    """Return the groups of a queue's newest dead jobs, the largest first."""
+    return await dead_groups(queue._rows)
+
+
+async def dead_like(queue: AsyncQueue, example: AsyncJob) -> list[AsyncJob]:
+    """Return all dead jobs that belong to the same `DeadGroup` as this one."""
+    dead = [job async for job in queue.jobs(status="dead")]
+    wanted, *found = await signatures_of(queue._rows, [job._record for job in (example, *dead)])
+    return [job for job, signature in zip(dead, found, strict=True) if signature == wanted]
+
+
+async def retry_if_dead(
+    queue: AsyncQueue, jobs: list[AsyncJob], from_step: str | None, owner: str | None = None
+) -> set[str]:
+    """Retry these jobs as `AsyncQueue.retry_all` does, and return the ids of those that were retried."""
+    return {job.id for job in await queue._retry_jobs(jobs, "dead", owner, from_step, None)}
+
+
+async def repair_rates(queue: AsyncQueue) -> None:
+    """Free a queue's rates from starts that a wrong clock has dated ahead; see `cut_starts`."""
+    await cut_starts(queue._rows)
