@@ -196,7 +196,7 @@ def private_names_in(module: str) -> set[str]:
 
 def reaches_into_models(nodes: list[ast.AST]) -> Iterator[str]:
     """Yield a module's uses of the models' private names. It knows no types, so it goes by the names."""
-    origins = {}
+    origins: dict[str, str] = {}
     for node in nodes:
         if isinstance(node, ast.ImportFrom) and (module := node.module or "").startswith("raftstate.models"):
             origins |= {alias.asname or alias.name: module for alias in node.names}

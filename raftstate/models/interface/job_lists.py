@@ -85,7 +85,7 @@ class JobFilter(NamedTuple):
             indexes.append([queue._rows.span("label", hashed) for queue in queues for hashed in hashes])
         return indexes
 
-    async def read(self, store: Store, queue: str, row: Row, revision: int | None) -> JobLine | None:
+    async def read(self, store: Store, queue: str, row: Row, revision: int) -> JobLine | None:
         """Return the job of a list's row, which was read at `revision`; None: it is gone or not wanted."""
         rows = JobRows(store, queue)
         for job in await rows.of([row], read_at=revision, strict=True):
