@@ -32,7 +32,7 @@ class JobLine(msgspec.Struct, frozen=True):
 
     `active_at`: when it was added, began or ended, whichever was last. `due_at`: when its delay ends, or when
     a schedule adds its next job. `zone`: that of `cron`. `wait`: what its function waits for; of several
-    waits, one with a question. `held`: why it is on hold. `warning`: the steps that its cancel may not have
+    waits, one with a question. `held`: why it is on hold. `warning`: the steps that may not have been
     undone.
     """
 

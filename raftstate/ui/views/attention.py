@@ -45,8 +45,8 @@ class Attention(msgspec.Struct, frozen=True):
 
     `questions` are waiting for an answer. `dead` has the queues with the most dead jobs. `failed` has the
     workflows of the last week whose last run failed or was abandoned. `hints` explain why jobs are stuck.
-    `held` jobs wait for a rollback, or for an answer. `warned` jobs were cancelled, and may not have
-    undone all their steps. Each of these lists has at most five items, and `more` names the lists that
+    `held` jobs wait for a rollback, or for an answer. `warned` jobs have steps that may not have been
+    undone. Each of these lists has at most five items, and `more` names the lists that
     were cut short.
     """
 

@@ -40,7 +40,7 @@ class Job(msgspec.Struct, frozen=True):
     `picture`: null if it has not begun. `hints`: why it does not move, and its unread messages.
     `dialogue`: that of the agents that it has run; null if the picture has no answer of a model.
     `round`: the present one. `rounds`: the earlier ones that are kept. `runs`: a schedule's last times.
-    `held`: why it is on hold. `warning`: the steps that its cancel may not have undone.
+    `held`: why it is on hold. `warning`: the steps that may not have been undone.
     """
 
     queue: str
