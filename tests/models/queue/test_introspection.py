@@ -89,3 +89,37 @@ async def test_a_worker_that_fails_it_leaves_jobs_with_tasks_to_others(store, ca
     await run(store, order)
     await wide.refresh()
     assert (wide.status, sorted(begun)) == ("done", ["a", "b", "c"])
+
+
+@pytest.mark.parametrize("tasks", ["within", "before", "beside"])
+async def test_a_worker_that_fails_it_cuts_no_step_short(store, tasks):
+    effects, may_call = [], asyncio.Event()
+
+    @raftstate.job(retries=0)
+    async def order(job: raftstate.AsyncJobContext) -> None:
+        async def charge() -> None:
+            effects.append("charge")
+            may_call.set()
+            inner = job.step("receipt", asyncio.sleep, 0.01)
+            await (asyncio.gather(inner) if tasks == "within" else inner)
+
+        async def mail() -> None:
+            if tasks != "before":
+                await may_call.wait()
+            await job.step("mail", effects.append, "mail")
+
+        await job.step("look", int)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(mail())
+            await job.step("charge", charge)
+            await job.step("ship", effects.append, "ship")
+
+    added = await store.queue(order).add()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(gc, "get_referents", lambda *_: [])
+        await run(store, order, skip=0)
+    assert set(effects) <= {"charge"}
+
+    await run(store, order)
+    await added.refresh()
+    assert (added.status, sorted(effects)) == ("done", ["charge", "mail", "ship"])

@@ -5,7 +5,8 @@ has no public way to ask, and a new version may change the answers without an er
 refund.
 
 So each worker begins with `self_test`, which asks these questions about tasks whose answers are known. If an
-answer is wrong, the worker gives back each job that makes a call from a second task. Other jobs still run.
+answer is wrong, the worker gives back each job that makes a call from a second task. Other jobs still run,
+and so do the tasks within a step.
 
 To support a new Python, run `tests/models/queue/test_introspection.py`. It names the functions to mend.
 """
