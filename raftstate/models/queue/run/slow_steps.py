@@ -24,7 +24,7 @@ from raftstate.models.base.records import now_ms
 from raftstate.models.codec import codec
 from raftstate.models.queue.run.claim import JobClaim, Suspended
 from raftstate.models.queue.stored.record import JobRecord, is_lost
-from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX, StepRow
+from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX, StepRow, below
 from raftstate.models.queue.stored.wait_record import RUNNING_MAX, RunningRecord, RunningStep
 from raftstate.models.queue.timeline.events import running_steps
 from raftstate.protocol.operations import Delete, Put
@@ -53,12 +53,17 @@ class SlowSteps:
         self._next: asyncio.TimerHandle | asyncio.Task[None] | None = None
         self.interrupted: dict[bytes, RunningStep] = {}
         """The steps that earlier runs have left as running, by the keys of their rows."""
+        self._may_have_old_rows = False
+        """Whether any rows count as those of earlier rounds, which earlier releases leave behind."""
 
     async def load(self) -> None:
         """Read `interrupted`, if there may be any."""
-        claim = self._claim
-        if claim.record.attempts or await claim.stored(claim.keys.of_run(StepRow.HAS_SLOW_STEPS)):
-            self.interrupted = await running_steps(claim.rows, claim.record, None)
+        claim, job = self._claim, self._claim.record
+        has_rows = await claim.stored(claim.keys.of_run(StepRow.HAS_SLOW_STEPS)) is not None
+        if has_rows or job.has_lost_try or (job.attempts and not job.generation):
+            self.interrupted = await running_steps(claim.rows, job, None)
+        else:
+            self._may_have_old_rows = job.generation > 0
 
     def begin(self, name: str) -> None:
         """Take note that a step's function is called now."""
@@ -120,6 +125,9 @@ class SlowSteps:
         change = Change(
             (), (Put(keys.of_run(StepRow.HAS_SLOW_STEPS), codec.encode(True)), *map(Delete, stale))
         )
+        if self._may_have_old_rows:
+            own, (start, end) = keys.running(self._claim.token), below(keys.running())
+            change += Change((), (Delete(start, range_end=own), Delete(own + b"\xff", range_end=end)))
         for each in unstored:
             since_ms = now_ms() - int((time.monotonic() - each.begun_s) * 1_000)
             row = msgspec.msgpack.encode(RunningRecord(each.name[:NAME_LENGTH_MAX], since_ms))

@@ -17,7 +17,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from raftstate.errors import DataLossError
-from raftstate.models.base.filters import ms_of
 from raftstate.models.codec import codec
 from raftstate.models.queue.run.cancel.check import DOUBTS_MAX
 from raftstate.models.queue.run.changes.unreplayed import finished_calls, missed_inner_steps, missed_steps
@@ -26,7 +25,7 @@ from raftstate.models.queue.run.raised import WORK
 from raftstate.models.queue.run.slow_steps import has_timed_out
 from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.stored.rows import log
-from raftstate.models.queue.stored.wait_keys import StepRow
+from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX, StepRow
 from raftstate.models.queue.stored.wait_record import RunningStep, StoredWarning
 from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.models.queue.timeline.history import History, format_names
@@ -69,7 +68,7 @@ async def warn(run: JobRun, is_last_run: bool) -> str:
 
 
 def of_interrupted(names: list[str]) -> str:
-    """Return the warning for steps that were running when a job's last try was lost."""
+    """Return the warning for steps that were running when a try was lost."""
     return _format([_interrupted(names)])
 
 
@@ -117,10 +116,8 @@ def _recorded_steps(run: JobRun, history: History, running: list[RunningStep]) -
 def _is_replayed(run: JobRun, history: History, step: RunningStep) -> bool:
     """Return whether a run has come to an interrupted step again. A child of its name has another key."""
     call = history.get(step.name)
-    if call is None:
-        return step.name in run.calls.order.began
-    has_ended_since = call.last("step") or any(each.time_ms >= ms_of(step.since) for each in call.written)
-    return call.is_step and bool(has_ended_since or step.name in run.calls.order.began)
+    is_begun = any(name[:NAME_LENGTH_MAX] == step.name for name in run.calls.order.began)
+    return (call is None or call.is_step) and (is_begun or history.has_ended(step))
 
 
 def _unrecorded_steps(run: JobRun, history: History) -> Iterator[_Finding]:

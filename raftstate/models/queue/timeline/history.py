@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import NamedTuple, cast
 
+from raftstate.models.base.filters import ms_of
 from raftstate.models.base.records import id_component
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Timeout
@@ -26,8 +27,8 @@ from raftstate.models.base.tuples import Element, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
-from raftstate.models.queue.stored.wait_keys import StepRow, below
-from raftstate.models.queue.stored.wait_record import WaitRecord
+from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX, StepRow, below
+from raftstate.models.queue.stored.wait_record import RunningStep, WaitRecord
 from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.models.queue.timeline.notes import ENDS_MAX
 
@@ -175,6 +176,15 @@ class History:
         """
         was_under_way = any(began <= moment < dropped for began, dropped in self._dropped.get(call.name, ()))
         return call.began > moment and not was_under_way
+
+    def has_ended(self, step: RunningStep) -> bool:
+        """Return whether a step that was recorded as running has had an outcome since, even a dropped one."""
+        return any(
+            time_ms >= ms_of(step.since) or (entry.kind == "step" and not entry.dropped_by)
+            for run in self._runs.values()
+            for _, time_ms, _, entry in run
+            if entry.kind in ("step", "attempt", "cancel") and entry.name[:NAME_LENGTH_MAX] == step.name
+        )
 
     def end_of(self, call: Call) -> Moment:
         """Return when the function got the result or the error of a step or a wait; `NEVER`: it did not."""

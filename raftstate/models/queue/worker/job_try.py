@@ -89,7 +89,7 @@ async def run_try(
         record = await retrying(partial(recorder.as_counted, record))
     after = outcomes.after_try(job._rows.store, rules, record, outcome)
     after = after if after.is_under_way else after.with_warning(run.warning)
-    if after.status == "dead":
+    if after.has_lost_try and not (run.warning or run.has_calls):
         after = await retrying(partial(recorder.warn_of_loss, record, after))
     outcomes.log_failure(rules, after)
     if after.status == "done" and not (outcomes.holds_others_back(record) or pool.has_on_end):

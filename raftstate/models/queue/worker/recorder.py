@@ -22,12 +22,13 @@ from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.run.warning import log_warning, of_interrupted
 from raftstate.models.queue.stored import adding
 from raftstate.models.queue.stored.failures import unstorable_end
-from raftstate.models.queue.stored.record import ENDED, JobRecord, Rules, is_lost
+from raftstate.models.queue.stored.record import ENDED, JobRecord, Rules
 from raftstate.models.queue.stored.rounds import keep_round, next_round
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.queue.stored.wait_record import Again, Ending, Parked, Requeued, Tidied
 from raftstate.models.queue.timeline.events import TimelineRow, running_steps
+from raftstate.models.queue.timeline.history import History
 from raftstate.models.queue.worker import outcomes
 from raftstate.models.queue.worker.pools.pool import Pool
 from raftstate.protocol.clocks import without_deadlines
@@ -91,13 +92,21 @@ class Recorder:
         return None
 
     async def warn_of_loss(self, job: JobRecord, after: JobRecord) -> JobRecord:
-        """If a job is dead because its try was lost, warn of the steps that were running. Return `after`."""
+        """Warn of the interrupted steps of a job that ends after a lost try. Return `after` with that.
+
+        This is for a last run that could not do so, because it was killed or has made no call.
+        """
         rows = self._rows
-        if after.status != "dead" or not is_lost(after.attempts[-1]):
+        if after.is_under_way or not after.has_lost_try:
             return after
-        if not (steps := (await running_steps(rows, job, None, job.revision)).values()):
+        steps = list((await running_steps(rows, job, None)).values())
+        if steps:
+            with suppress(DataLossError):  # then all are named
+                history = await History.read(rows, job, 0, None)
+                steps = [step for step in steps if not history.has_ended(step)]
+        if not steps:
             return after
-        text = of_interrupted([step.name for step in steps])
+        text = of_interrupted(list(dict.fromkeys(step.name for step in steps)))
         # All workers that race for this job get the same key, so one of them logs.
         key = rows.keys_of(job).of_run("timeline", max(ms_of(step.since) for step in steps), job.revision, 0)
         put = Put(key, encode_row(TimelineRow.of_remark("warning", "", text)), owner=job.sealed_for)

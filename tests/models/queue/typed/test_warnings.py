@@ -11,8 +11,12 @@ import pytest
 
 import raftstate
 from raftstate import AsyncJobContext
+from raftstate.models.codec.codec import encode_row
 from raftstate.models.queue.run import slow_steps
 from raftstate.models.queue.stored import rounds
+from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX
+from raftstate.models.queue.stored.wait_record import RunningRecord
+from raftstate.protocol.operations import RevokeLease
 from tests.models.queue.typed.cancelling import ended
 from tests.models.queue.typed.running import A, B
 from tests.support.waiting import until, until_async
@@ -65,6 +69,73 @@ async def test_a_step_that_a_stop_has_cut_is_named_unless_it_runs_again(store, c
     await added.send(A, 1)
 
     await assert_told(store, added, order, caplog, is_told=new_name != "charge")
+
+
+@pytest.mark.parametrize("name", ["charge", "x" * (NAME_LENGTH_MAX + 1)], ids=["short", "long"])
+async def test_a_step_that_has_run_again_gets_no_warning_even_if_a_retry_drops_it(store, caplog, name):
+    charge, is_due = hang, True
+
+    @raftstate.job
+    async def order(job: AsyncJobContext) -> None:
+        if await job.step("look", bool, is_due):
+            await job.step(name, charge)
+
+    added = await store.queue(order).add()
+    async with store.worker(order, grace=0):
+        await until_shown(added, name[:NAME_LENGTH_MAX])
+    charge = int
+    await assert_told(store, added, order, caplog, is_told=False)
+
+    is_due = False
+    await added.retry(from_step="look")
+    await assert_told(store, added, order, caplog, is_told=False)
+
+
+async def test_a_running_step_that_a_released_worker_has_left_in_an_earlier_round(store, caplog):
+    @raftstate.job
+    async def bill(job: AsyncJobContext, month: int) -> None:
+        if month == 1:
+            await job.again(2)
+        await job.receive(A)
+        await job.step("remind", until_shown, added, "remind")
+        await job.receive(B)
+
+    added = await store.queue(bill).add(1)
+    await store.work(bill, until_empty=True)
+    await store.put(added._rows.keys_of(added._record).running(1, 0), encode_row(RunningRecord("charge", 1)))
+
+    for topic in (A, B):
+        await added.send(topic, 1)
+        await assert_told(store, added, bill, caplog, is_told=False)
+
+
+@pytest.mark.parametrize("end", ["returns", "raises", "is lost"])
+@pytest.mark.parametrize("is_repeated", [False, True])
+async def test_a_last_try_without_calls_names_the_step_of_a_lost_one(store, caplog, end, is_repeated):
+    async def lose_lease() -> None:
+        (row,) = (await store.range(*added._rows.span("workers"))).kvs
+        await store._execute(RevokeLease(row.lease), None)
+        await hang()
+
+    async def charge(tries: int) -> None:
+        if tries == 1:
+            await until_shown(added, "charge")
+            await lose_lease()
+
+    @raftstate.job(retries=1 + is_repeated, wait=0)
+    async def order(job: AsyncJobContext) -> None:
+        if job.tries <= 1 + is_repeated:
+            await job.step("charge", charge, job.tries)
+        elif end == "returns":
+            return
+        elif end == "is lost":
+            await lose_lease()
+        raise LookupError
+
+    added = await store.queue(order).add()
+
+    await assert_told(store, added, order, caplog, is_told=not is_repeated)
+    assert added.status == ("done" if end == "returns" else "dead")
 
 
 async def test_an_inner_step_that_the_function_has_cut_gets_no_warning(store, caplog, monkeypatch):
