@@ -23,6 +23,7 @@ from raftstate.models.base.failures import Failure, rebuild_exception
 from raftstate.models.base.filters import microseconds, moment_of
 from raftstate.models.base.log.log import ENTRY_BYTES_MAX
 from raftstate.models.base.names import map_in_batches
+from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import Element, pack, unpack
@@ -240,7 +241,9 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
             job = replace(job, failure=replace(job.failure, details=details))
         warning = found.pop((job_rows.WARNING,), b"")
         if warning:
-            job = replace(job, warning=codec.decode(warning))
+            job = replace(
+                job, warning=codec.decode(warning), round_warned_ms=now_ms() if job.is_under_way else 0
+            )
         found = {key: attach(raw, found.get((NOTES, *key), b"")) for key, raw in found.items()}
         job = job.with_data(data := found.pop(("data",))).with_result(found.pop(("result",)))
         values = {key: value for key, value in found.items() if key[0] != NOTES}

@@ -173,7 +173,7 @@ async def conclude(run: JobRun, result: bytes | Failure | Ending | None) -> byte
     if isinstance(outcome, Tidied):
         calls.cancels.doubts += calls.cancels.cut_short
     if outcome is not None and calls.hold is None and calls.journal.is_loaded:
-        run.warning = await warning.warn(run, _is_last_run(run, outcome))
+        run.warning = await warning.warn(run, _is_last_run(run, outcome), isinstance(outcome, Failure))
     for journal in {journal for journal, _ in calls.errors.raised}:
         journal.errors.release()
     return outcome

@@ -38,7 +38,7 @@ _Finding = tuple[list[str] | None, str]
 """Some steps, and the reason. None stands for a step whose name nobody knows."""
 
 
-async def warn(run: JobRun, is_last_run: bool) -> str:
+async def warn(run: JobRun, is_last_run: bool, has_failed: bool) -> str:
     """Return the warning of a run that is closed; empty: none. Log and store it if it is new."""
     claim, calls = run.claim, run.calls
     running = list(calls.slow.interrupted.values()) if is_last_run else []
@@ -57,7 +57,7 @@ async def warn(run: JobRun, is_last_run: bool) -> str:
     doubts = list(dict.fromkeys([*calls.last_warning.doubts, *own_doubts]))[:DOUBTS_MAX]
     findings = [*_doubted_steps(run, history, doubts)]
     if is_last_run:
-        findings[:0] = *_recorded_steps(run, history, running), *_unrecorded_steps(run, history)
+        findings[:0] = *_recorded_steps(run, history, running, has_failed), *_unrecorded_steps(run, history)
     text = _format([(names, reason) for names, reason in findings if names != []])
     if text and text != calls.last_warning.text:
         log_warning(claim.what, text, is_cancelled=calls.cancels.is_told)
@@ -104,11 +104,14 @@ def _interrupted(names: list[str]) -> _Finding:
     return names, f"a worker was interrupted in {format_names(names)}, and no run has come there again"
 
 
-def _recorded_steps(run: JobRun, history: History, running: list[RunningStep]) -> Iterator[_Finding]:
-    if _has_got_error(run):
+def _recorded_steps(
+    run: JobRun, history: History, running: list[RunningStep], has_failed: bool
+) -> Iterator[_Finding]:
+    # A run that fails in the middle of the stored order has gone no other way. A retry goes on there.
+    if _has_got_error(run) and not (has_failed and run.calls.journal.record.has_lagged):
         missed = missed_steps(run, history)
         yield missed, f"the function has not come to the finished {format_names(missed)}"
-    if run.error is not None or run.calls.cancels.is_told:  # then unchanged code may end before such a step
+    if has_failed or run.calls.cancels.is_told:  # then unchanged code may end before such a step
         running = [step for step in running if not has_timed_out(run.claim.record, step)]
     yield _interrupted(list({step.name: None for step in running if not _is_replayed(run, history, step)}))
 

@@ -186,6 +186,24 @@ async def test_an_added_step_within_a_step_that_a_stop_has_cut(store, caplog):
     assert await on_home(store, added) == warnings[-1:]
 
 
+async def test_unchanged_code_that_dies_early_in_a_replay_gets_no_warning(store, caplog):
+    settings = {"url": ""}
+
+    @raftstate.job(retries=0)
+    async def order(job: AsyncJobContext) -> None:
+        with suppress(ValueError):
+            await job.step("discount", int, "none")
+        await job.step("charge", str, settings.pop("url"))
+        await job.receive(A)
+
+    added = await store.queue(order).add()
+    await store.work(order, until_empty=True)
+    await added.send(A, 1)
+
+    await assert_told(store, added, order, caplog, is_told=False)
+    assert added.status == "dead"
+
+
 async def test_a_loop_keeps_the_warning_of_a_round_for_a_while(store, caplog, monkeypatch):
     is_new = False
 
