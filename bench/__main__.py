@@ -6,6 +6,8 @@
     python -m bench compare --workload put --concurrency 1 --runs 7 --against 99c2b6cc
     python -m bench write --concurrency 1,64,256,1024 --seconds 5
     python -m bench lone --peers etcd,redis
+    python -m bench native
+    python -m bench native --cases put,lone-get --peers etcd --runs 1 --seconds 0.5
     python -m bench idle --peers etcd
     python -m bench agents --json -
     python -m bench sessions
@@ -60,6 +62,7 @@ from bench import (
     large,
     lone,
     memory,
+    native,
     overload,
     pages,
     postgres,
@@ -76,6 +79,7 @@ from bench.systems import UnavailableError
 ALONE = {
     "all": suite,
     "lone": lone,
+    "native": native,
     "idle": idle,
     "agents": agents,
     "sessions": sessions,

@@ -29,6 +29,7 @@ from bench import (
     large,
     lone,
     memory,
+    native,
     overload,
     sessions,
 )
@@ -77,6 +78,7 @@ def _parts(args: argparse.Namespace) -> Parts:
     lag_options = {"seconds": 3 * seconds, "runs": 2 * runs - 1, "peers": lag.BATCHED}
     return {
         "lone": _part(lone, turns=math.ceil(seconds * 20), runs=runs, peers="etcd,redis"),
+        "native": _part(native, seconds=seconds, runs=2 * runs - 1),
         "lag": _part(lag, **lag_options, rates=LAG_RATES),
         "lag_one_core": _part(lag, **lag_options, rates=ONE_CORE_LAG_RATES, cores=1),
         "durable": _part(durable, seconds=seconds / 1.5, runs=runs),
@@ -111,6 +113,7 @@ def _require_peers(parts: Parts) -> None:
         module.systems(options.peers)
     durable.available_peers(parts["durable"][1])
     fleet.available_peers(parts["fleet"][1])
+    native.available_peers(parts["native"][1])
     sessions.require_peers()
     memory.require_peers(parts["memory"][1])
     large.systems(parts["large"][1].systems)

@@ -86,7 +86,7 @@ class EtcdStore:
     def __init__(self, channels: Mapping[grpc.aio.Channel, int], addresses: Sequence[str]) -> None:
         self.pids = list(channels.values())
         self._pids = channels
-        self._addresses = addresses
+        self.endpoints = addresses
         self.address = addresses[0]
         leader, follower, *_ = channels
         self._stub, self._stub_there = _KVStub(leader), _KVStub(follower)
@@ -140,7 +140,7 @@ class EtcdStore:
                 finally:
                     call.cancel()
             case "checkpoint":
-                async with connect_async("etcd://" + ",".join(self._addresses), timeout=30) as client:
+                async with connect_async("etcd://" + ",".join(self.endpoints), timeout=30) as client:
                     yield checkpoints(client)
 
     async def _get(self, key: bytes) -> object:
@@ -235,11 +235,16 @@ def identity(name: str, folder: Path, peers: Mapping[str, str]) -> list[str]:
 
 
 def member_command(
-    name: str, folder: Path, address: str, peers: Mapping[str, str], scheme: str = "http"
+    name: str,
+    folder: Path,
+    address: str,
+    peers: Mapping[str, str],
+    scheme: str = "http",
+    program: str = "etcd",
 ) -> list[str]:
     """Return the command that runs a member, which serves clients at `address`."""
     return [
-        "etcd",
+        program,
         *identity(name, folder, peers),
         f"--listen-client-urls={scheme}://{address}",
         f"--advertise-client-urls={scheme}://{address}",
@@ -254,13 +259,13 @@ def environment() -> dict[str, str]:
 
 
 @contextmanager
-def _members(scratch: Path) -> Iterator[dict[str, int]]:
+def _members(scratch: Path, program: str) -> Iterator[dict[str, int]]:
     """Run the members; yield their process ids by their addresses for clients."""
     addresses = [f"127.0.0.1:{port}" for port in free_ports(2 * NODES)]
     clients = addresses[:NODES]
     peers = {f"etcd-{number}": peer for number, peer in enumerate(addresses[NODES:])}
     commands = {
-        name: [*member_command(name, scratch / name, client, peers), "--log-level=error"]
+        name: [*member_command(name, scratch / name, client, peers, program=program), "--log-level=error"]
         for name, client in zip(peers, clients, strict=True)
     }
     with servers(commands, scratch, environment()) as pids:
@@ -336,9 +341,9 @@ def _fields(raw: bytes) -> Iterator[tuple[int, int | bytes]]:
 
 
 @asynccontextmanager
-async def start(scratch: Path) -> AsyncIterator[EtcdStore]:
+async def start(scratch: Path, program: str = "etcd") -> AsyncIterator[EtcdStore]:
     """See `System.start`."""
-    with _members(scratch) as pids:
+    with _members(scratch, program) as pids:
         channels = {grpc.aio.insecure_channel(address): pid for address, pid in pids.items()}
         try:
             try:

@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import grpc.aio
 
@@ -32,6 +33,7 @@ class RaftstateStore:
             " reads of a follower are bounded by 50 ms"
         )
         self.address = cluster.url
+        self.endpoints = cluster.endpoints
         self._cluster = cluster
         self._client = client
         self._of_follower = of_follower
@@ -152,6 +154,7 @@ async def start(
     tls: Path | None = None,
     command: Sequence[str] = SERVE_COMMAND,
     transport: str = "its own TCP streams",
+    **options: Any,
 ) -> AsyncIterator[RaftstateStore]:
     """See `System.start`.
 
@@ -160,8 +163,9 @@ async def start(
         tls: the certificates of the nodes; None: no TLS.
         command: runs a node.
         transport: how the client reaches such nodes, for the report.
+        options: further arguments of `LocalCluster`. With `--against`, that may be an earlier release's.
     """
-    cluster = LocalCluster(scratch / "raftstate", nodes=3, port=0, tls=tls, command=command)
+    cluster = LocalCluster(scratch / "raftstate", nodes=3, port=0, tls=tls, command=command, **options)
     try:
         await asyncio.to_thread(cluster.start)
         leader = await asyncio.to_thread(cluster.wait_for_leader)
