@@ -186,6 +186,15 @@ class RawNode:
         """
         self.raft.step(Message(MessageType.FORGET_LEADER))
 
+    def note_committed(self, index: int, term: int) -> None:
+        """Take the word of the leader of `term` that `index` is committed.
+
+        As with a read index, this counts only in that term, and if this log has an entry of that term there.
+        Then it matches the leader's log up to `index`.
+        """
+        if term == self.raft.term and self.raft.state is Role.FOLLOWER:
+            self.raft.raft_log.maybe_commit(index, term)
+
     def read_index(self, context: bytes) -> None:
         """Ask for a read index. The answer is a `ReadState` with this `context`.
 

@@ -298,3 +298,16 @@ def test_a_report_that_nothing_was_applied_changes_nothing() -> None:
     before = everything(node)
     node.step(Message(MessageType.STORAGE_APPLY_RESP, to=1, from_=LOCAL_APPLY_THREAD))
     assert (everything(node), node.has_ready()) == (before, False)
+
+
+@pytest.mark.parametrize(
+    ("index", "term", "committed"),
+    [(2, 2, 2), (1, 2, 0), (3, 2, 0), (2, 3, 0), (1, 1, 0), (2, 0, 0)],
+    ids=["matches", "older entry", "no entry", "later leader", "earlier leader", "no term"],
+)
+def test_a_leaders_word_commits_only_its_own_entry_in_its_own_term(
+    index: int, term: int, committed: int
+) -> None:
+    node = build(stored((1, 2)))
+    node.note_committed(index, term)
+    assert node.raft.raft_log.committed == committed

@@ -268,7 +268,8 @@ class Driver:
             return
         self._apply_now()
         self.reads.wait_for(index, timeout_ns, self.applied_index, done)
-        self.ask_for_commits()
+        if index > self.committed_index:
+            self.ask_for_commits()
         self._schedule_deadline_check()
 
     def _apply_now(self) -> None:

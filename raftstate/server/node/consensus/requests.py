@@ -207,8 +207,11 @@ class Requests:
             if isinstance(outcome, Rejected):
                 self._network.send(sender, ForwardReply(forward.id, rejected=outcome))
                 return
+            term = self._raw.raft.term if self._raw.raft.state is Role.LEADER else 0
             try:
-                self._network.send(sender, ForwardReply(forward.id, outcome, None, self.batch_operations))
+                self._network.send(
+                    sender, ForwardReply(forward.id, outcome, None, self.batch_operations, term)
+                )
             except FrameError as error:
                 # The machine's limits keep answers smaller than a frame. If one is too large nevertheless,
                 # that is no reason to halt.
@@ -449,6 +452,8 @@ class Requests:
         if reply.executed is not None:
             self._took_ns = self._now_ns() - request.sent_ns
             self.batch_operations = reply.batch_operations
+            # So this node can show the write without asking for the commit index.
+            self._raw.note_committed(reply.executed.index, reply.term)
         request.answer(reply.executed or reply.rejected or unknown("the leader sent an empty answer"))
 
     def skipped_to(self, index: int, reason: str) -> None:

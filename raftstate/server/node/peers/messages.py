@@ -72,6 +72,8 @@ class ForwardReply(msgspec.Struct, array_like=True, frozen=True, tag=2):
     rejected: Rejected | None = None
     batch_operations: Uint = 0
     """The size of the batches that the leader wants; 0: it doesn't say."""
+    term: Uint = 0
+    """The term in which the sender leads; 0: it doesn't say, or leads no more."""
 
 
 class TransferLeader(msgspec.Struct, array_like=True, frozen=True, tag=3):

@@ -106,6 +106,21 @@ def test_writes_forwarded_to_a_paused_leader_are_unknown_once_another_node_leads
     assert [[isinstance(each, int) for each in read] for read in reads] == [[True], [True]]
 
 
+def test_a_follower_shows_a_forwarded_write_without_another_message() -> None:
+    cluster = SimCluster(3, 8)
+    leader = cluster.elect()
+    cluster.run_for(1)
+    follower = next(node for node in cluster.nodes.values() if node is not leader)
+    outcomes = cluster.put(follower.id, "a")
+    cluster.run_until(lambda: outcomes)
+    cluster.isolate(follower.id)
+    shown: list[int | Rejected] = []
+    follower.driver.wait_for(outcomes[0].index, 1_000 * MS, shown.append)
+    cluster.run_until(lambda: shown)
+    assert value_at(follower, "a") is not None
+    assert not follower.driver.reads.is_waiting
+
+
 def test_a_repeated_answer_to_a_forwarded_write_is_ignored() -> None:
     cluster = SimCluster(3, 8)
     leader = cluster.elect()
