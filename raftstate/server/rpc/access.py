@@ -70,8 +70,10 @@ class Caller:
         self._gate = gate
         self._proof = proof
         self._token_hash = hash_of(proof.token) if proof.token else b""
-        self.recheck: Callable[[], Awaitable[object]] = self.rights
-        """Called when users or roles have changed. Raises if the caller's stream must end."""
+        self.recheck: Callable[[], Awaitable[object]] | None = None
+        """Called when users or roles have changed. Raises if the caller's stream must end. None stands for
+        `rights`, which as a default would leave each call's objects to the garbage collector.
+        """
         self._scope: asyncio.Timeout | None = None
         self._end_error: RaftstateError | None = None
 
@@ -266,7 +268,7 @@ class Gate:
                 seen = self.service.users
                 for caller in list(self._streaming):
                     try:
-                        await caller.recheck()
+                        await (caller.recheck or caller.rights)()
                     except RaftstateError as error:
                         if caller in self._streaming:  # it may have ended meanwhile
                             caller.end_stream(error)

@@ -68,8 +68,10 @@ async def test_the_error_about_a_port_in_use_names_it(
 @pytest.fixture
 async def fast_server(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RpcServer]:
     """A server whose pings are 50 times as fast."""
-    faster = tuple((name, value // 50 if name.endswith("_ms") else value) for name, value in server._OPTIONS)
-    monkeypatch.setattr(server, "_OPTIONS", faster)
+    faster = tuple(
+        (name, value // 50 if name.endswith("_ms") else value) for name, value in server.PORT_OPTIONS
+    )
+    monkeypatch.setattr(server, "PORT_OPTIONS", faster)
     served = RpcServer(FakeNode(), host="127.0.0.1", port=0)
     await served.start()
     yield served
@@ -89,8 +91,10 @@ async def test_the_streams_of_a_disconnected_client_end(fast_server: RpcServer) 
 
 
 async def test_clients_may_ping_as_often_as_the_server_allows(monkeypatch: pytest.MonkeyPatch) -> None:
-    faster = tuple((name, value // 500 if "interval" in name else value) for name, value in server._OPTIONS)
-    monkeypatch.setattr(server, "_OPTIONS", faster)
+    faster = tuple(
+        (name, value // 500 if "interval" in name else value) for name, value in server.PORT_OPTIONS
+    )
+    monkeypatch.setattr(server, "PORT_OPTIONS", faster)
     served = RpcServer(FakeNode(), host="127.0.0.1", port=0)
     await served.start()
     reader, writer = await asyncio.open_connection("127.0.0.1", served.port)

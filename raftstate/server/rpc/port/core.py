@@ -103,7 +103,9 @@ class Call:
 
     async def send_headers(self) -> None:
         """See `PortCall`."""
-        await self._complete(self._headers())
+        if self._core is None:
+            raise ConnectionResetError("the client has gone")
+        self._start(self._headers(), _ignore)  # the core keeps the order, so nothing needs to wait for this
 
     async def write(self, message: bytes) -> None:
         """See `PortCall`."""
@@ -126,7 +128,13 @@ class Call:
         operations.append(
             cygrpc.SendStatusFromServerOperation(trailers, status.value[0], details.encode(), _NO_FLAGS)
         )
-        self._start(operations, _ignore)
+        # Sending wakes other threads and processes, and empties the CPU's caches. So all handlers of this
+        # turn run first, and then their answers leave together.
+        self._server.loop.call_soon(self._send_last, operations)
+
+    def _send_last(self, operations: Sequence[object]) -> None:
+        if self._core is not None:
+            self._start(operations, _ignore)
 
     def cancel(self) -> None:
         """See `PortCall`."""
