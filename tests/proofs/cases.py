@@ -160,7 +160,7 @@ TITLES: dict[int, str] = {
     # Strays, stalls and overload
     123: "a node that began alone serves nobody after the first call, also if the caller has no birth",
     124: "repeated stalls or elections don't keep a dead holder's lease for ever",
-    125: "plain puts that share a batch keep their own users' rights",
+    125: "plain calls that share a batch keep their own users' rights, and their own outcomes",
     126: "a small write or a renewal does not wait behind bulk writes",
     127: "a node that is busy with bulk writes goes on accepting gRPC calls",
     # Replays

@@ -19,8 +19,10 @@ GROUP_BYTES_MAX = 64 << 10
 DEADLINE_FRACTION = 0.9
 """A call keeps at least this fraction of its time if it shares a group with an earlier deadline."""
 BUSY_CALLS_MIN = 8
-LINGER_S_MAX = 0.015
-"""While `BUSY_CALLS_MIN` calls are under way, a group waits for at most this long, and gathers more calls."""
+LINGER_S_MAX = 0.05
+"""While `BUSY_CALLS_MIN` calls are under way, a group waits for at most this long, and gathers more calls.
+On nodes that are short of CPU time, a round of writes takes about as long.
+"""
 
 Key = TypeVar("Key", bound=Hashable)
 Request = TypeVar("Request")
@@ -32,6 +34,7 @@ class _Group(Generic[Request, Result]):
     earliest_s: float
     latest_s: float
     """The range of the calls' deadlines, on the loop's clock."""
+    may_linger: bool
     size_bytes: int = 0
     calls: list[tuple[Request, asyncio.Future[Result]]] = field(default_factory=list)
     task: asyncio.Task[None] = field(init=False)
@@ -63,16 +66,21 @@ class CallGroups(Generic[Key, Request, Result]):
         self._under_way: dict[asyncio.Task[None], int] = {}
         """The task of each group that has started -> the number of its calls."""
 
-    async def call(self, key: Key, request: Request, size_bytes: int, timeout_s: float) -> Result:
-        """Add a request to a group that has not started yet, and wait for its result."""
+    async def call(
+        self, key: Key, request: Request, size_bytes: int, timeout_s: float, *, may_linger: bool = True
+    ) -> Result:
+        """Add a request to a group that has not started yet, and wait for its result.
+
+        `may_linger`: whether it may wait for earlier groups.
+        """
         loop = asyncio.get_running_loop()
         now_s, groups = loop.time(), self._open.setdefault(key, [])
         deadline_s = now_s + timeout_s
         for group in groups:
-            if group.can_take(size_bytes, now_s, deadline_s):
+            if (may_linger or not group.may_linger) and group.can_take(size_bytes, now_s, deadline_s):
                 break
         else:
-            group = _Group(deadline_s, deadline_s)
+            group = _Group(deadline_s, deadline_s, may_linger)
             group.task = loop.create_task(self._run(key, group), name="raftstate-group")
             group.task.add_done_callback(partial(self._ended, key, group))
             groups.append(group)
@@ -91,7 +99,7 @@ class CallGroups(Generic[Key, Request, Result]):
 
     async def _run(self, key: Key, group: _Group[Request, Result]) -> None:
         now = asyncio.get_running_loop().time
-        if sum(self._under_way.values()) >= BUSY_CALLS_MIN:
+        if group.may_linger and sum(self._under_way.values()) >= BUSY_CALLS_MIN:
             spare_s = (group.earliest_s - now()) * (1 - DEADLINE_FRACTION)
             await asyncio.wait([next(reversed(self._under_way))], timeout=min(LINGER_S_MAX, spare_s))
         self._close(key, group)

@@ -1,10 +1,9 @@
-"""The unary methods of the KV service. Puts are in `plain_writes`, and the stream of reads in
-`read_stream`.
-"""
+"""The unary methods of the KV service. Its stream of reads is in `read_stream`."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Hashable
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2, txn_pb2
@@ -51,6 +50,18 @@ class KVHandlers:
         self._pace = pace
         self._large_pace = Pace()  # small answers don't wait in this line
         self._gets = CallGroups(self._get_together, write=False)
+
+    async def put(self, request: kv_pb2.PutRequest, timeout_s: float) -> kv_pb2.PutResponse:
+        """Store a value under a key."""
+        command = pipeline_pb2.Command()
+        put = command.put
+        put.key, put.value, put.lease = request.key, request.value, request.lease
+        put.prev_kv, put.needs = request.prev_kv, request.needs
+        head, answer = await self._writes.apply(command, request.context, timeout_s)
+        response = kv_pb2.PutResponse(header=head)
+        if answer.prev_kvs:
+            fill_kv(response.prev_kv, answer.prev_kvs[0])
+        return response
 
     async def delete(self, request: kv_pb2.DeleteRequest, timeout_s: float) -> kv_pb2.DeleteResponse:
         """Delete a key, or a range of them."""
@@ -107,29 +118,34 @@ class KVHandlers:
         return kv_pb2.RevisionAtResponse(header=head, **points)
 
     async def get(self, request: kv_pb2.GetRequest, timeout_s: float) -> kv_pb2.GetResponse:
-        """Return the pair under a key."""
+        """Return the pair under a key. Gets that want the same state share a read transaction."""
         check_get(request)
-        async with open_reader(self._service, request, confirm_s(request, timeout_s)) as reader:
-            kv = await reader.get(request.key, revision=request.revision)
-            head = read_header(self._service, reader, of_past=request.revision > 0)
-        return await self._get_response(head, kv)
-
-    async def plain_get(self, request: kv_pb2.GetRequest, timeout_s: float) -> kv_pb2.GetResponse:
-        """Do the same as `get`. Linearizable gets that arrive together share a read transaction."""
-        is_usual = not (request.consistency or request.revision or request.min_applied_index)
-        if not is_usual or current_caller.get().is_program:  # an embedded node answers without any wait
-            return await self.get(request, timeout_s)
-        check_get(request)
-        head, kv = await self._gets.call(None, request, 0, timeout_s)
-        return await self._get_response(head, kv)
+        if current_caller.get().is_program:  # an embedded node answers without any wait
+            [(head, kv)] = await self._get_together(None, [request], timeout_s)
+        else:
+            state = (
+                request.consistency,
+                request.max_staleness_ms,
+                request.fail_if_stale,
+                request.min_applied_index,
+                request.revision,
+            )
+            # Only a linearizable get saves a round to the leader by waiting for others.
+            head, kv = await self._gets.call(state, request, 0, timeout_s, may_linger=not request.consistency)
+        response = kv_pb2.GetResponse(header=head)
+        if kv is not None:
+            await self._pace_if_large(len(kv.value))
+            fill_kv(response.kv, kv)
+        return response
 
     async def _get_together(
-        self, _key: None, requests: list[kv_pb2.GetRequest], timeout_s: float
+        self, _state: Hashable, requests: list[kv_pb2.GetRequest], timeout_s: float
     ) -> list[tuple[common_pb2.ResponseHeader, KeyValue | None]]:
-        wanted = list(dict.fromkeys((request.key, 0) for request in requests))
+        revision, keys = requests[0].revision, [request.key for request in requests]
+        wanted = [(key, revision) for key in dict.fromkeys(keys)]
         pairs: dict[bytes, KeyValue | None] = {}
-        # Only damage fails such a get, and then the node serves no read at all.
-        async with open_reader(self._service, requests[0], timeout_s) as reader:
+        # A get fails only for its revision, which all share, or for damage, which ends all reads.
+        async with open_reader(self._service, requests[0], confirm_s(requests[0], timeout_s)) as reader:
             while rest := wanted[len(pairs) :]:
                 if pairs:
                     await asyncio.sleep(0)
@@ -137,15 +153,8 @@ class KVHandlers:
                     if isinstance(found, Exception):
                         raise found
                     pairs[key] = found
-            head = read_header(self._service, reader)
-        return [(head, pairs[request.key]) for request in requests]
-
-    async def _get_response(self, head: common_pb2.ResponseHeader, kv: KeyValue | None) -> kv_pb2.GetResponse:
-        response = kv_pb2.GetResponse(header=head)
-        if kv is not None:
-            await self._pace_if_large(len(kv.value))
-            fill_kv(response.kv, kv)
-        return response
+            head = read_header(self._service, reader, of_past=revision > 0)
+        return [(head, pairs[key]) for key in keys]
 
     async def _pace_if_large(self, size_bytes: int) -> None:
         if size_bytes >= LARGE_BYTES_MIN:

@@ -63,8 +63,8 @@ def methods_of(service: LocalService) -> dict[str, Method]:
     kv, lease = KVHandlers(service, pace, writes), LeaseHandlers(service, writes)
     session, cluster, users = SessionHandlers(service), ClusterHandlers(service), UserHandlers(service)
     methods: tuple[Method, ...] = (
-        UnaryMethod("KV/Put", kv_pb2.PutRequest, writes.put, write=True),
-        UnaryMethod("KV/Get", kv_pb2.GetRequest, kv.plain_get, write=False),
+        UnaryMethod("KV/Put", kv_pb2.PutRequest, kv.put, write=True),
+        UnaryMethod("KV/Get", kv_pb2.GetRequest, kv.get, write=False),
         UnaryMethod("KV/Delete", kv_pb2.DeleteRequest, kv.delete, write=True),
         UnaryMethod("KV/Range", kv_pb2.RangeRequest, kv.range, write=False),
         StreamMethod("KV/Read", ReadHandlers(service, kv, pace).read, write=False),

@@ -1,36 +1,60 @@
-"""Applies the commands of plain calls: unary ones, as opposed to the pipeline's stream. Calls that arrive
-together share a log entry, and puts share a batch.
+"""Applies the commands of plain calls: unary ones, as opposed to the pipeline's stream.
 
-Only commands that can't affect each other share a batch:
+Calls that arrive together share a log entry. They also share a batch, if they can't affect each other:
 
-- Puts without a session, `prev_kv` and `needs`. Other commands count against the limits of their batch.
-- Puts of one user with the same rights. The batch names the rights by which each put was let in.
-- Puts whose deadlines are about the same, because a batch has only one.
+- They are small, have no session, and touch only single keys (`_can_share`).
+- They have one user with the same rights. A batch names the rights by which its commands were let in.
+- Their deadlines are about the same, because a batch has only one.
+- All of them renew leases, or none does, because a batch of renewals passes all others.
 
-Each put is checked before it joins a batch, and gets its own answer.
+Each command gets its own answer, and an invalid one never reaches the log.
+
+A single large pair can fill a batch's answers. The machine then says that it has not run the later commands,
+so each of them gets a batch of its own. No other command is ever sent twice.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+import asyncio
+from collections.abc import Hashable
 
-from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
-from raftstate.server.machine.commands.checks import check_put
-from raftstate.server.machine.types import Answer, Batch, BatchResult
+from raftstate.errors import DeadlineError, InvalidArgumentError
+from raftstate.pb.v1.common_pb2 import ResponseHeader
+from raftstate.pb.v1.kv_pb2 import WriteContext
+from raftstate.pb.v1.pipeline_pb2 import Command, CommandBatch
+from raftstate.pb.v1.txn_pb2 import RequestOp
+from raftstate.protocol.wrapped_keys import REQUIRED
+from raftstate.server.machine.commands.batch import is_not_run
+from raftstate.server.machine.commands.checks import BatchCheck, check_batch, parse_batch
+from raftstate.server.machine.types import MACHINE_VERSION, Answer, Batch, BatchResult, Fault
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.rpc.access import current_caller
-from raftstate.server.rpc.call_groups import GROUP_BYTES_MAX, CallGroups
-from raftstate.server.rpc.conversion import fill_kv, write_header
-from raftstate.server.rpc.refusals import RefusedError, refusal_of_fault
-from raftstate.server.rpc.writing import Author, apply_as, author_of_call, checked_batch, only_answer
+from raftstate.server.rpc.call_groups import BUSY_CALLS_MIN, GROUP_BYTES_MAX, CallGroups
+from raftstate.server.rpc.conversion import write_header
+from raftstate.server.rpc.refusals import RefusedError, raise_if_fault, refusal_of_error, refusal_of_fault
+from raftstate.server.rpc.validation import check_cluster
+from raftstate.server.rpc.writing import Author, apply_as, author_of_call, refuse_too_new
 
-SHARED_PUT_BYTES_MAX = GROUP_BYTES_MAX // 4
-"""A larger put gains nothing by sharing, and waits in the backlog under its own client."""
+SHARED_BYTES_MAX = GROUP_BYTES_MAX // 4
+"""A larger command gains nothing by sharing, and waits in the backlog under its own client."""
+OPERATION_BYTES = 128
+"""Each compare and operation of a transaction counts as this much more. So a batch has at most 512."""
 COMMON_BYTES_MAX = 64 << 10
-PUT_BYTES_MIN = 1 << 10
-"""A connection's open puts share batches with other connections up to `COMMON_BYTES_MAX`, and each counts as
-at least `PUT_BYTES_MIN`. Further ones get batches of their own, so that nobody else waits behind a flood.
+CALL_BYTES_MIN = 1 << 10
+"""A connection's open calls share batches with other connections up to `COMMON_BYTES_MAX`, and each counts as
+at least `CALL_BYTES_MIN`. Further ones get batches of their own, so that nobody else waits behind a flood.
 """
+
+Written = tuple[ResponseHeader, Answer]
+"""The header of a reply, and an answer without a fault."""
+_GroupKey = tuple[Author, str | None]
+"""The second part is the address of a connection that has batches of its own."""
+_Call = tuple[Command, str]
+"""A command, and its caller's address."""
+
+
+class _NotRunError(RefusedError):
+    """A command was left out of its batch. That never happens to the first one."""
 
 
 class PlainWrites:
@@ -38,106 +62,170 @@ class PlainWrites:
 
     def __init__(self, service: LocalService) -> None:
         self._service = service
-        self._puts = CallGroups(self._put_together, write=True)
-        self._open_bytes: Counter[str] = Counter()
-        """A connection's address -> the size of its open puts that share batches."""
+        self._writes = CallGroups(self._write_group, write=True)
+        self._renewals = CallGroups(self._renew_group, write=True)
+        self._open_bytes: dict[str, int] = {}
+        """A connection's address -> the size of its open calls that share batches."""
 
-    async def apply(
-        self, command: pipeline_pb2.Command, context: kv_pb2.WriteContext, timeout_s: float
-    ) -> tuple[common_pb2.ResponseHeader, Answer]:
+    async def apply(self, command: Command, context: WriteContext, timeout_s: float) -> Written:
         """Apply one command.
 
         Args:
-            command: without a serial, and not checked yet.
+            command: without a serial, and not checked yet. It is modified.
             context: the request's context: its cluster, session and serial, if any.
             timeout_s: how long the node may take, in seconds.
 
-        Returns:
-            The header of the reply, and the answer, which has no fault.
-
         Raises:
-            RefusedError: the command is invalid, or the machine refused it.
+            RefusedError: the command is invalid, or it was not applied, or its outcome is unknown.
             WrongClusterError, InvalidArgumentError: the context is invalid.
-            RaftstateError: see `LocalService.write`.
+            DeadlineError: the command was not applied in time.
+            RaftstateError: see `refuse_too_new`.
         """
-        service = self._service
+        service, address = self._service, current_caller.get().address
         author = author_of_call(service)  # before any wait, because rights may change meanwhile
-        raw, operations = await checked_batch(service, command, context, timeout_s)
-        index, _, result = await apply_as(
-            service,
-            author,
-            Batch(raw),
-            BatchResult,
-            client=current_caller.get().address,
-            txn_operations=operations,
-            timeout_s=timeout_s,
-        )
-        answer = only_answer(result)
-        if answer.fault is not None:
-            raise RefusedError(refusal_of_fault(answer.fault))
-        return write_header(service, index=index, revision=answer.revision), answer
-
-    async def put(self, request: kv_pb2.PutRequest, timeout_s: float) -> kv_pb2.PutResponse:
-        """Store a value under a key. Raises as `apply`."""
-        size_bytes = len(request.key) + len(request.value)
-        if size_bytes <= SHARED_PUT_BYTES_MAX and self._can_share(request):
-            return await self._share(request, size_bytes, timeout_s)
-        command = pipeline_pb2.Command()
-        _fill_put(command, request)
-        head, answer = await self.apply(command, request.context, timeout_s)
-        response = kv_pb2.PutResponse(header=head)
-        if answer.prev_kvs:
-            fill_kv(response.prev_kv, answer.prev_kvs[0])
-        return response
-
-    def _can_share(self, request: kv_pb2.PutRequest) -> bool:
-        if request.prev_kv or request.needs or check_put(request) is not None:
-            return False
-        if not request.HasField("context"):
-            return True
-        context = request.context
-        is_numbered = context.HasField("session") or context.serial or context.floor
-        return not is_numbered and context.cluster_id in (0, self._service.cluster_id)
+        check_cluster(context.cluster_id, service.cluster_id)
+        if service.machine_version < MACHINE_VERSION:
+            raise_if_fault(
+                (await refuse_too_new(service, CommandBatch(commands=[command]), timeout_s)).get(0)
+            )
+        size_bytes = command.ByteSize()
+        if command.HasField("txn"):
+            txn = command.txn
+            size_bytes += OPERATION_BYTES * (len(txn.compares) + len(txn.success) + len(txn.failure))
+        is_numbered = context.serial or context.floor or context.HasField("session")
+        if size_bytes <= SHARED_BYTES_MAX and not is_numbered and _can_share(command):
+            now = asyncio.get_running_loop().time
+            deadline_s = now() + timeout_s
+            try:
+                return await self._share(author, command, address, size_bytes, timeout_s)
+            except _NotRunError:
+                timeout_s = deadline_s - now()
+            if timeout_s <= 0:
+                raise DeadlineError("the write's turn did not come in time; nothing was written")
+        results = await self._write(author, _batch_of_one(command, context), address, timeout_s)
+        written = results[command.serial]
+        if isinstance(written, Exception):
+            raise written
+        return written
 
     async def _share(
-        self, request: kv_pb2.PutRequest, size_bytes: int, timeout_s: float
-    ) -> kv_pb2.PutResponse:
-        address, counted_bytes = current_caller.get().address, max(size_bytes, PUT_BYTES_MIN)
-        self._open_bytes[address] += counted_bytes
+        self, author: Author, command: Command, address: str, size_bytes: int, timeout_s: float
+    ) -> Written:
+        counted_bytes = max(size_bytes, CALL_BYTES_MIN)
+        open_bytes = self._open_bytes[address] = self._open_bytes.get(address, 0) + counted_bytes
         try:
-            flooder = address if self._open_bytes[address] > COMMON_BYTES_MAX else None
-            key = author_of_call(self._service), flooder
-            return await self._puts.call(key, request, size_bytes, timeout_s)
+            key, call = (author, address if open_bytes > COMMON_BYTES_MAX else None), (command, address)
+            if not command.HasField("lease_renew"):
+                return await self._writes.call(key, call, size_bytes, timeout_s)
+            # Only the leader knows how long a renewal can wait, so it gathers those of a fleet.
+            is_busy = open_bytes > BUSY_CALLS_MIN * CALL_BYTES_MIN
+            return await self._renewals.call(key, call, size_bytes, timeout_s, may_linger=is_busy)
         finally:
             self._open_bytes[address] -= counted_bytes
             if not self._open_bytes[address]:
                 del self._open_bytes[address]
 
-    async def _put_together(
-        self, key: tuple[Author, str | None], requests: list[kv_pb2.PutRequest], timeout_s: float
-    ) -> list[kv_pb2.PutResponse | Exception]:
+    async def _renew_group(
+        self, key: _GroupKey, calls: list[_Call], timeout_s: float
+    ) -> list[Written | Exception]:
+        # Under one name for all batches, the leader would take a fleet for a client that renews in a loop.
+        (author, _), (_, address) = key, calls[0]
+        return await self._write_group((author, address), calls, timeout_s)
+
+    async def _write_group(
+        self, key: _GroupKey, calls: list[_Call], timeout_s: float
+    ) -> list[Written | Exception]:
+        author, address = key
+        client = address or ("shared", author)  # in the backlog, many connections count as their user
+        batch = CommandBatch(cluster_id=self._service.cluster_id)
+        for serial, (command, _) in enumerate(calls, 1):
+            command.serial = serial
+            batch.commands.append(command)
+        results = await self._write(author, batch, client, timeout_s)
+        return [results[serial] for serial in range(1, len(calls) + 1)]
+
+    async def _write(
+        self, author: Author, batch: CommandBatch, client: Hashable, timeout_s: float
+    ) -> dict[int, Written | Exception]:
+        """Check a batch and apply its valid commands. Return each command's outcome, by serial."""
+        results: dict[int, Written | Exception] = {}
         service = self._service
-        batch = pipeline_pb2.CommandBatch(cluster_id=service.cluster_id)
-        for serial, request in enumerate(requests, 1):
-            _fill_put(batch.commands.add(serial=serial), request)
-        author, flooder = key
-        # In the backlog, a batch from many connections counts for its user.
-        item, client = Batch(batch.SerializeToString()), flooder or ("shared", author)
-        index, _, result = await apply_as(
-            service, author, item, BatchResult, client=client, commands=len(requests), timeout_s=timeout_s
-        )
+        try:
+            raw, check = _checked(batch)
+            if check.faults:
+                for position, fault in sorted(check.faults.items(), reverse=True):
+                    results[batch.commands.pop(position).serial] = RefusedError(refusal_of_fault(fault))
+                return results | (
+                    await self._write(author, batch, client, timeout_s) if batch.commands else {}
+                )
+            checked_key = service.checked.add(raw, batch, check)
+            try:
+                index, _, result = await apply_as(
+                    service,
+                    author,
+                    Batch(raw),
+                    BatchResult,
+                    client=client,
+                    commands=len(check.serials),
+                    txn_operations=check.operations,
+                    timeout_s=timeout_s,
+                )
+            finally:
+                service.checked.discard(checked_key)
+        except Exception as error:  # noqa: BLE001 - every command gets it, and unexpected errors are logged
+            refusal = refusal_of_error(error, write=True)
+            return {command.serial: RefusedError(refusal) for command in batch.commands}
         head = write_header(service, index=index, revision=0)
-        results: dict[int, kv_pb2.PutResponse | Exception] = {}
         for answer in (*map(Answer, result.serials, result.revisions), *result.answers):
             if answer.fault is None:
-                head.revision = answer.revision
-                results[answer.serial] = kv_pb2.PutResponse(header=head)
+                own_head = ResponseHeader(revision=answer.revision)
+                own_head.MergeFrom(head)
+                results[answer.serial] = own_head, answer
             else:
-                results[answer.serial] = RefusedError(refusal_of_fault(answer.fault))
-        return [results[serial] for serial in range(1, len(requests) + 1)]
+                kind = _NotRunError if is_not_run(answer.fault) else RefusedError
+                results[answer.serial] = kind(refusal_of_fault(answer.fault))
+        return results
 
 
-def _fill_put(command: pipeline_pb2.Command, request: kv_pb2.PutRequest) -> None:
-    put = command.put
-    put.key, put.value, put.lease = request.key, request.value, request.lease
-    put.prev_kv, put.needs = request.prev_kv, request.needs
+def _can_share(command: Command | RequestOp) -> bool:
+    """Return whether a command can't make the machine refuse or admit another one of its batch.
+
+    A range, a revoked lease or a read of the past may cover as many keys as a whole batch may. And the
+    machine reads the key `REQUIRED` only at the start of a batch.
+    """
+    kind = command.WhichOneof("op")
+    if kind == "put":
+        return command.put.key != REQUIRED
+    if kind == "delete":
+        return not command.delete.range_end and command.delete.key != REQUIRED
+    if isinstance(command, RequestOp):
+        return not (command.range.range_end or command.range.revision)
+    if kind == "txn":
+        txn = command.txn
+        has_range = any(each.range_end for each in txn.compares[:])
+        return not has_range and all(map(_can_share, txn.success[:] + txn.failure[:]))
+    return kind in ("lease_grant", "lease_renew")
+
+
+def _checked(batch: CommandBatch) -> tuple[bytes, BatchCheck]:
+    """Serialize a batch, and check it as each node will. Raises `RefusedError` if all of it is invalid."""
+    raw = batch.SerializeToString()
+    parsed = parse_batch(raw)
+    check = BatchCheck(parsed) if isinstance(parsed, Fault) else check_batch(batch, size_bytes=len(raw))
+    raise_if_fault(check.fault)
+    return raw, check
+
+
+def _batch_of_one(command: Command, context: WriteContext) -> CommandBatch:
+    in_session = context.HasField("session")
+    if not in_session and (context.serial or context.floor):
+        raise InvalidArgumentError(
+            "context.serial and context.floor count within a session, and there is none: got serial"
+            f" {context.serial}, floor {context.floor}; register a session, or leave them out",
+            field="context.session",
+        )
+    command.serial = context.serial if in_session else 1
+    session = context.session if in_session else None
+    return CommandBatch(
+        cluster_id=context.cluster_id, session=session, floor=context.floor, commands=[command]
+    )

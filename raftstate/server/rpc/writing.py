@@ -6,13 +6,11 @@ import asyncio
 from collections.abc import Hashable
 from typing import TypeVar
 
-from raftstate.errors import InvalidArgumentError, InvariantError
-from raftstate.pb.v1 import kv_pb2, pipeline_pb2
-from raftstate.server.machine.commands.checks import check_batch, parse_batch
+from raftstate.errors import InvariantError
+from raftstate.pb.v1 import pipeline_pb2
 from raftstate.server.machine.commands.version_gate import too_new
 from raftstate.server.machine.types import (
     MACHINE_VERSION,
-    Answer,
     BatchResult,
     ByUser,
     Cancelled,
@@ -29,10 +27,8 @@ from raftstate.server.machine.types import (
 from raftstate.server.machine.types import Done as DoneItem
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.rpc.access import current_caller
-from raftstate.server.rpc.refusals import RefusedError, raise_if_fault, refusal_of_fault
-from raftstate.server.rpc.validation import check_cluster
+from raftstate.server.rpc.refusals import RefusedError, refusal_of_fault
 
-SERIAL_WITHOUT_SESSION = 1
 MOVE_WAIT_S = 3.0
 """How long a command that is too new waits for the cluster to move to its machine version. A new cluster
 begins with an old version, and moves soon after it has elected a leader.
@@ -109,22 +105,6 @@ async def apply_as(
     return index, revision, result
 
 
-async def checked_batch(
-    service: LocalService, command: pipeline_pb2.Command, context: kv_pb2.WriteContext, timeout_s: float
-) -> tuple[bytes, int]:
-    """Check a call's command. Return a serialized batch of it, and `BatchCheck.operations`."""
-    raw = _batch_of_one(service, command, context).SerializeToString()
-    # The same check runs on every node that applies the command. So oversized commands are also refused
-    # before they reach the log.
-    batch = parse_batch(raw)
-    if isinstance(batch, Fault):
-        raise RefusedError(refusal_of_fault(batch))
-    check = check_batch(batch, size_bytes=len(raw))
-    raise_if_fault(check.fault or check.faults.get(0))
-    raise_if_fault((await refuse_too_new(service, batch, timeout_s)).get(0))
-    return raw, check.operations
-
-
 async def refuse_too_new(
     service: LocalService, batch: pipeline_pb2.CommandBatch, timeout_s: float
 ) -> dict[int, Fault]:
@@ -147,31 +127,3 @@ def outcome(done: Done | None) -> Done:
     if done is None:
         raise InvariantError("an answer without a fault does not say what came of its command")
     return done
-
-
-def _batch_of_one(
-    service: LocalService, command: pipeline_pb2.Command, context: kv_pb2.WriteContext
-) -> pipeline_pb2.CommandBatch:
-    check_cluster(context.cluster_id, service.cluster_id)
-    batch = pipeline_pb2.CommandBatch(cluster_id=context.cluster_id, floor=context.floor, commands=[command])
-    in_session = context.HasField("session")
-    if in_session:
-        batch.session.CopyFrom(context.session)
-    elif context.serial or context.floor:
-        raise InvalidArgumentError(
-            "context.serial and context.floor count within a session, and there is none: got serial"
-            f" {context.serial}, floor {context.floor}; register a session, or leave them out",
-            field="context.session",
-        )
-    batch.commands[0].serial = context.serial if in_session else SERIAL_WITHOUT_SESSION
-    return batch
-
-
-def only_answer(result: BatchResult) -> Answer:
-    """Return the answer to a batch of one command."""
-    count = len(result.serials) + len(result.answers)
-    if count != 1:
-        raise InvariantError(f"a batch of 1 command got {count} answers")
-    if result.serials:
-        return Answer(result.serials[0], result.revisions[0])
-    return result.answers[0]

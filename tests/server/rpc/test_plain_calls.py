@@ -58,8 +58,8 @@ async def test_puts_that_could_affect_each_other_share_no_batch():
     node = FakeNode()
     put = putter(node)
     calls = put(b"a"), put(b"hurried", timeout_s=0.5), put(b"large", value=bytes(1 << 20)), put(b"b")
-    await asyncio.gather(*calls, put(b"previous", prev_kv=True))
-    assert batches(node.items) == [[b"a", b"b"], [b"hurried"], [b"large"], [b"previous"]]
+    await asyncio.gather(*calls)
+    assert batches(node.items) == [[b"a", b"b"], [b"hurried"], [b"large"]]
 
 
 @pytest.mark.case(125)
@@ -166,6 +166,19 @@ async def test_gets_share_a_reader_but_no_value_or_error():
     assert await statuses(*calls) == ["OK", "OK", "INVALID_ARGUMENT", "OUT_OF_RANGE"]
     assert (calls[0].result().kv.value, calls[1].result().HasField("kv")) == (b"1", False)
     assert len(node.min_applied) == 2
+
+
+async def test_gets_share_a_reader_only_if_they_want_the_same_state():
+    node = FakeNode()
+    for value in (b"old", b"new"):
+        await putter(node)(b"a", value=value)
+    bounded = {"consistency": common_pb2.CONSISTENCY_BOUNDED}
+    states = [{"consistency": common_pb2.CONSISTENCY_LOCAL}, {}, {"revision": 2}, {"min_applied_index": 1}]
+    states += [bounded, bounded | {"max_staleness_ms": 5}, bounded | {"fail_if_stale": True}]
+    get = getter(node)
+    answers = await asyncio.gather(*(get(b"a", **state) for state in states * 2))
+    assert [each.kv.value == b"old" for each in answers] == ["revision" in state for state in states * 2]
+    assert len(node.min_applied) == len(states)
 
 
 async def test_a_get_joins_no_read_that_has_begun():

@@ -192,6 +192,11 @@ def stale_fault(serial: int, floor: int) -> Fault:
     )
 
 
+def is_not_run(fault: Fault) -> bool:
+    """Return whether a command without a session was left out, because its batch's answers were full."""
+    return fault in (_full_fault(None, False), _full_fault(None, True))
+
+
 def _full_fault(session: Session | None, has_many_pairs: bool) -> Fault:
     code = Code.RESOURCE_EXHAUSTED if session is None else Code.WINDOW
     if has_many_pairs:
