@@ -8,6 +8,7 @@ from typing import Any
 from figures import failover_ms, lag_ms, lag_rate, of_runs
 from fleet_section import fleet
 from large_sections import describe_runs, further_trials, large_store
+from native_section import native
 from text_blocks import prose, table
 
 METHOD = """
@@ -87,8 +88,9 @@ PLOT = """
 The thin lines go from the lowest run to the highest.
 """
 GRPC = """
-These are the requests a second with generated gRPC code alone, as a program in another language makes them
-(`compare`). They go to the leader, and use no session. `put-unary` and `get-unary` make one call for each
+These are the requests a second with generated gRPC code in Python (`compare`). That client takes much of the
+cores, and so hides how far the servers differ; [calls from Go](#single-calls-from-go) show that.
+The requests go to the leader, and use no session. `put-unary` and `get-unary` make one call for each
 request. `put-pipeline` sends the puts that are issued together as one message: to raftstate over
 [`Pipeline.Write`](../../proto/raftstate/v1/README.md#the-pipeline), and to etcd as one transaction.
 """
@@ -182,6 +184,7 @@ def measurements(results: dict[str, Any]) -> str:
         ("One call at a time", "lone", _lone),
         ("Requests", "compare", _requests),
         ("Plain gRPC calls, and the pipeline", "grpc", _grpc),
+        ("Single calls from Go", "native", _native),
         ("Beside bulk writers", "overload", _overload),
         ("Idle nodes", "idle", _idle),
         ("Jobs", "jobs", _jobs),
@@ -302,6 +305,11 @@ def _requests(rows: list[dict[str, Any]]) -> Iterator[str]:
 def _grpc(rows: list[dict[str, Any]]) -> Iterator[str]:
     yield prose(GRPC)
     yield _workloads(rows)
+
+
+def _native(figures: dict[str, Any]) -> Iterator[str]:
+    yield from _own_run(figures)
+    yield from native(figures)
 
 
 def _overload(figures: dict[str, Any]) -> Iterator[str]:

@@ -11,7 +11,7 @@ from text_blocks import table
 OURS = "raftstate"
 OWN_STREAM = "Python client, own TCP stream"
 CLIENT_OVER_GRPC = "Python client, gRPC"
-GENERATED = "generated gRPC code"
+FROM_GO = {"raftstate_own": "Go, own gRPC contract", OURS: "Go, etcd's API"}
 LAG_LOAD = 4_000
 """The README shows the lag at this rate, which all systems reach even on one core."""
 
@@ -52,8 +52,17 @@ def _lag_rows(results: dict[str, Any]) -> list[Row]:
 
 def _lone_rows(results: dict[str, Any]) -> list[Row]:
     puts = {name: of_runs(its["put"], "p50_ms") for name, its in results["lone"]["systems"].items()}
-    callers = {OURS: OWN_STREAM, "raftstate_grpc": CLIENT_OVER_GRPC, "raftstate_unary": GENERATED}
-    return [_row("one put alone", way, puts[name], {"": puts["etcd"]}, MS) for name, way in callers.items()]
+    callers = {OURS: OWN_STREAM, "raftstate_grpc": CLIENT_OVER_GRPC}
+    rows = [_row("one put alone", way, puts[name], {"": puts["etcd"]}, MS) for name, way in callers.items()]
+    return rows + _go_rows(results, "one put alone", "lone-put", MS)
+
+
+def _go_rows(results: dict[str, Any], title: str, case: str, unit: str) -> list[Row]:
+    systems, figure = results["native"]["systems"], "p50_ms" if unit == MS else "ops_per_s"
+    etcd = {"": of_runs(systems["etcd"][case], figure)}
+    return [
+        _row(title, way, of_runs(systems[name][case], figure), etcd, unit) for name, way in FROM_GO.items()
+    ]
 
 
 def _rate_rows(results: dict[str, Any]) -> list[Row]:
@@ -65,14 +74,15 @@ def _rate_rows(results: dict[str, Any]) -> list[Row]:
     }
     # raftstate's client batches its puts, so the fair peer is etcd with batches.
     batched = {"batched:": rates["put-pipeline", "etcd"]}
+    callers = results["native"]["callers"]
     puts, gets = "puts/s, 64 at a time", "gets/s, 64 at a time"
     return [
         _row(puts, OWN_STREAM, rates["put", OURS], batched, RATE),
         _row(puts, CLIENT_OVER_GRPC, rates["put", "raftstate_grpc"], batched, RATE),
-        _row(puts, GENERATED, rates["put-unary", OURS], {"": rates["put-unary", "etcd"]}, RATE),
+        *_go_rows(results, f"puts/s, {callers} at a time", "put", RATE),
         _row(gets, OWN_STREAM, rates["get", OURS], {"": rates["get", "etcd"]}, RATE),
         _row(gets, CLIENT_OVER_GRPC, rates["get", "raftstate_grpc"], {"": rates["get", "etcd"]}, RATE),
-        _row(gets, GENERATED, rates["get-unary", OURS], {"": rates["get-unary", "etcd"]}, RATE),
+        *_go_rows(results, f"gets/s, {callers} at a time", "get", RATE),
     ]
 
 

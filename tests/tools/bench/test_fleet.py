@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from bench import fleet
+from bench import fleet, record
 from bench.__main__ import parse_arguments
-from bench.fleet import record, tables
+from bench.fleet import tables
 from bench.fleet.one_run import Result
 from bench.fleet.probe import Write, percentiles
 from bench.systems import UnavailableError
@@ -84,7 +84,7 @@ def test_a_recorded_run_gets_on_the_page_and_leaves_other_figures_alone(
     file.write_text(json.dumps(run))
     monkeypatch.setattr(record, "RESULTS", results)
     monkeypatch.setattr(sys, "argv", ["record", str(file)])
-    record.main()
+    record.record("fleet")
     recorded = json.loads(results.read_text())
     assert recorded == stored() | {"fleet": run}
     assert "| idle, % of a core | 40 (30 to 50) | 20 | 2.00 |" in measurements(recorded)

@@ -62,12 +62,12 @@ def test_the_page_shows_each_engine_beside_dbos() -> None:
     ) in lines
 
 
-def test_the_figures_of_the_readme_come_from_one_run() -> None:
+def test_the_python_figures_of_the_readme_come_from_one_run() -> None:
     """A part that was measured apart, and so could be the best of several, would have its own commit."""
     results = stored()
     assert "dirty" not in results["commit"]
     apart = [part for part, figures in results.items() if isinstance(figures, dict) and "commit" in figures]
-    assert set(apart) <= {"large", "fleet"}
+    assert set(apart) <= {"large", "fleet", "native"}
 
 
 def test_the_page_shows_reads_beside_bulk_writers() -> None:

@@ -1,0 +1,36 @@
+"""Turns the results of `python -m bench native` into a section of evidence/performance.md."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from text_blocks import prose, table
+
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # bench is not installed
+
+from bench.native import tables
+
+METHOD = """
+One Go program makes these calls with etcd's client, and spreads them over all three nodes (`native`). Unless
+a call is alone, {callers} callers each make one call after another, for {seconds:g} s. There are 1,000 keys
+with values of 256 bytes, and gets are linearizable. The part needs Debian's `golang-go` and
+`golang-etcd-server-dev`. It also measures etcd 3.5 if a program `etcd-3.5` is on the PATH.
+"""
+NOTES = """
+The *empty handler* is raftstate's gRPC port in three processes that only send a fixed answer. No node on this
+port can be faster. Through etcd's API, each renewal opens a stream of its own (`KeepAliveOnce`). raftstate
+writes a renewal to its log, while etcd's leader notes it only in memory.
+"""
+
+
+def native(figures: dict[str, Any]) -> Iterator[str]:
+    """Yield the blocks about single calls from Go."""
+    yield prose(METHOD.format(**figures))
+    yield prose(NOTES)
+    headings, rows = tables.headings(figures), []
+    for title, lines in tables.sections(figures):
+        rows += [[f"**{title}**", *[""] * (len(headings) - 1)], *lines]
+    yield table(headings, rows)
