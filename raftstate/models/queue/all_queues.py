@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator
 from functools import partial
 
@@ -44,10 +45,19 @@ async def _delete_stale_rows(rows: JobRows, timeout: Timeout) -> None:
         await rows.repair([row.key])
     guarded = rows.key("guarded"), rows.span("guarded by key")[1]
     by_id = rows.span("label"), rows.span("adopting")
-    if not any([await has_keys(store, *span, timeout) for span in (guarded, *by_id)]):
+    if not any([await has_keys(store, *span, timeout) for span in (guarded, rows.span("added"), *by_id)]):
         return
     records = scan(store, *rows.span("record"), keys_only=True, timeout=timeout)
-    revisions = {unpack(row.key)[-1]: row.mod_revision async for row in records}
+    revisions, created = {}, {}
+    async for row in records:
+        id = unpack(row.key)[-1]
+        revisions[id], created[id] = row.mod_revision, row.create_revision
+    outdated = [
+        [row.key]
+        async for row in scan(store, *rows.span("added"), keys_only=True, timeout=timeout)
+        if row.mod_revision < created.get(unpack(row.key)[-1], math.inf)
+    ]
+    await gather_in_batches(rows.repair, outdated)
     async for row in scan(store, *guarded, keys_only=True, timeout=timeout):
         if revisions.get(unpack(row.key)[-1]) != row.mod_revision:  # a copy has the revision of its record
             await rows.repair([row.key])

@@ -1,10 +1,7 @@
 """Lists the jobs of a queue, page by page.
 
 A listing reads one index, and checks each job against all filters. With an owner, a label or a wait, that is
-the index of this filter, which is sorted by the jobs' age. Otherwise it reads the lists of the statuses.
-
-A child or a scheduled run has an earlier time in those indexes than that of its add; see `stored.identity`.
-Only its record has the true time, so a listing reads such records before it sorts.
+the index of this filter, which `by_age` sorts. Otherwise it reads the lists of the statuses.
 
 A cursor names a job's place in the index, so it stays valid when that job moves on or is deleted.
 """
@@ -22,12 +19,11 @@ from raftstate.models.base.records import ListRow, id_component, now_ms
 from raftstate.models.base.scan import PAGE_ROWS, ListReader, read_keys
 from raftstate.models.base.store import Row, Store, Timeout
 from raftstate.models.base.tuples import Element, pack, unpack
+from raftstate.models.queue.by_age import KEYS_PER_PAGE, ByAge, Entry
 from raftstate.models.queue.stored.identity import may_be_backdated
 from raftstate.models.queue.stored.labels import Labels, read_labels, searched_hashes
 from raftstate.models.queue.stored.record import JobRecord, Status, lists_of, owner_hashes
 from raftstate.models.queue.stored.rows import JobRows, Listed, log
-
-_KEYS_PER_PAGE = 1_000
 
 
 class Position(NamedTuple):
@@ -61,24 +57,13 @@ class Position(NamedTuple):
         return unpack(self.suffix)[-1]
 
     @property
-    def in_order(self) -> tuple[int, bytes]:
-        """The sort key for the order of the keys."""
-        return self.span, self.suffix
-
-    @property
     def newest_first(self) -> tuple[int, int, bytes]:
         """The sort key for that order."""
         return -self.created_ms, self.span, self.suffix
 
 
-class _Span(NamedTuple):
-    """The keys from `start` to `end`, which all begin with `prefix`."""
-
-    prefix: bytes
-    start: bytes
-    end: bytes
-
-
+_Span = tuple[bytes, bytes]
+_Placed = tuple[Position, Row]
 _Page = list[tuple[Position, JobRecord]]
 
 
@@ -137,15 +122,15 @@ class Listing(NamedTuple):
         """Return the jobs of the best index, in the order that was asked for."""
         indexes = await self._indexes()
         if indexes:
-            spans = indexes[0] if len(indexes) == 1 else await self._sparsest(indexes)
-            return self._newest_by_keys(spans) if self.selection.newest_first else self._oldest_by_keys(spans)
+            index = indexes[0] if len(indexes) == 1 else await self._sparsest(indexes)
+            return self._by_index(index)
         statuses = [self.status] if self.status else get_args(Status)
-        spans = [_Span(self.rows.key(), *span) for each in statuses for span in self.rows.spans_of(each)]
+        spans = [span for each in statuses for span in self.rows.spans_of(each)]
         return self._newest_by_records(spans) if self.selection.newest_first else self._in_order(spans)
 
-    async def _indexes(self) -> list[list[_Span]]:
+    async def _indexes(self) -> list[list[ListRow]]:
         """Return an index for each filter that has one. It has two spans during a move to encryption."""
-        rows, store = self.rows, self.rows.store
+        store = self.rows.store
         indexes: list[list[ListRow]] = []
         if self.owner is not None:
             indexes.append([("owner", each) for each in await owner_hashes(store, self.owner, self.timeout)])
@@ -155,14 +140,14 @@ class Listing(NamedTuple):
             indexes.append(
                 [("label", each) for each in await searched_hashes(store, name, value, self.timeout)]
             )
-        return [[_Span(rows.key(*each), *rows.span(*each)) for each in index] for index in indexes]
+        return indexes
 
-    async def _sparsest(self, indexes: list[list[_Span]]) -> list[_Span]:
+    async def _sparsest(self, indexes: list[list[ListRow]]) -> list[ListRow]:
         """Return the index with the fewest rows. If all have many, take the one that thins out most."""
 
-        async def density(index: list[_Span]) -> tuple[int, int]:
-            span = index[-1]
-            rows = (await read_keys(self.rows.store, span.start, span.end, PAGE_ROWS, self.timeout)).kvs
+        async def density(index: list[ListRow]) -> tuple[int, int]:
+            span = self.rows.span(*index[-1])
+            rows = (await read_keys(self.rows.store, *span, PAGE_ROWS, self.timeout)).kvs
             last_ms = cast(int, unpack(rows[-1].key)[-2]) if rows else 0
             return len(rows), -last_ms
 
@@ -177,8 +162,8 @@ class Listing(NamedTuple):
 
     async def _in_order(self, spans: list[_Span]) -> AsyncIterator[_Page]:
         """Yield the jobs after the cursor, in the order of their keys."""
-        reader, after = ListReader(self.rows.store, self.timeout), self.after
-        for number, (prefix, start, end) in enumerate(spans):
+        reader, after, prefix = ListReader(self.rows.store, self.timeout), self.after, self.rows.key()
+        for number, (start, end) in enumerate(spans):
             if after is not None and number < after.span:
                 continue
             if after is not None and number == after.span:
@@ -193,71 +178,54 @@ class Listing(NamedTuple):
         found = [each async for page in pages for each in page if self._is_after_cursor(each[0])]
         yield sorted(found, key=lambda each: each[0].newest_first)
 
-    async def _newest_by_keys(self, spans: list[_Span]) -> AsyncIterator[_Page]:
-        """Yield the jobs newest first. No store reads backwards, so this reads all keys, and sorts them."""
+    async def _by_index(self, index: list[ListRow]) -> AsyncIterator[_Page]:
+        """Yield the jobs of an index. Its keys give the order, so this reads only the records of a page."""
         reader = ListReader(self.rows.store, self.timeout)
-        listed: list[tuple[Position, Row]] = []
-        for number, (prefix, start, end) in enumerate(spans):
-            if self.after is not None:
-                end = prefix + pack((self.after.created_ms + 1,))
-            async for page in reader.pages(start, end, _KEYS_PER_PAGE, keys_only=True):
-                placed = await self._place(page.kvs, number, prefix, reader)
-                listed += (each for each in placed if self._is_after_cursor(each[0]))
-        listed.sort(key=lambda each: each[0].newest_first)
-        async for jobs in self._read(listed, reader):
-            yield jobs
+        in_order = self._newest_rows if self.selection.newest_first else self._oldest_rows
+        part, size = [], self._first_page_size
+        async for each in in_order(index, reader):
+            part.append(each)
+            if len(part) == size:
+                yield await self._read(part, reader)
+                part, size = [], PAGE_ROWS
+        yield await self._read(part, reader)
 
-    async def _oldest_by_keys(self, spans: list[_Span]) -> AsyncIterator[_Page]:
-        """Yield the jobs oldest first. A backdated job is held back until the scan has reached its time.
+    async def _oldest_rows(self, index: list[ListRow], reader: ListReader) -> AsyncIterator[_Placed]:
+        after = self.after or Position(0, 0, b"")
+        for number, span in enumerate(index):
+            if number < after.span:
+                continue
+            by_age = ByAge(self.rows, span, reader, after.suffix if number == after.span else b"")
+            async for entry in by_age.entries(self._first_page_size):
+                if self._may_be_in_period(entry):
+                    yield Position(entry.listed_ms, number, entry.order), entry.row
 
-        Its row may come before the cursor, so the scan always begins with the first key.
-        """
-        reader, after = ListReader(self.rows.store, self.timeout), self.after
-        size = self._first_page_size if after is None else _KEYS_PER_PAGE
-        for number, (prefix, start, end) in enumerate(spans):
-            held: list[tuple[Position, Row]] = []
-            async for page in reader.pages(start, end, size, keys_only=True):
-                placed = await self._place(page.kvs, number, prefix, reader)
-                held += (each for each in placed if after is None or each[0].in_order > after.in_order)
-                held.sort(key=lambda each: each[0].suffix)
-                reached = page.kvs[-1].key[len(prefix) :] if page.kvs else b""
-                count = sum(position.suffix <= reached for position, _ in held)
-                async for jobs in self._read(held[:count], reader):
-                    yield jobs
-                del held[:count]
-            async for jobs in self._read(held, reader):
-                yield jobs
-
-    async def _place(
-        self, rows: Sequence[Row], number: int, prefix: bytes, reader: ListReader
-    ) -> list[tuple[Position, Row]]:
-        """Return the rows of an index that lie in the period, each with the position of its job.
-
-        Keys hold `created_ms`, so this reads the records of the jobs that may have been added later.
-        """
-        doubtful = [row for row in rows if may_be_backdated(unpack(row.key)[-1])]
-        added_ms: dict[bytes, int] = {}
-        for at in range(0, len(doubtful), PAGE_ROWS):
-            part = doubtful[at : at + PAGE_ROWS]
-            jobs = await self.rows.of(part, timeout=self.timeout, read_at=reader.revision)
-            added_ms |= {key: job.added_ms for key, job in _with_keys(part, jobs)}
+    async def _newest_rows(self, index: list[ListRow], reader: ListReader) -> AsyncIterator[_Placed]:
+        """No store reads backwards, so this reads all keys, and sorts them."""
+        last_ms = None if self.after is None else self.after.created_ms
         placed = []
-        for row in rows:
-            created_ms, id = unpack(row.key[len(prefix) :])
-            time_ms = added_ms.get(row.key, cast(int, created_ms))
-            if self.selection.period.has(time_of(time_ms)):
-                time_ms = max(time_ms, cast(int, created_ms))  # with a slow clock, pages would miss it
-                placed.append((Position(time_ms, number, pack((time_ms, id))), row))
-        return placed
+        for number, span in enumerate(index):
+            by_age = ByAge(self.rows, span, reader)
+            async for entry in by_age.entries(KEYS_PER_PAGE, last_ms):
+                if self._may_be_in_period(entry):
+                    placed.append((Position(entry.listed_ms, number, entry.order), entry.row))
+        for position, row in sorted(placed, key=lambda each: each[0].newest_first):
+            if self._is_after_cursor(position):
+                yield position, row
 
-    async def _read(self, listed: list[tuple[Position, Row]], reader: ListReader) -> AsyncIterator[_Page]:
-        """Yield the jobs of some rows of an index, in that order."""
-        done, size = 0, self._first_page_size
-        while part := listed[done : done + size]:
-            positions, rows = {row.key: position for position, row in part}, [row for _, row in part]
-            jobs = await self.rows.of(rows, timeout=self.timeout, read_at=reader.revision)
-            yield [(positions[key], job) for key, job in _with_keys(rows, jobs)]
-            done, size = done + size, PAGE_ROWS
+    def _may_be_in_period(self, entry: Entry) -> bool:
+        period = self.selection.period
+        if period.is_open:
+            return True
+        if entry.listed_ms == entry.created_ms and may_be_backdated(entry.id):
+            period = period._replace(until=None)  # a slow clock may have given it an earlier time
+        return period.has(time_of(entry.listed_ms))
+
+    async def _read(self, placed: list[_Placed], reader: ListReader) -> _Page:
+        """Return the jobs of some rows of an index, in that order."""
+        positions, rows = {row.key: position for position, row in placed}, [row for _, row in placed]
+        jobs = await self.rows.of(rows, timeout=self.timeout, read_at=reader.revision)
+        return [(positions[key], job) for key, job in _with_keys(rows, jobs)]
 
     def _is_after_cursor(self, position: Position) -> bool:
         """Return whether a job is older than the cursor's. That job may have moved to a later span."""

@@ -246,8 +246,8 @@ class AsyncQueue(Generic[In, Out]):
 
         Waiting jobs come roughly in the order in which they will run, and ended ones newest first.
 
-        With an owner, a label or a wait, each page reads the records of all children and scheduled jobs that
-        fit, to sort them. That takes about a second for 5,000 of them, so read many without `after`.
+        With an owner, a label or a wait, a page may read the keys of all jobs that fit, to sort them. It
+        also reads the children and scheduled jobs that 0.5.0 has added, which is slower.
 
         Each job comes once, even if its status changes meanwhile; those that are added meanwhile don't come.
         The filters apply to a job as it is when it is read. If the store compacts its history during the

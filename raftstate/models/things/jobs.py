@@ -30,7 +30,8 @@ from raftstate.models.queue.stored.wait_record import JobLink, Parent
 from raftstate.models.things.model import Names, RecordModel
 from raftstate.protocol.operations import Delete, Put
 
-_OTHER_LISTS = "waiting turn", "ended", *BY_KEY, "slot", "owner", "parked", "parked on", "label", "warned"
+_OTHER_LISTS = "waiting turn", "ended", *BY_KEY, "slot", "warned"
+_LISTS_BY_AGE = "owner", "parked", "parked on", "label", "added"
 _NO_WORKER = -1
 """No lease has this id, so workers treat the job as that of a dead worker."""
 
@@ -39,7 +40,7 @@ class Jobs(RecordModel):
     """Jobs and schedules. A path is the queue and the id."""
 
     KIND, PLACES = "job", ("queue",)
-    LISTS = (*WAITING, *RUNNING, *_OTHER_LISTS)
+    LISTS = (*WAITING, *RUNNING, *_OTHER_LISTS, *_LISTS_BY_AGE)
     EXPIRING, NAMES_OWNERS = {"jobs": clear_queues}, True
 
     def records(self, path: Names) -> JobRows:

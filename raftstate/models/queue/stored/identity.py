@@ -9,7 +9,7 @@ their ids and their `created_ms` derive from what the backup holds:
 
 The formula of the keys is unchanged, so workers of all releases can take turns on such a job. The price is
 that `created_ms`, which also sorts the rows of lists, is earlier than the add. `JobRecord.added_ms` has the
-true time, and `listing` sorts by that.
+true time, and `by_age` sorts by that.
 """
 
 from __future__ import annotations
@@ -50,4 +50,6 @@ def schedule_id_in(id: str) -> str | None:
 
 def may_be_backdated(id: Element) -> bool:
     """Return whether a job may have been added after its `created_ms`. `id`: as it appears in keys."""
-    return not isinstance(id, str) or bool(_CHILD_ID.fullmatch(id) or _RUN_ID.fullmatch(id))
+    if not isinstance(id, str):
+        return True
+    return len(id) > 16 and bool(_CHILD_ID.fullmatch(id) or _RUN_ID.fullmatch(id))

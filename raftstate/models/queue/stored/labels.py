@@ -1,7 +1,7 @@
 """A job's labels, and the lists that find jobs by them. All keys begin with ("queue", name).
 
     ("of", id, "with labels")     the job's labels
-    ("label", hash, time, id)     one row for each label; `time`: when the job was added
+    ("label", hash, time, id)     one row for each label; `time`: the job's `created_ms`
 
 The labels are not in the job's record, for two reasons. A running job sets them, and its record must not
 change then. And earlier releases drop unknown fields when they rewrite a record.

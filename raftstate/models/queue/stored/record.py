@@ -18,6 +18,7 @@ from raftstate.models.base.store import Store, Timeout, is_moving, load_keys
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.codec.note_bytes import apart, attach
 from raftstate.models.codec.shapes import PLAIN, Shape
+from raftstate.models.queue.stored.identity import may_be_backdated
 from raftstate.models.queue.stored.wait_record import HELD, NEVER_MS, Parent, WaitRecord
 from raftstate.protocol.sealed import Owner
 
@@ -33,7 +34,7 @@ CancelScope = Literal["call", "job"]
 """Where a tidy cancel lands; see `raftstate.job`."""
 
 WHOLE_QUEUE = b""
-"""Takes the place of a key's hash in the rows that count for the whole queue."""
+"""Takes the place of a key's or an owner's hash in the rows that count for the whole queue."""
 _ATTEMPTS_KEPT, _ATTEMPT_ERROR_MAX = 20, 300
 """Limits on the history of tries. It is part of the record, which is rewritten at each change of state."""
 _WARNING_MAX = 4_000
@@ -175,6 +176,11 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
     def added_ms(self) -> int:
         """When it was added."""
         return self.last_times[0][0] if self.last_times and self.cron is None else self.created_ms
+
+    @property
+    def listed_ms(self) -> int:
+        """The time that listings sort it by. A slow clock must not put it before its keys' `created_ms`."""
+        return max(self.added_ms, self.created_ms)
 
     def with_times(self, created_ms: int, added_ms: int) -> JobRecord:
         """Return a job that is no schedule with these times."""
@@ -322,6 +328,9 @@ def lists_of(job: JobRecord) -> tuple[ListRow, ...]:
     else:
         rows = ((waiting, "now", -job.priority, job.queued_us),)
         rows += () if waiting == "waiting" else ((f"{waiting} by key", job.key_hash, *rows[0][2:]),)
+    if may_be_backdated(id_component(job.id, "job")):
+        rows += (("added", WHOLE_QUEUE, job.created_ms, job.listed_ms),)
+        rows += (("added", job.owner_hash, job.created_ms, job.listed_ms),) if job.owner_hash else ()
     return (*rows, ("owner", job.owner_hash, job.created_ms)) if job.owner_hash else rows
 
 

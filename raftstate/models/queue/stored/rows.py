@@ -31,6 +31,12 @@ deletes such rows.
 
     ("warned", -deadline, id)                 its tidy cancel may not have undone all steps
 
+The `time` in the lists of owners, waits and labels is `created_ms`. A job that may have been added later has
+its true time in one row for the whole queue, and in one for its owner; see `by_age`. Earlier releases leave
+these rows behind, too.
+
+    ("added", owner, time, true time, id)     it may be a child or a scheduled run
+
 The other rows:
 
     ("workers", worker)                       a worker is alive; the row ends with its lease

@@ -1,0 +1,129 @@
+"""Reads the index of an owner, a label or a wait in the order in which its jobs were added.
+
+Its keys end with (created_ms, id). For a child or a scheduled run, that time is earlier than the add; see
+`stored.identity`. Such a job has *time rows* in the list "added", whose keys have the true time. The time
+can't be the value of the index's row, because earlier releases take any value for a copy of the record.
+
+Those releases neither write nor delete time rows. So the index decides which jobs there are, and a job
+without a time row costs a read of its record.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
+from itertools import count
+from typing import NamedTuple, cast
+
+from raftstate.models.base.records import ListRow, id_component
+from raftstate.models.base.scan import PAGE_ROWS, ListReader
+from raftstate.models.base.store import Row
+from raftstate.models.base.tuples import Element, pack, unpack
+from raftstate.models.queue.stored.identity import may_be_backdated
+from raftstate.models.queue.stored.record import WHOLE_QUEUE
+from raftstate.models.queue.stored.rows import JobRows
+
+KEYS_PER_PAGE = 1_000
+_KEYS_PER_RECORD = 20
+"""Reading this many keys takes about as long as reading one record."""
+
+
+class Entry(NamedTuple):
+    """A row of the index. `listed_ms`: that of its job's record. `id`: as it appears in keys."""
+
+    listed_ms: int
+    created_ms: int
+    id: Element
+    row: Row
+
+    @property
+    def order(self) -> bytes:
+        """Sorts the oldest first."""
+        return pack((self.listed_ms, self.id))
+
+
+_Read = Callable[[], Awaitable[None]]
+
+
+class ByAge:
+    """One pass over an index. `after`: only entries with a greater `order` are wanted."""
+
+    def __init__(self, rows: JobRows, index: ListRow, reader: ListReader, after: bytes = b"") -> None:
+        self._rows, self._index, self._reader, self._after = rows, index, reader, after
+        self._times: ListRow = "added", index[1] if index[0] == "owner" else WHOLE_QUEUE
+        self._heap: list[tuple[bytes, int, Entry | _Read]] = []
+        """Entries by their order, and reads by the lowest order that they can find."""
+        self._numbers = count()
+
+    async def entries(self, size: int, last_ms: int | None = None) -> AsyncIterator[Entry]:
+        """Yield the oldest first. `size`: that of the first read. `last_ms`: the last `created_ms`."""
+        start, end = self._rows.span(*self._index)
+        if last_ms is not None:
+            end = self._rows.key(*self._index, last_ms + 1)
+        # Any key before the cursor may belong to a job that was added after it, so begin with the first.
+        await self._read_index(start, end, size)
+        while self._heap:
+            order, _, item = heapq.heappop(self._heap)
+            if not isinstance(item, Entry):
+                await item()
+            elif order > self._after:
+                yield item
+
+    def _push(self, order: bytes, item: Entry | _Read) -> None:
+        heapq.heappush(self._heap, (order, next(self._numbers), item))
+
+    async def _read_index(self, start: bytes, end: bytes, size: int) -> None:
+        """Put the next rows of the index on the heap, and the read of those after them."""
+        page = await self._reader.page(start, end, size, keys_only=True)
+        found = self._entries_of(page.kvs)
+        if page.more:
+            last = found[-1]
+            start = last.row.key + b"\x00"
+            if may_be_backdated(last.id):
+                # The children of a tree share their `created_ms`, and any of them may be the oldest.
+                tree_end = self._rows.span(*self._index, last.created_ms)[1]
+                async for rest in self._reader.pages(start, tree_end, KEYS_PER_PAGE, keys_only=True):
+                    found += self._entries_of(rest.kvs)
+                start = tree_end
+            lowest, size = start.removeprefix(self._rows.key(*self._index)), min(4 * size, KEYS_PER_PAGE)
+            self._push(lowest, partial(self._read_index, start, end, size))
+        times = await self._times_of([each for each in found if may_be_backdated(each.id)])
+        for _, created_ms, id, row in found:
+            entry = Entry(times.get((created_ms, id), created_ms), created_ms, id, row)
+            self._push(entry.order, entry)
+
+    def _entries_of(self, rows: Sequence[Row]) -> list[Entry]:
+        """Return rows of the index with the times in their keys."""
+        length, entries = len(self._rows.key(*self._index)), []
+        for row in rows:
+            created_ms, id = cast("tuple[int, Element]", unpack(row.key[length:]))
+            entries.append(Entry(created_ms, created_ms, id, row))
+        return entries
+
+    async def _times_of(self, entries: list[Entry]) -> dict[tuple[int, Element], int]:
+        """Return the `listed_ms` of some jobs, by their `created_ms` and id."""
+        times = await self._read_time_rows(entries) if entries else {}
+        unknown = [each.row for each in entries if (each.created_ms, each.id) not in times]
+        for at in range(0, len(unknown), PAGE_ROWS):
+            part = unknown[at : at + PAGE_ROWS]
+            for job in await self._rows.of(part, timeout=self._reader.timeout, read_at=self._reader.revision):
+                times[job.created_ms, id_component(job.id, "job")] = job.listed_ms
+        return times
+
+    async def _read_time_rows(self, entries: list[Entry]) -> dict[tuple[int, Element], int]:
+        """Like `_times_of`. It gives up if so many rows belong to other jobs that the records are cheaper."""
+        rows, times = self._rows, {}
+        length, keys_left = len(rows.key(*self._times)), _KEYS_PER_RECORD * len(entries)
+        span = (
+            rows.key(*self._times, entries[0].created_ms),
+            rows.key(*self._times, entries[-1].created_ms + 1),
+        )
+        async for page in self._reader.pages(*span, min(keys_left, KEYS_PER_PAGE), keys_only=True):
+            for row in page.kvs:
+                created_ms, listed_ms, id = cast("tuple[int, int, Element]", unpack(row.key[length:]))
+                times[created_ms, id] = listed_ms
+            keys_left -= len(page.kvs)
+            if keys_left <= 0:
+                break
+        return times
