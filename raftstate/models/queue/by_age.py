@@ -6,6 +6,8 @@ can't be the value of the index's row, because earlier releases take any value f
 
 Those releases neither write nor delete time rows. So the index decides which jobs there are, and a job
 without a time row costs a read of its record.
+
+A page of an owner's jobs only counts the index's rows of a large tree; see `_has_all_time_rows`.
 """
 
 from __future__ import annotations
@@ -16,6 +18,8 @@ from functools import partial
 from itertools import count
 from typing import NamedTuple, cast
 
+from msgspec.structs import replace
+
 from raftstate.models.base.records import ListRow, id_component
 from raftstate.models.base.scan import PAGE_ROWS, ListReader
 from raftstate.models.base.store import Row
@@ -23,10 +27,13 @@ from raftstate.models.base.tuples import Element, pack, unpack
 from raftstate.models.queue.stored.identity import may_be_backdated
 from raftstate.models.queue.stored.record import WHOLE_QUEUE
 from raftstate.models.queue.stored.rows import JobRows
+from raftstate.protocol.types import RangeResult
 
 KEYS_PER_PAGE = 1_000
 _KEYS_PER_RECORD = 20
 """Reading this many keys takes about as long as reading one record."""
+_LARGE_TREE = 1_000
+"""Up to this many children, a listing reads all their keys."""
 
 
 class Entry(NamedTuple):
@@ -47,10 +54,16 @@ _Read = Callable[[], Awaitable[None]]
 
 
 class ByAge:
-    """One pass over an index. `after`: only entries with a greater `order` are wanted."""
+    """One pass over an index.
 
-    def __init__(self, rows: JobRows, index: ListRow, reader: ListReader, after: bytes = b"") -> None:
+    `is_page`: the caller wants only some entries. `after`: it wants only those with a greater `order`.
+    """
+
+    def __init__(
+        self, rows: JobRows, index: ListRow, reader: ListReader, is_page: bool, after: bytes = b""
+    ) -> None:
         self._rows, self._index, self._reader, self._after = rows, index, reader, after
+        self._may_count = is_page and index[0] == "owner"
         self._times: ListRow = "added", index[1] if index[0] == "owner" else WHOLE_QUEUE
         self._heap: list[tuple[bytes, int, Entry | _Read]] = []
         """Entries by their order, and reads by the lowest order that they can find."""
@@ -83,8 +96,12 @@ class ByAge:
             if may_be_backdated(last.id):
                 # The children of a tree share their `created_ms`, and any of them may be the oldest.
                 tree_end = self._rows.span(*self._index, last.created_ms)[1]
-                async for rest in self._reader.pages(start, tree_end, KEYS_PER_PAGE, keys_only=True):
-                    found += self._entries_of(rest.kvs)
+                if self._may_count and await self._has_all_time_rows(last.created_ms):
+                    found = [each for each in found if each.created_ms != last.created_ms]
+                    await self._read_tree(last.created_ms, self._after, size)
+                else:
+                    async for rest in self._reader.pages(start, tree_end, KEYS_PER_PAGE, keys_only=True):
+                        found += self._entries_of(rest.kvs)
                 start = tree_end
             lowest, size = start.removeprefix(self._rows.key(*self._index)), min(4 * size, KEYS_PER_PAGE)
             self._push(lowest, partial(self._read_index, start, end, size))
@@ -127,3 +144,40 @@ class ByAge:
             if keys_left <= 0:
                 break
         return times
+
+    # ---- large trees
+
+    async def _has_all_time_rows(self, created_ms: int) -> bool:
+        """Return whether a tree is large, and has as many time rows as jobs.
+
+        The numbers also agree if earlier releases have added exactly as many of its children as they have
+        deleted. Pages then miss the added ones until `upkeep`. Old children expire first, so the oldest must
+        still be there.
+        """
+        rows, times = self._rows, await self._count(*self._times, created_ms)
+        if times.count <= _LARGE_TREE or times.count != (await self._count(*self._index, created_ms)).count:
+            return False
+        oldest = await rows.of(times.kvs, timeout=self._reader.timeout)
+        # A parent in this queue may have no time row, so a single deleted child would hide it.
+        return any(job.parent is None or job.parent.queue != rows.name for job in oldest)
+
+    async def _count(self, *prefix: Element) -> RangeResult:
+        """Return the first key with a prefix, and their number. It is much cheaper to count the present."""
+        span, reader = self._rows.span(*prefix), self._reader
+        present = await self._rows.store.range(*span, limit=1, keys_only=True, timeout=reader.timeout)
+        if present.revision == reader.revision or present.count <= _LARGE_TREE:
+            return present
+        return await reader.page(*span, 1, keys_only=True, skip_count=False)
+
+    async def _read_tree(self, created_ms: int, after: bytes, size: int) -> None:
+        """Like `_read_index`, from the time rows of a tree alone."""
+        rows = self._rows
+        prefix, listed = rows.key(*self._times, created_ms), rows.key(*self._index, created_ms)
+        end = rows.span(*self._times, created_ms)[1]
+        page = await self._reader.page(prefix + after + b"\x00", end, size, keys_only=True)
+        for row in page.kvs:
+            after = row.key.removeprefix(prefix)
+            listed_ms, id = cast("tuple[int, Element]", unpack(after))
+            self._push(after, Entry(listed_ms, created_ms, id, replace(row, key=listed + pack((id,)))))
+        if page.more:
+            self._push(after, partial(self._read_tree, created_ms, after, KEYS_PER_PAGE))

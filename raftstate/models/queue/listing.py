@@ -93,7 +93,7 @@ class Listing(NamedTuple):
     timeout: Timeout
 
     async def jobs(self) -> AsyncIterator[tuple[Position, JobRecord]]:
-        """Yield each job once; see `ListReader`. `limit` only sizes the first read; the caller stops."""
+        """Yield each job once; see `ListReader`. `limit` only shapes the reads; the caller stops."""
         seen: set[str] = set()  # rows can move after a compaction, and within `together`
         async for page in await self._pages():
             wanted = await asyncio.gather(*(self._is_wanted(job) for _, job in page))
@@ -195,7 +195,8 @@ class Listing(NamedTuple):
         for number, span in enumerate(index):
             if number < after.span:
                 continue
-            by_age = ByAge(self.rows, span, reader, after.suffix if number == after.span else b"")
+            suffix = after.suffix if number == after.span else b""
+            by_age = ByAge(self.rows, span, reader, self.limit is not None, suffix)
             async for entry in by_age.entries(self._first_page_size):
                 if self._may_be_in_period(entry):
                     yield Position(entry.listed_ms, number, entry.order), entry.row
@@ -205,7 +206,7 @@ class Listing(NamedTuple):
         last_ms = None if self.after is None else self.after.created_ms
         placed = []
         for number, span in enumerate(index):
-            by_age = ByAge(self.rows, span, reader)
+            by_age = ByAge(self.rows, span, reader, self.limit is not None)
             async for entry in by_age.entries(KEYS_PER_PAGE, last_ms):
                 if self._may_be_in_period(entry):
                     placed.append((Position(entry.listed_ms, number, entry.order), entry.row))

@@ -7,6 +7,7 @@ import pytest
 
 import raftstate
 from raftstate.models.base.tuples import unpack
+from raftstate.models.queue import by_age
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.schedules import fire
 from tests.models.queue import queues
@@ -56,6 +57,14 @@ def reads(store, monkeypatch):
     monkeypatch.setattr(store, "get", counting_get)
     monkeypatch.setattr(store, "range", counting_range)
     return counts
+
+
+@pytest.fixture
+def large_trees(monkeypatch):
+    monkeypatch.setattr(by_age, "_LARGE_TREE", 3)
+    monkeypatch.setattr(by_age, "KEYS_PER_PAGE", 4)
+    monkeypatch.setattr("raftstate.models.queue.listing.KEYS_PER_PAGE", 4)
+    monkeypatch.setattr("raftstate.models.queue.listing.PAGE_ROWS", 4)
 
 
 async def pages_of(queue, size, **filters):
@@ -117,6 +126,7 @@ async def test_a_page_of_scheduled_runs_reads_only_their_records(store, clock, r
 
 
 @pytest.mark.gate
+@pytest.mark.usefixtures("large_trees")
 @pytest.mark.parametrize("seed", range(3))
 async def test_trees_that_overlap_come_in_order_even_without_their_time_rows(store, clock, seed):
     queue, dice, began = store.queue(page), random.Random(seed), clock.now_s
@@ -174,3 +184,31 @@ async def test_twelve_children_with_all_their_rows_share_a_commit_that_etcd_take
     await store.queue(order).add(owner="ann")
     await run(store, order)
     assert 120 <= max(sizes) <= 126
+
+
+@pytest.mark.usefixtures("large_trees")
+async def test_a_page_of_an_owner_s_large_tree_reads_only_its_own_keys(store, clock, reads):
+    queue, found = store.queue(page), []
+    await add_book(store, clock, 12)
+    reads.clear()
+    async for ids in pages_of(queue, 2, owner="ann"):
+        assert max(reads.values()) <= 4  # the page, and the first row of each count
+        reads.clear()
+        found += ids
+    assert found == await by_records(queue)
+
+
+@pytest.mark.usefixtures("large_trees")
+@pytest.mark.parametrize(("deleted", "limit"), [(0, 4), (2, None)])
+async def test_a_child_that_an_earlier_release_deleted_hides_none_that_it_added(store, clock, deleted, limit):
+    queue = store.queue(page)
+    await add_book(store, clock, 6)
+    jobs = [job._record async for job in queue.jobs(owner="ann")]
+    for each in queue._rows.change(jobs[deleted], None).operations:
+        if unpack(each.key)[2] != "added":
+            await store.delete(each.key)
+    for row in await time_rows(queue):
+        if unpack(row.key)[-1] == jobs[3].id:
+            await store.delete(row.key)
+    pages = pages_of(queue, limit, owner="ann")
+    assert [id async for ids in pages for id in ids] == await by_records(queue)
