@@ -162,7 +162,8 @@ async def test_upkeep_deletes_the_time_rows_of_jobs_that_were_deleted_or_added_a
     assert [unpack(row.key)[-1] for row in await time_rows(queue)] == [kept.id] * 2
 
 
-async def test_twelve_children_with_all_their_rows_share_a_commit_that_etcd_takes(store, monkeypatch):
+@pytest.mark.parametrize("at_once", [None, 12])
+async def test_children_with_all_their_rows_fill_a_commit_that_etcd_takes(store, monkeypatch, at_once):
     @raftstate.job
     async def refund(job: raftstate.AsyncJobContext, text: str) -> None:
         pass
@@ -172,7 +173,7 @@ async def test_twelve_children_with_all_their_rows_share_a_commit_that_etcd_take
         try:
             await job.step("ship", int, "no number")
         except ValueError:
-            await job.map("refunds", refund, ["large" * 300] * 12)
+            await job.map("refunds", refund, ["large" * 300] * 13, at_once=at_once)
 
     sizes, commit = [], JobRows.commit
 

@@ -43,8 +43,8 @@ from raftstate.protocol.operations import Put
 
 _READ_ALONE_MAX = 16
 """Up to this many outcomes are read with one request each. More are read with a range scan."""
-_STARTED_AT_ONCE, _BATCH_BYTES_MAX = 12, 500_000
-"""Limits on the children of one commit. Each takes up to ten operations; etcd allows 126, and 1.5 MB."""
+_STARTED_AT_ONCE, _OPERATIONS_MAX, _BATCH_BYTES_MAX = 12, 121, 500_000
+"""Limits on the children of one commit. etcd allows 126 operations, and 1.5 MB."""
 
 
 class Child(NamedTuple):
@@ -79,9 +79,10 @@ class _Adding:
     async def add_some(self, call: Call) -> None:
         """Add the next children in one commit, unless that is refused."""
         run, rest = self._run, self.missing
-        batch = self.missing = deque(_take_batch(rest))
+        is_spared = run.calls.cancels.scope == "job" and call.journal.errors.is_in_handler(call)
+        batch = self.missing = deque(_take_batch(rest, is_spared))
         run.calls.order.note_children(call.name, [each.name for each in batch])
-        if added := await _add(run, call, list(batch)):
+        if added := await _add(run, call, list(batch), is_spared):
             self.started |= {each.name: each for each in added}
         else:
             await self.read()
@@ -129,22 +130,30 @@ def _as_child(run: JobRun, child: Child) -> JobRecord:
     return replace(owned, parent=parent, is_guarded=job.is_guarded)
 
 
-def _take_batch(missing: deque[Child]) -> list[Child]:
+def _take_batch(missing: deque[Child], is_spared: bool) -> list[Child]:
     """Remove and return the next children that can share a commit. Two of the same group can't."""
     batch = [missing.popleft()]
     while missing and len(batch) < _STARTED_AT_ONCE:
         group, size = missing[0].record.group, sum(len(each.data) for each in (*batch, missing[0]))
         shares_group = group is not None and any(other.record.group == group for other in batch)
-        if size > _BATCH_BYTES_MAX or shares_group:
+        operations = sum(_operations_for(each.record) + is_spared for each in (*batch, missing[0]))
+        if size > _BATCH_BYTES_MAX or operations > _OPERATIONS_MAX or shares_group:
             break
         batch.append(missing.popleft())
     return batch
 
 
-async def _add(run: JobRun, call: Call, batch: list[Child]) -> list[Child]:
+def _operations_for(child: JobRecord) -> int:
+    """Return the most operations that adding a child of a `map` takes.
+
+    Each has its record, three list rows, its parent's link and an entry in the timeline.
+    """
+    return 6 + 2 * bool(child.owner_hash) + (child.group is not None) + (child.data is None)
+
+
+async def _add(run: JobRun, call: Call, batch: list[Child], is_spared: bool) -> list[Child]:
     """Add children in one commit, and return them. Return nothing if that was refused."""
     rows, added = run.claim.rows.of_queue(batch[0].queue), []
-    is_spared = run.calls.cancels.scope == "job" and call.journal.errors.is_in_handler(call)
     await run.end_replay(call.name)
     if not run.calls.steps.is_in_step():
         await run.require_function()
