@@ -1,0 +1,165 @@
+"""Lets a durable run of Pydantic AI wait for an external event. `events` has the side that answers.
+
+A wait is three calls:
+
+    NAME           a step that stores the token's secret, and the deadline
+    NAME asked     a step that passes the token to the program's `ask`
+    NAME answer    in a workflow, a step whose result is written from outside; in a job, a `receive`
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from abc import abstractmethod
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from hashlib import blake2b
+from secrets import token_hex
+from typing import Any, NamedTuple, Protocol, cast
+
+from pydantic_ai.external_events import ExternalEventError, ExternalEventWaiter
+
+from raftstate.integrations._shared.agents.run import shown
+from raftstate.integrations.pydantic_ai.events import Answer, Token, store_answer
+from raftstate.models import AsyncJob, AsyncWorkflowRun
+from raftstate.models.base.records import now_ms
+from raftstate.models.codec import codec
+from raftstate.models.workflow.rows import CheckpointRows
+from raftstate.models.workflow.steps import step_key
+
+deferred_calls: ContextVar[dict[str, Any] | None] = ContextVar("raftstate_deferred_calls", default=None)
+"""The `DeferredToolRequests` that the current task handles, by the name of the wait for their answer."""
+
+
+class Journal(Protocol):
+    """Names and runs the steps of agents."""
+
+    def unique(self, name: str) -> str:
+        """Return a name for a step that is the same when the code runs again."""
+
+    async def record(self, name: str, body: Callable[[], Any]) -> Any:
+        """Run a step with exactly this name."""
+
+
+class _Wait(NamedTuple):
+    """An open wait. `name`: the framework's. `until_s`: its deadline in seconds since 1970, or None."""
+
+    name: str
+    token: Token
+    until_s: float | None
+    timeout_answer: Answer
+
+
+class _Waiter(ExternalEventWaiter):
+    """What jobs and workflows share. `agent`: the agent's name. `place`: see `Token`."""
+
+    def __init__(self, journal: Journal, agent: str, place: tuple[str, ...]) -> None:
+        self._journal = journal
+        self._agent = agent
+        self._place = place
+
+    async def wait(
+        self, name: str, *, ask: Callable[[str], Awaitable[Any]], timeout: timedelta | None
+    ) -> Any:
+        """See `ExternalEventWaiter.wait`."""
+        step = self._journal.unique(f"{self._agent}__external_event.{name}")
+        until_s = None if timeout is None else self._now_s() + timeout.total_seconds()
+        stored = await self._journal.record(step, lambda: {"secret": token_hex(16), "until": until_s})
+        token = Token(self._place, step, stored["secret"])
+
+        immediate_answer = await self._journal.record(f"{step} asked", partial(ask, token.encode()))
+        if immediate_answer is not None:
+            return immediate_answer
+
+        timeout_answer = {"error": f"No resolution arrived within {timeout}."}
+        answer = await self._wait_for_answer(_Wait(name, token, stored["until"], timeout_answer))
+        if "error" in answer:
+            raise ExternalEventError(answer["error"])
+        return answer["payload"]
+
+    @abstractmethod
+    def _now_s(self) -> float: ...
+
+    @abstractmethod
+    async def _wait_for_answer(self, wait: _Wait) -> Answer: ...
+
+
+class JobWaiter(_Waiter):
+    """Waits in a job, which meanwhile holds no worker."""
+
+    def __init__(self, journal: Journal, agent: str, job: AsyncJob) -> None:
+        super().__init__(journal, agent, (job.queue, job.id))
+        self._job = job
+
+    def _now_s(self) -> float:
+        return now_ms() / 1_000
+
+    async def _wait_for_answer(self, wait: _Wait) -> Answer:
+        requests = (deferred_calls.get() or {}).pop(wait.name, None)
+        question, schema = _question(requests)
+        deadline = None if wait.until_s is None else datetime.fromtimestamp(wait.until_s, UTC)
+        name = wait_name(wait.token.answer_name)
+        message = await self._job._receive(name, wait.token.topic, deadline, question, schema)
+        if not isinstance(message, bytes):
+            return wait.timeout_answer
+        answer = codec.decode(message)
+        if isinstance(answer, bool) and requests is not None:  # a person's yes or no, for all calls
+            return {"payload": {"approvals": {call.tool_call_id: answer for call in requests.approvals}}}
+        return cast(Answer, answer)
+
+
+def wait_name(name: str) -> str:
+    """Return a name that is short enough for a job's wait. The scope of nested agents can be long."""
+    return name if len(name) <= 500 else f"{name[:400]} {blake2b(name.encode(), digest_size=16).hexdigest()}"
+
+
+def _question(requests: Any) -> tuple[object, str]:
+    """Return the question for some deferred calls, and the schema of its answer."""
+    if requests is None or not requests.approvals:
+        return None, ""
+    calls = [
+        {"tool": call.tool_name, "arguments": requests.validated_args.get(call.tool_call_id, call.args)}
+        for call in requests.approvals
+    ]
+    tools = ", ".join(dict.fromkeys(call["tool"] for call in calls))
+    question = {"question": f"Allow {tools:.300}?", "calls": shown(json.dumps(calls))}
+    # Yes or no can't give the results of external calls.
+    return question, '{"type":"object","required":["payload"]}' if requests.calls else '{"type":"boolean"}'
+
+
+class WorkflowWaiter(_Waiter):
+    """Waits in a workflow, whose worker keeps its claim."""
+
+    def __init__(self, journal: Journal, agent: str, run: AsyncWorkflowRun) -> None:
+        super().__init__(journal, agent, (run.name,))
+        self._run = run
+
+    def _now_s(self) -> float:
+        return self._run._now().timestamp()
+
+    async def _wait_for_answer(self, wait: _Wait) -> Answer:
+        limit = asyncio.timeout(None if wait.until_s is None else wait.until_s - self._now_s())
+        try:
+            async with limit:
+                await self._until_answered(wait.token)
+        except TimeoutError:
+            if not limit.expired():
+                raise  # a timeout of the store, not of the wait
+            await store_answer(self._run._store, self._run, wait.token, wait.timeout_answer)
+        return cast(Answer, await self._journal.record(wait.token.answer_name, self._raise_lost))
+
+    async def _until_answered(self, token: Token) -> None:
+        store = self._run._store
+        key = step_key(CheckpointRows(store, self._run.name), token.answer_name)
+        async with store.watch(prefix=key) as watch:
+            if await store.get(key) is None:
+                async for event in watch:
+                    if event.key == key:
+                        return
+
+    def _raise_lost(self) -> None:
+        """Raise `ConflictError`. This runs only if the stored answer is gone: the workflow was deleted."""
+        raise self._run._claim.lost()
