@@ -26,7 +26,7 @@ def page(job: raftstate.JobContext) -> None:
 
 @raftstate.job
 def book(job: raftstate.JobContext) -> None:
-    for part in range(3):
+    for part in range(4):
         job.receive(GO, name=f"part {part}")
         for number in range(3):
             job.start(f"page {part} {number}", page)
