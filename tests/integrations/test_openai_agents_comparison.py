@@ -22,6 +22,7 @@ from pydantic import BaseModel
 from raftstate.integrations.openai_agents import run_agent
 from tests.integrations.dialogues.comparison import PROMPTS, Features, compare, outcome_of
 from tests.integrations.dialogues.provider import Ending, Refusal, call
+from tests.integrations.dialogues.results import LOOK_UP_ALL, look_up
 
 agents.set_tracing_disabled(True)
 FEATURES = Features()
@@ -134,6 +135,16 @@ def function_tools(model, effects):
 @feature(WORK)
 def structured_result(model, effects):
     return desk(model, worker(lambda ctx: Invoice(cents=5, day=date(2030, 1, 2))))
+
+
+@feature(LOOK_UP_ALL)
+def results_of_all_kinds(model, effects):
+    return desk(model, function_tool(look_up))
+
+
+@feature(WORK, members="usage")
+def added_usage(model, effects):
+    return desk(model, worker(lambda ctx: ctx.usage.add(agents.Usage(requests=2, input_tokens=9))))
 
 
 @feature(WORK)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 
 import pytest
@@ -13,7 +14,17 @@ import agents.mcp
 from agents import ModelSettings, RunConfig
 
 from tests.integrations.dialogues.comparison import Features, compare
-from tests.integrations.test_openai_agents_comparison import PAY, alone, desk, in_job, payer
+from tests.integrations.dialogues.results import Order, Receipt
+from tests.integrations.test_openai_agents_comparison import (
+    PAY,
+    WORK,
+    alone,
+    desk,
+    fail,
+    in_job,
+    payer,
+    worker,
+)
 
 FEATURES = Features()
 feature = FEATURES.add
@@ -75,6 +86,37 @@ def tool_search(model, effects):
 def programmatic_tool_calling(model, effects):
     tool = payer(effects, allowed_callers=["programmatic"], needs_approval=True)
     return desk(model, agents.ProgrammaticToolCallingTool(), tool)
+
+
+@feature(WORK)
+def output_type_with_aliases(model, effects):
+    return desk(model, worker(lambda ctx: Order(orderId=8), output_type=Order))
+
+
+@feature(WORK)
+def output_type_with_serializers(model, effects):
+    return desk(model, worker(lambda ctx: Receipt(cents=5), output_type=Receipt))
+
+
+@feature(WORK)
+def output_type_and_an_error(model, effects):
+    return desk(model, worker(fail, output_type=Order))
+
+
+@feature(WORK)
+def output_type_and_a_timeout(model, effects):
+    return desk(model, worker(lambda ctx: asyncio.Event().wait(), timeout=0.01, output_type=Order))
+
+
+@feature(WORK)
+def output_type_that_ends_the_run(model, effects):
+    tool = worker(lambda ctx: Order(orderId=8), output_type=Order)
+    return desk(model, tool, tool_use_behavior="stop_on_first_tool")
+
+
+@feature(WORK)
+def output_schema(model, effects):
+    return desk(model, worker(lambda ctx: Order(orderId=8), output_json_schema=Order.model_json_schema()))
 
 
 @pytest.mark.gate

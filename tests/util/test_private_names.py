@@ -12,6 +12,7 @@ from importlib import metadata
 from importlib.machinery import SourceFileLoader
 from importlib.util import find_spec
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -106,6 +107,10 @@ FEATURES = {
         lambda module: module.RaftSession("s", raftstate.connect(URL)),
     ),
     "integrations.openai_agents.streams": ("agents", lambda module: module.server_for(None)),
+    "integrations.openai_agents.tools": (
+        "agents",
+        lambda module: module.copy_of(SimpleNamespace(output_json_schema={}), None),
+    ),
     "integrations.pydantic_ai.compactions": (
         "pydantic_ai",
         lambda module: module.compactions_for(None, None, []),

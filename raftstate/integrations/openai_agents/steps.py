@@ -96,11 +96,7 @@ class Steps:
         if not isinstance(tool, sdk_tools.FunctionTool) or type(tool.on_invoke_tool) is tools.InvokerProxy:
             return tool
         is_agent = getattr(sdk_tools.get_function_tool_origin(tool), "type", None) == "agent_as_tool"
-        own = copy(tool)
-        call = partial(self._call_agent if is_agent else self._call_function, tool)
-        # The timeout applies within the step, so that its outcome is stored.
-        own.on_invoke_tool, own.timeout_seconds = tools.InvokerProxy(tool.on_invoke_tool, call), None
-        return own
+        return tools.copy_of(tool, partial(self._call_agent if is_agent else self._call_function, tool))
 
     async def _call_function(self, tool: Any, ctx: Any, arguments: str) -> Any:
         async def call() -> ToolResult:
@@ -129,7 +125,7 @@ class Steps:
             return result
 
         async def keep() -> ToolResult:
-            return tools.result_of(tool, ctx, output, [])
+            return tools.result_of(tool, ctx, output, Usage())
 
         call = _call_of(ctx)
         step = self._run.step_of(call)

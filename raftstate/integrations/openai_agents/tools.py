@@ -10,13 +10,23 @@ from functools import partial
 from types import FunctionType, MethodType
 from typing import Any, get_type_hints
 
-from agents import ItemHelpers, Usage
-from agents.tool import invoke_function_tool
+from agents import ItemHelpers, Usage, UserError
+from agents import tool as sdk_tools
 from agents.usage import deserialize_usage, serialize_usage
 from pydantic import PydanticUserError, TypeAdapter
 from pydantic_core import to_json
 
+from raftstate._util.private_names import PrivateNames, require
 from raftstate.models.queue.timeline.dialogue import ToolResult
+
+_OUTPUT_SCHEMAS = PrivateNames(
+    "openai-agents",
+    "agents.tool",
+    "_invoke_function_tool_with_metadata _DEFAULT_FAILURE_HANDLED_ATTR",
+    words="_output_type_adapter is_sdk_generated_error",
+)
+"""Only a tool with an output schema needs these: its type, and whether an output is the text of an error."""
+_COUNTS = "requests", "input_tokens", "output_tokens", "total_tokens"
 
 
 class InvokerProxy:
@@ -44,25 +54,83 @@ class InvokerProxy:
         return await self._call(ctx, arguments)
 
 
+class _ErrorText(str):
+    """The SDK's own text about an error or a timeout. It need not fit the tool's output schema."""
+
+
+class _DumpedText(str):
+    """The JSON that a tool's `output_type` has made. That type may not be able to read it."""
+
+
+class _OutputTypeProxy:
+    """Stands for the `TypeAdapter` of a tool's `output_type`, and lets a `_DumpedText` pass unchanged."""
+
+    def __init__(self, adapter: Any) -> None:
+        self._adapter, self.validate_python = adapter, adapter.validate_python
+
+    def validate_json(self, text: str) -> Any:
+        return text if isinstance(text, _DumpedText) else self._adapter.validate_json(text)
+
+    def dump_python(self, value: Any, **options: Any) -> Any:
+        if isinstance(value, _DumpedText):
+            return json.loads(value)
+        return self._adapter.dump_python(value, **options)
+
+
+def copy_of(tool: Any, call: Callable[[Any, str], Awaitable[Any]]) -> Any:
+    """Return a copy of a tool whose calls go to `call`."""
+    own, adapter = copy(tool), _output_type_of(tool)
+    # The timeout applies within the step, so that its outcome is stored.
+    own.on_invoke_tool, own.timeout_seconds = InvokerProxy(tool.on_invoke_tool, call), None
+    if adapter is not None:
+        own._output_type_adapter = _OutputTypeProxy(adapter)
+    return own
+
+
+def _output_type_of(tool: Any) -> Any:
+    """Return the `TypeAdapter` of a tool's `output_type`, or None."""
+    if tool.output_json_schema is None:
+        return None
+    require(_OUTPUT_SCHEMAS)
+    return tool._output_type_adapter
+
+
 async def invoke(tool: Any, ctx: Any, arguments: str, **changes: Any) -> Any:
     """Call a tool, with its timeout and its handler of errors. `changes`: to its context."""
     own = copy(ctx)
     vars(own).update(changes)
-    return await invoke_function_tool(function_tool=tool, context=own, arguments=arguments)
+    given = {"function_tool": tool, "context": own, "arguments": arguments}
+    if tool.output_json_schema is None:
+        return await sdk_tools.invoke_function_tool(**given)
+    result = await sdk_tools._invoke_function_tool_with_metadata(**given)
+    return _ErrorText(result.output) if result.is_sdk_generated_error else result.output
 
 
 async def call_and_keep(tool: Any, ctx: Any, arguments: str, config: Any) -> tuple[Any, ToolResult]:
-    """Call a tool. Return its output, and the result to store, with the usage of agents that it runs."""
+    """Call a tool. Return its output, and the result to store, with the usage that it has added."""
     usage = deepcopy(ctx.usage)  # parallel tools share the original, so none could tell its own part
-    known = len(usage.request_usage_entries)
+    before, known = copy(usage), len(usage.request_usage_entries)
     output = await invoke(tool, ctx, arguments, usage=usage, run_config=config)
-    return output, result_of(tool, ctx, output, usage.request_usage_entries[known:])
+    counts = {name: getattr(usage, name) - getattr(before, name) for name in _COUNTS}
+    added = Usage(request_usage_entries=usage.request_usage_entries[known:], **counts)
+    return output, result_of(tool, ctx, output, added)
 
 
-def result_of(tool: Any, ctx: Any, output: Any, requests: list[Any]) -> ToolResult:
-    """Return the result to store: the output as the model gets it, and as JSON if it is no text."""
-    sent = _as_sent(tool, ctx, output)
-    kept = {"sent": sent, "usage": serialize_usage(Usage(request_usage_entries=requests))}
+def result_of(tool: Any, ctx: Any, output: Any, usage: Any) -> ToolResult:
+    """Return the result to store.
+
+    usage     what the tool has added
+    sent      the output as the model gets it from a tool without an `output_type`
+    typed     the same with the tool's `output_type`, if it has one
+    json      the output as JSON, if it is no text
+    is_error  whether it is an `_ErrorText`
+    """
+    kept = {"usage": serialize_usage(usage)}
+    if isinstance(output, _ErrorText):
+        return ToolResult(text=str(output), native=json.dumps(kept | {"sent": output, "is_error": True}))
+    sent = kept["sent"] = _as_sent(tool, ctx, output)
+    if (adapter := _output_type_of(tool)) is not None:
+        sent = kept["typed"] = _as_sent(tool, ctx, output, adapter)
     with suppress(ValueError):  # then the text must do
         if isinstance(sent, str) and not isinstance(output, str):
             kept["json"] = to_json(output).decode()
@@ -72,9 +140,16 @@ def result_of(tool: Any, ctx: Any, output: Any, requests: list[Any]) -> ToolResu
 def output_of(tool: Any, ctx: Any, result: ToolResult) -> Any:
     """Return a stored output. It is an object only if that gives the model the same text as the original."""
     kept = json.loads(result.native)
-    for each in deserialize_usage(kept["usage"]).request_usage_entries:
-        ctx.usage.add(Usage(requests=1, **vars(each)))
-    sent = kept["sent"]
+    _add_usage(ctx.usage, deserialize_usage(kept["usage"]))
+    sent, adapter = kept["sent"], _output_type_of(tool)
+    if kept.get("is_error"):
+        setattr(ctx, sdk_tools._DEFAULT_FAILURE_HANDLED_ATTR, True)
+    if "typed" in kept and adapter is not None:
+        with suppress(ValueError, UserError):
+            output = adapter.validate_json(kept.get("json", sent))
+            if _as_sent(tool, ctx, output, adapter) == kept["typed"]:
+                return output
+        return _DumpedText(kept["typed"])
     if not isinstance(sent, str):
         return [part | {"type": part["type"].removeprefix("input_")} for part in sent]
     if "json" not in kept:
@@ -90,6 +165,16 @@ def output_of(tool: Any, ctx: Any, result: ToolResult) -> Any:
     return sent
 
 
-def _as_sent(tool: Any, ctx: Any, output: Any) -> Any:
-    schema = tool.output_json_schema
-    return ItemHelpers.tool_call_output_item(ctx.tool_call, output, output_json_schema=schema)["output"]
+def _add_usage(usage: Any, added: Any) -> None:
+    """Add a tool's requests. Its totals may be higher than their sum; earlier releases have stored none."""
+    totals = {name: getattr(usage, name) + getattr(added, name) for name in _COUNTS}
+    for each in added.request_usage_entries:
+        usage.add(Usage(requests=1, **vars(each)))
+    for name, total in totals.items():
+        setattr(usage, name, max(total, getattr(usage, name)))
+
+
+def _as_sent(tool: Any, ctx: Any, output: Any, adapter: Any = None) -> Any:
+    return ItemHelpers.tool_call_output_item(
+        ctx.tool_call, output, output_json_schema=tool.output_json_schema, output_type_adapter=adapter
+    )["output"]

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import repeat
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
-from pydantic import ConfigDict, TypeAdapter
+from pydantic import ConfigDict, TypeAdapter, ValidationError
 from pydantic_ai import ApprovalRequired, CallDeferred, ModelRetry, RunContext, ToolReturn, UserError
 from pydantic_ai.durable_exec import record_durable_unit
 from pydantic_ai.exceptions import ToolFailed
@@ -37,6 +38,8 @@ class _Outcome:
         usage: that of the agents that it has run with `usage=ctx.usage`.
         enqueued: the messages of each `ctx.enqueue`, with their priority.
         placements: the `placement` of each. Earlier releases have stored none.
+        cancelled: the whole outcome, if it has called `ctx.cancel()`. That may have neither a value nor a
+            signal. It is nested, so that a worker of 0.5.0 fails, and doesn't go on with the run.
     """
 
     returned: ModelRequest | None = None
@@ -45,10 +48,12 @@ class _Outcome:
     usage: RunUsage | None = None
     enqueued: tuple[tuple[list[ModelMessage], str], ...] = ()
     placements: tuple[str, ...] = ()
+    cancelled: _Outcome | None = None
 
 
 # In a list, because a dataclass takes no configuration from outside.
 _OUTCOME = TypeAdapter(list[_Outcome], config=BYTES)
+_RETURN = TypeAdapter(list[ToolReturnPart], config=BYTES)
 
 
 def _refused(method: str) -> Callable[..., NoReturn]:
@@ -64,8 +69,15 @@ RUN_CHANGES = ("submit_output", "load_capability", "request_compaction")
 """The methods that `_ContextInStep` refuses."""
 
 
+@dataclass(repr=False, kw_only=True)
 class _ContextInStep(RunContext[Any]):
     """A tool's context. It refuses the changes to the run that we can't store."""
+
+    _on_cancel: Callable[[], None] = field(repr=False)
+    """It is a field, because toolsets copy a context by `dataclasses.replace`."""
+
+    def cancel(self) -> None:
+        self._on_cancel()
 
     submit_output = _refused("submit_output")
     load_capability = _refused("load_capability")
@@ -76,7 +88,44 @@ def own_context(ctx: Any) -> Any:
     """Return a context with its own usage and messages. So each parallel tool's changes stay apart."""
     own = copy(ctx)
     own.__class__, own.pending_messages, own.usage = _ContextInStep, [], ctx.usage + RunUsage()
+    own._on_cancel = ctx.cancel
     return own
+
+
+class _Cancel:
+    """Takes a tool's `ctx.cancel()`, and ends only the tool. Cancelling the run would interrupt the step."""
+
+    def __init__(self, ctx: Any) -> None:
+        self._ctx, self._loop = ctx, asyncio.get_running_loop()
+        self._task = cast("asyncio.Task[Any]", asyncio.current_task())
+        self._is_over = self._has_interrupted = self.is_requested = False
+
+    def request(self) -> None:
+        """Cancel the tool at its next `await`. Any thread may call this."""
+        was_requested, self.is_requested = self.is_requested, True
+        if self._is_over:  # a task has outlived the tool
+            self._ctx.cancel()
+        elif not was_requested:
+            self._loop.call_soon_threadsafe(self._interrupt)
+
+    def _interrupt(self) -> None:
+        if not self._is_over:
+            self._has_interrupted = self._task.cancel()
+
+    async def outcome_of(self, name: str, call: Awaitable[Any]) -> tuple[_Outcome, str]:
+        """Like `_outcome_of`. A cancel wins over the tool's error, as it does in the framework."""
+        cancels = self._task.cancelling()
+        try:
+            return await _outcome_of(name, call)
+        except (Exception, asyncio.CancelledError):
+            is_cancelled_by_others = self._task.cancelling() > cancels + self._has_interrupted
+            if not self.is_requested or is_cancelled_by_others:
+                raise
+            return _Outcome(), "It has cancelled the run."
+        finally:
+            self._is_over = True
+            if self._has_interrupted:
+                self._task.uncancel()
 
 
 async def call_in_step(step: Step, name: str, ctx: Any, function: Callable[[Any], Awaitable[Any]]) -> Any:
@@ -86,21 +135,36 @@ async def call_in_step(step: Step, name: str, ctx: Any, function: Callable[[Any]
     async def call() -> ToolResult:
         nonlocal has_run
         has_run = True
-        own, before = own_context(ctx), ctx.usage + RunUsage()
-        outcome, text = await _outcome_of(name, function(own))
+        own, before, cancel = own_context(ctx), ctx.usage + RunUsage(), _Cancel(ctx)
+        own._on_cancel = cancel.request
+        outcome, text = await cancel.outcome_of(name, function(own))
         outcome.usage = None if own.usage == before else own.usage - before
         outcome.enqueued = tuple((each.messages, each.priority) for each in own.pending_messages)
         outcome.placements = tuple(each.placement for each in own.pending_messages)
         try:
-            text = text if outcome.returned is None else outcome.returned.parts[0].model_response_str()
-            return ToolResult(text=text, native=_OUTCOME.dump_json([outcome]).decode())
-        except PydanticSerializationError:
+            if outcome.returned is not None:
+                part = outcome.returned.parts[0]
+                part.content = _as_data(part)
+                text = part.model_response_str()
+            stored = _Outcome(cancelled=outcome) if cancel.is_requested else outcome
+            return ToolResult(text=text, native=_OUTCOME.dump_json([stored]).decode())
+        except (PydanticSerializationError, ValidationError):
             # If we raised, a retry would run the tool again. Let the step refuse the value: that is final.
             return ToolResult(text="", native=outcome.returned or outcome.signal)  # type: ignore[arg-type]
 
     result = await step(call)
     record_durable_unit(executed=has_run)
-    return _apply(_OUTCOME.validate_json(result.native)[0], ctx)
+    return await _apply(_OUTCOME.validate_json(result.native)[0], ctx)
+
+
+def _as_data(part: Any) -> Any:
+    """Return a tool's value as JSON data and files. If the model would read those otherwise, return text."""
+    dumped = _RETURN.dump_json([part], by_alias=True)
+    data, text = _RETURN.validate_json(dumped)[0], part.model_response_str()
+    if part.files or data.model_response_str() == text:
+        return data.content
+    has_spent_iterator = _RETURN.dump_json([part], by_alias=True) != dumped
+    return data.content if has_spent_iterator else text
 
 
 async def _outcome_of(name: str, call: Awaitable[Any]) -> tuple[_Outcome, str]:
@@ -121,8 +185,11 @@ async def _outcome_of(name: str, call: Awaitable[Any]) -> tuple[_Outcome, str]:
     return _Outcome(ModelRequest([part, *content]), whole.tools), ""
 
 
-def _apply(outcome: _Outcome, ctx: Any) -> Any:
+async def _apply(outcome: _Outcome, ctx: Any) -> Any:
     """Repeat the tool's changes to the run. Then return its value, or raise its signal."""
+    if outcome.cancelled is not None:
+        ctx.cancel()
+        outcome = outcome.cancelled
     if outcome.usage is not None:
         ctx.usage.incr(outcome.usage)
     for (messages, priority), placement in zip(
@@ -132,9 +199,10 @@ def _apply(outcome: _Outcome, ctx: Any) -> Any:
         ctx.enqueue(
             *(messages[0].parts if len(messages) == 1 else messages), priority=priority, placement=placement
         )
-    if outcome.returned is None:
-        assert outcome.signal is not None
+    if outcome.signal is not None:
         raise _SIGNALS[outcome.signal[0]](**outcome.signal[1])
+    if outcome.returned is None:
+        return await asyncio.Future()  # until the run's cancel reaches this task
     part, *more = outcome.returned.parts
     if not more and part.metadata is None and outcome.tools is None:
         return part.content

@@ -174,7 +174,7 @@ def _turn(before: str, messages: list[Any], new: list[Any]) -> Turn:
 
 
 def _dump(messages: list[Any]) -> str:
-    dumped: bytes = ModelMessagesTypeAdapter.dump_json(messages)
+    dumped: bytes = ModelMessagesTypeAdapter.dump_json(messages, by_alias=True)  # as the model has read them
     return dumped.decode()
 
 

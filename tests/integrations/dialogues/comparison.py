@@ -1,7 +1,8 @@
 """Compares `run_agent` with a framework alone, one feature at a time, over HTTP.
 
-Both sides play two turns of one chat, and answer each approval. The job is replayed after each step. A
-feature behaves alike, or the manual's list of differences names it.
+Both sides play two turns of one chat, and answer each approval. The job is replayed after each step, and
+once more after the run has ended, however it ends. A feature behaves alike, or the manual's list of
+differences names it.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ async def outcome_of(run):
     except Exception as error:  # noqa: BLE001 - errors are compared, too
         # Pydantic AI adds a dump of a filtered answer, whose times differ from run to run.
         is_filtered = type(error).__name__ == "ContentFilterError"
-        return type(error), error.message if is_filtered else str(error)
+        return type(error).__name__, error.message if is_filtered else str(error)
 
 
 def job_for(turn, **options):
@@ -118,6 +119,12 @@ async def compare(store, feature, model_of, alone, in_job):
         built = feature.build(model_of(provider.client), effects)
         return effects, *(built if isinstance(built, tuple) else (built, {}))
 
+    ends = {each: [] for each in PROMPTS}
+
+    async def turn(job, prompt, chat):
+        ends[prompt].append(await outcome_of(in_job(agent, options, job, prompt, chat)))
+        await job.sleep("after the run", 60)
+
     with Provider(*feature.answers) as provider:
         effects, agent, options = build()
         outcomes = await alone(agent, options, feature.approves)
@@ -126,10 +133,12 @@ async def compare(store, feature, model_of, alone, in_job):
 
         provider.restart(feature.answers)
         effects, agent, options = build()
-        reply = job_for(lambda *turn: outcome_of(in_job(agent, options, *turn)))
+        reply = job_for(turn)
         jobs = [await play(store, reply, each, feature.approves) for each in PROMPTS]
-        outcomes = [job.error or reply.outcomes[it] for job, it in zip(jobs, PROMPTS, strict=True)]
+        outcomes = [job.error or ends[it][-1] for job, it in zip(jobs, PROMPTS, strict=True)]
         ours = {"outcomes": outcomes, "effects": effects, "requests": provider.requests}
+    if "outcomes" not in feature.differs:
+        assert all(end == each[0] for each in ends.values() for end in each), f"a replay differs: {ends}"
     for aspect in plain:
         if aspect in feature.differs:
             assert ours[aspect] != plain[aspect], f"the {aspect} no longer differ"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 from dataclasses import dataclass
 
@@ -13,6 +14,10 @@ pytest.importorskip("openai", reason="pip install openai")
 from pydantic_ai import (
     Agent,
     ApprovalRequired,
+    FunctionToolset,
+    ModelRequest,
+    ModelRetry,
+    RunCancelled,
     RunContext,
 )
 from pydantic_ai.capabilities import (
@@ -20,9 +25,13 @@ from pydantic_ai.capabilities import (
     Capability,
 )
 from pydantic_ai.messages import CustomEvent
+from pydantic_ai.models.test import TestModel
 
-from tests.integrations.dialogues.comparison import Features
-from tests.integrations.pydantic_ai.comparison import APIS, WORK, check, payer, with_work
+from raftstate.integrations.pydantic_ai import run_agent
+from raftstate.testing import JobDriver
+from tests.integrations.dialogues.comparison import Features, job_for
+from tests.integrations.dialogues.provider import call
+from tests.integrations.pydantic_ai.comparison import APIS, WORK, Changing, check, payer, raising, with_work
 
 FEATURES = Features()
 feature = FEATURES.add
@@ -103,6 +112,76 @@ def cancel(model, effects):
     return with_work(model, lambda ctx: effects.append(ctx.cancel()))
 
 
+@feature(WORK)
+def cancel_that_ends_the_tool(model, effects):
+    async def work(ctx):
+        effects.append(ctx.cancel())
+        try:
+            await asyncio.sleep(60)
+            effects.append("paid")
+        finally:
+            effects.append("cleanup")
+
+    return with_work(model, work)
+
+
+@feature(WORK)
+def cancel_before_an_error(model, effects):
+    return with_work(model, lambda ctx: effects.append(ctx.cancel()) or 1 / 0)
+
+
+@feature(WORK)
+def cancel_before_a_retry(model, effects):
+    return with_work(model, lambda ctx: effects.append(ctx.cancel()) or raising(ModelRetry("Again."))(ctx))
+
+
+@feature([call("bank_work")])
+def cancel_from_a_thread_and_a_copy_of_the_context(model, effects):
+    async def work(ctx: RunContext):
+        effects.append("work")
+        await asyncio.to_thread(ctx.cancel)
+        await asyncio.Event().wait()
+
+    return Agent(model, toolsets=[FunctionToolset([work]).prefixed("bank")])
+
+
+@feature([*WORK, call("pay", cents=1)])
+def cancel_before_the_next_tool(model, effects):
+    async def pay(cents: int):
+        await asyncio.sleep(0)  # without a job, the cancel arrives here
+        effects.append(cents)
+
+    bank = FunctionToolset([pay], sequential=True)
+    return with_work(model, lambda ctx: ctx.cancel(), toolsets=[bank])
+
+
+@feature([call("pay", cents=1)])
+def cancel_in_an_operation(model, effects):
+    cancelling = Changing(change=lambda ctx: effects.append(ctx.cancel()))
+    return Agent(model, tools=[payer(effects)], capabilities=[cancelling])
+
+
+@feature(WORK, WORK)
+def cancel_of_an_inner_run(model, effects):
+    inner = with_work(model, lambda ctx: effects.append(ctx.cancel()))
+    return with_work(model, lambda ctx: inner.run("Inner?"))
+
+
+@feature(WORK, WORK, differs="requests outcomes", listed="ctx.dequeue")
+def withdrawing_an_earlier_call_s_message(model, effects):
+    ids = []
+
+    def work(ctx):
+        return ctx.dequeue(ids[0]) if ids else ids.append(ctx.enqueue("Later.", priority="when_idle"))
+
+    return with_work(model, work)
+
+
+@feature(WORK, differs="requests", listed="ctx.messages")
+def changed_messages(model, effects):
+    return with_work(model, lambda ctx: ctx.messages.insert(0, ModelRequest.user_text_prompt("Earlier.")))
+
+
 @feature(WORK, differs="requests outcomes", listed="ctx.load_capability")
 def loading_a_capability(model, effects):
     bank = Capability(id="bank", description="Pays.", tools=[payer(effects)], defer_loading=True)
@@ -132,6 +211,32 @@ def delegation(model, effects):
 @pytest.mark.parametrize("name", FEATURES)
 async def test_a_feature_behaves_alike_or_is_listed_as_a_difference(async_store, name, api):
     await check(async_store, FEATURES[name], api)
+
+
+@pytest.mark.gate
+async def test_a_tool_that_a_sibling_s_cancel_has_ended_does_not_begin_again(async_store):
+    has_begun, effects = asyncio.Event(), []
+
+    async def hang():
+        effects.append("hang")
+        has_begun.set()
+        await asyncio.Event().wait()
+
+    async def work(ctx):
+        await has_begun.wait()
+        ctx.cancel()
+
+    async def turn(job, prompt, chat):
+        try:
+            await run_agent(job, agent, prompt)
+        except RunCancelled:
+            effects.append("cancelled")
+            await job.sleep("after the run", 60)
+
+    agent, reply = with_work(TestModel(), work, toolsets=[FunctionToolset([hang])]), job_for(turn)
+    await async_store.queue(reply).add("Go.")
+    await JobDriver().run_async(async_store, reply)
+    assert effects == ["hang", "cancelled", "cancelled"]
 
 
 def test_each_member_of_the_context_is_compared_or_listed():

@@ -16,6 +16,7 @@ from pydantic_ai import (
     BinaryContent,
     CallDeferred,
     DeferredToolRequests,
+    ImageUrl,
     ModelRetry,
     Tool,
     ToolDefinition,
@@ -26,11 +27,12 @@ from pydantic_ai.capabilities import (
     IncludeToolReturnSchemas,
     PrepareTools,
 )
-from pydantic_ai.exceptions import ToolFailed
+from pydantic_ai.exceptions import SkipToolExecution, ToolFailed
 from pydantic_ai.toolsets import ExternalToolset, FunctionToolset, WrapperToolset
 
 from tests.integrations.dialogues.comparison import Features
 from tests.integrations.dialogues.provider import call
+from tests.integrations.dialogues.results import LOOK_UP_ALL, Order, look_up
 from tests.integrations.pydantic_ai.comparison import APIS, WORK, Invoice, check, payer, raising, with_work
 
 FEATURES = Features()
@@ -47,6 +49,28 @@ def function_tools(model, effects):
 @feature(WORK)
 def structured_result(model, effects):
     return with_work(model, lambda ctx: [Invoice(cents=5), {"at": date(2030, 1, 1)}, None])
+
+
+@feature(LOOK_UP_ALL)
+def results_of_all_kinds(model, effects):
+    return Agent(model, tools=[look_up])
+
+
+@feature(["Hello."], WORK)
+def iterator_in_a_result(model, effects):
+    return with_work(model, lambda ctx: {"orders": iter([Order()])})
+
+
+@feature(WORK)
+def aliases_beside_files(model, effects):
+    image = BinaryContent(b"\x89\xff", media_type="image/png", identifier="shot")
+    link = ImageUrl("https://shop.example/a", media_type="image/png", identifier="link")
+    return with_work(model, lambda ctx: ToolReturn((Order(), image, link, {"inner": image}, ())))
+
+
+@feature(WORK)
+def result_in_an_exception(model, effects):
+    return with_work(model, lambda ctx: effects.append("work") or raising(SkipToolExecution(Order()))(ctx))
 
 
 @feature(WORK)
