@@ -204,12 +204,13 @@ class Listing(NamedTuple):
     async def _newest_rows(self, index: list[ListRow], reader: ListReader) -> AsyncIterator[_Placed]:
         """No store reads backwards, so this reads all keys, and sorts them."""
         last_ms = None if self.after is None else self.after.created_ms
-        placed = []
-        for number, span in enumerate(index):
-            by_age = ByAge(self.rows, span, reader, self.limit is not None)
-            async for entry in by_age.entries(KEYS_PER_PAGE, last_ms):
-                if self._may_be_in_period(entry):
-                    placed.append((Position(entry.listed_ms, number, entry.order), entry.row))
+        is_page = self.limit is not None
+        placed = [
+            (Position(entry.listed_ms, number, entry.order), entry.row)
+            for number, span in enumerate(index)
+            async for entry in ByAge(self.rows, span, reader, is_page).entries(KEYS_PER_PAGE, last_ms)
+            if self._may_be_in_period(entry)
+        ]
         for position, row in sorted(placed, key=lambda each: each[0].newest_first):
             if self._is_after_cursor(position):
                 yield position, row
