@@ -10,8 +10,9 @@ import raftstate
 BILLING = raftstate.Topic("billing", world.Billing)
 
 
-async def charge(sub: world.Subscription) -> world.Receipt:
-    return await world.charge(sub.customer, sub.price, raftstate.idempotency_key())
+async def charge(sub: world.Subscription, attempt: int) -> world.Receipt:
+    # The job loops, so the key comes from its data. A bank repeats a decline for the same key.
+    return await world.charge(sub.customer, sub.price, f"{sub.customer}-{sub.due:%F}-{attempt}")
 
 
 @raftstate.job(retries=20, keep=timedelta(days=90))
@@ -23,7 +24,7 @@ async def subscription(job: raftstate.AsyncJobContext, sub: world.Subscription) 
         sub.price += event.amount
     for attempt in range(3):
         try:
-            receipt = await job.step(f"charge {attempt}", charge, sub)
+            receipt = await job.step(f"charge {attempt}", charge, sub, attempt)
         except world.DeclinedError:
             await job.step(f"dun {attempt}", world.send_mail, sub.customer, "Please update your card")
             await job.receive(BILLING, name=f"card {attempt}", timeout=timedelta(days=7), default=None)

@@ -66,7 +66,7 @@ async def charge(customer: str, amount: Decimal, key: str) -> Receipt:
     if customer in declined:
         raise DeclinedError("insufficient funds")
     print(f"charge: {customer} {amount} {key}", flush=True)
-    return Receipt(id=key[:8], amount=amount)
+    return Receipt(id=key, amount=amount)
 
 
 async def send_mail(customer: str, text: str) -> None:

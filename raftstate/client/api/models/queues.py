@@ -110,7 +110,7 @@ class QueueCalls:
             rate_per_key: a `rate` for each key or owner. It implies `fair`.
             fair: let keys and owners take turns. Priorities then hold only within each.
             strict: refuse a new step, wait or child while there are stored ones that this run has not asked
-                for. So renaming a step can't repeat its work. This is not stored, so give it to each worker.
+                for. So renaming a finished step can't repeat its work. Give it to each worker.
 
         Returns:
             See `raftstate.models.AsyncQueue`.

@@ -53,7 +53,9 @@ def idempotency_key() -> str:
     workflows. Give it to the service that the step calls, which can then ignore a repeated request.
 
     A job that is added anew, or calls `again`, gets new keys. So does a step or a child that
-    `retry(from_step=)` drops. A child or a scheduled run that a restored store adds again gets the same keys.
+    `retry(from_step=)` drops. A restore keeps the keys, also those of children and scheduled runs. But a job
+    that loops may then reach a payment in another round, so make that payment's key from your data.
+
     A workflow's keys depend only on its name and the step's, so a workflow that is deleted and begins anew
     has the same ones.
 
