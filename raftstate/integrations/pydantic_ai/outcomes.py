@@ -159,12 +159,9 @@ async def call_in_step(step: Step, name: str, ctx: Any, function: Callable[[Any]
 
 def _as_data(part: Any) -> Any:
     """Return a tool's value as JSON data and files. If the model would read those otherwise, return text."""
-    dumped = _RETURN.dump_json([part], by_alias=True)
-    data, text = _RETURN.validate_json(dumped)[0], part.model_response_str()
-    if part.files or data.model_response_str() == text:
-        return data.content
-    has_spent_iterator = _RETURN.dump_json([part], by_alias=True) != dumped
-    return data.content if has_spent_iterator else text
+    data = _RETURN.validate_json(_RETURN.dump_json([part], by_alias=True))[0]
+    text = part.model_response_str()
+    return data.content if part.files or data.model_response_str() == text else text
 
 
 async def _outcome_of(name: str, call: Awaitable[Any]) -> tuple[_Outcome, str]:

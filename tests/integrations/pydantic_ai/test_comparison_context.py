@@ -145,13 +145,10 @@ def cancel_from_a_thread_and_a_copy_of_the_context(model, effects):
     return Agent(model, toolsets=[FunctionToolset([work]).prefixed("bank")])
 
 
-@feature([*WORK, call("pay", cents=1)])
+@feature([*WORK, call("pay", cents=1)], differs="effects requests", listed="ctx.cancel")
 def cancel_before_the_next_tool(model, effects):
-    async def pay(cents: int):
-        await asyncio.sleep(0)  # without a job, the cancel arrives here
-        effects.append(cents)
-
-    bank = FunctionToolset([pay], sequential=True)
+    """Without a job, the payment is quicker than the cancel."""
+    bank = FunctionToolset([payer(effects, sequential=True)])
     return with_work(model, lambda ctx: ctx.cancel(), toolsets=[bank])
 
 
