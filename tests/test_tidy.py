@@ -66,6 +66,7 @@ LAYERS = {
         sync
         queue
         all_queues listing worker
+        by_age
         job
         diagnosis
         retry

@@ -119,11 +119,11 @@ async def call_and_keep(tool: Any, ctx: Any, arguments: str, config: Any) -> tup
 def result_of(tool: Any, ctx: Any, output: Any, usage: Any) -> ToolResult:
     """Return the result to store.
 
-    usage     what the tool has added
-    sent      the output as the model gets it from a tool without an `output_type`
-    typed     the same with the tool's `output_type`, if it has one
-    json      the output as JSON, if it is no text
-    is_error  whether it is an `_ErrorText`
+    - usage: what the tool has added.
+    - sent: the output as the model gets it from a tool without an `output_type`.
+    - typed: the same with the tool's `output_type`, if it has one.
+    - json: the output as JSON, if it is no text.
+    - is_error: whether it is an `_ErrorText`.
     """
     kept = {"usage": serialize_usage(usage)}
     if isinstance(output, _ErrorText):
