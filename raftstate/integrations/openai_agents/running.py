@@ -22,6 +22,7 @@ from raftstate.integrations.openai_agents.steps import Steps
 from raftstate.integrations.openai_agents.turn_session import TurnSession
 from raftstate.models import AsyncConversation
 from raftstate.models.base.steps.kept import make_final
+from raftstate.models.interface.running_job import misuse
 from raftstate.models.queue.run.calls import Time
 from raftstate.models.queue.timeline.dialogue import ToolCall
 from raftstate.models.queue.typed.context import AsyncJobContext
@@ -111,7 +112,7 @@ async def run_agent(
         model_retries=model_retries,
     )
     if not isinstance(agent, Agent):
-        raise job._misuse(f"this run_agent is for the OpenAI Agents SDK, and got a {type(agent)}", "agent")
+        raise misuse(job, f"this run_agent is for the OpenAI Agents SDK, and got a {type(agent)}", "agent")
     given = options.pop("run_config", None) or {}
     config = RunConfig(**given) if isinstance(given, dict) else given
     _check_arguments(job, prompt, chat, options | vars(config))
@@ -147,11 +148,11 @@ def _check_arguments(
 ) -> None:
     for each in ("session", "conversation_id", "sandbox"):
         if options.get(each) is not None:
-            raise job._misuse(f"run_agent takes no {each}, because a replay would change it again", each)
+            raise misuse(job, f"run_agent takes no {each}, because a replay would change it again", each)
     if not isinstance(prompt, str | list):
-        raise job._misuse(f"prompt must be a str or a list of input items; got {prompt!r:.80}", "prompt")
+        raise misuse(job, f"prompt must be a str or a list of input items; got {prompt!r:.80}", "prompt")
     if chat is not None and options.get("previous_response_id"):
-        raise job._misuse("with a chat, give no other history", "chat")
+        raise misuse(job, "with a chat, give no other history", "chat")
 
 
 def _with_users_agents(result: Any, origins: dict[int, Any]) -> AgentResult[Any]:

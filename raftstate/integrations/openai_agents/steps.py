@@ -17,6 +17,7 @@ from openai.types.responses import ResponseFunctionToolCall
 
 from raftstate.integrations._shared.agents.run import AgentRun
 from raftstate.integrations.openai_agents import models, streams, tools
+from raftstate.models.interface.running_job import misuse
 from raftstate.models.queue.timeline.dialogue import ToolCall, ToolResult
 
 _NO_OUTPUT = ToolResult(text="", native="")
@@ -58,7 +59,7 @@ class Steps:
         )
 
     def _refuse(self, what: str, advice: str) -> NoReturn:
-        raise self._run.job._misuse(f"run_agent can't make {what} durable; {advice}", "agent")
+        raise misuse(self._run.job, f"run_agent can't make {what} durable; {advice}", "agent")
 
     async def copy_of(self, agent: Any) -> Any:
         """Return the copy of an agent. This also copies all agents that it can hand off to."""

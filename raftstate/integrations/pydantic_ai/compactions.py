@@ -15,7 +15,6 @@ from pydantic_ai.models.wrapper import WrapperModel
 from raftstate._util.private_names import PrivateNames, require
 from raftstate.integrations._shared.agents.run import AgentRun
 from raftstate.integrations.pydantic_ai.steps import RESPONSE
-from raftstate.models.queue.stored.wait_keys import StepRow
 
 _COMPACTS = PrivateNames(
     "pydantic-ai-slim", "pydantic_ai.capabilities.abstract", words="_has_compact_history"
@@ -60,6 +59,6 @@ class _Model(WrapperModel):
         run, model = self._run, f"model {self._run.turns + 1}"
         name = run.numbered(f"{run.prefix}compaction before {model}")
         # Earlier releases made no such step. A replay of their runs must not add one to the stored calls.
-        is_past = await run.has_stored(StepRow.RESULT, run.prefix + model)
-        is_step = not is_past or await run.has_outcome(name)
+        is_past = await run.running.has_result(run.prefix + model)
+        is_step = not is_past or await run.running.has_outcome(name)
         return RESPONSE.validate_json(await (run.job.step(name, compact) if is_step else compact()))[0]

@@ -14,7 +14,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from contextvars import ContextVar
 from copy import copy
 from dataclasses import replace
@@ -44,6 +44,7 @@ from raftstate.integrations.pydantic_ai.waiters import JobWaiter, WorkflowWaiter
 from raftstate.models import AsyncJob, AsyncWorkflowRun
 from raftstate.models.base.steps.runner import StepRunner, last_step
 from raftstate.models.base.steps.running import FINISH_S, open_steps
+from raftstate.models.interface.steps import now_s, steps_of, untyped, without_strict
 from raftstate.models.queue.run.raised import note_task
 from raftstate.models.queue.typed.context import AsyncJobContext
 from raftstate.models.workflow.run import with_store
@@ -60,19 +61,9 @@ class _Journal:
     name every time, even if tasks run in a different order.
     """
 
-    run: StepRunner
-    claim: object
-
     def __init__(self, run: AsyncWorkflowRun | AsyncJob, compare_prompts: bool) -> None:
-        if isinstance(run, AsyncJob):
-            generation = run._run.claim.record.generation
-            self.run, self.claim = run._steps, run._run
-            self._name = f"{run.queue}/{run.id}" + (f"/{generation}" if generation else "")
-        else:
-            self.run = run = with_store(run, RetryingStore)
-            self.claim, self._name = run._claim, run.name
-        self.job_or_run = run
-
+        self.job_or_run = run if isinstance(run, AsyncJob) else with_store(run, RetryingStore)
+        self.run, self.claim, self._name, self._what = steps_of(self.job_or_run)
         self._compare_prompts = compare_prompts
         self.depth = len(open_steps.get())
         self._counts = _counts.setdefault(self.claim, Counter())
@@ -155,7 +146,7 @@ class _Journal:
             if prompt is not None and self._compare_prompts and result.get(_PROMPT, prompt) != prompt:
                 run.forget_step(name)  # so that another attempt gets the same error
                 raise FailedPreconditionError(
-                    f"{run._what} has stored the answer to another prompt for this run of an agent."
+                    f"{self._what} has stored the answer to another prompt for this run of an agent."
                     " Use a new workflow for each question, or give each run a run_id. If you have only"
                     " changed the words of the prompt, durable(run, compare_prompts=False) uses the stored"
                     " answer"
@@ -191,9 +182,8 @@ class _Journal:
 
     async def record(self, name: str, body: Callable[[], Any]) -> Any:
         """Run a step with exactly this name, and return its result."""
-        run = copy(self.run)
-        if isinstance(run, AsyncWorkflowRun):
-            run._strict = False  # a workflow may have begun with a release that did not store these steps
+        # A workflow may have begun with a release that did not store these steps.
+        run = without_strict(self.run)
         last = last_step.get()
         try:
             return await run.step(name, body)
@@ -276,8 +266,7 @@ def durable(
     no step, but the requests and tool calls of these agents are steps. Then their usage is also counted after
     a crash.
     """
-    typed = run._shared if isinstance(run, AsyncJobContext) else None
-    run = run._job if isinstance(run, AsyncJobContext) else run
+    run, calling = untyped(run)
     if not isinstance(run, AsyncWorkflowRun | AsyncJob):
         raise InvalidArgumentError(
             "durable takes a claimed workflow of a client for asyncio, as in `async with"
@@ -290,7 +279,7 @@ def durable(
     scope = _scope.set(_scope.get() if is_same else "")
     journal = _journal.set(inner)
     try:
-        with nullcontext() if typed is None else typed.calling():
+        with calling:
             yield
     finally:
         _journal.reset(journal)
@@ -382,9 +371,9 @@ class RaftDurability(BaseDurabilityCapability[Any]):
         if isinstance(journal.job_or_run, AsyncJob):
             await journal.job_or_run.sleep(wait_name(name), max(0, seconds))
             return
-        now = journal.job_or_run._now
-        until = await journal.record(name, lambda: now().timestamp() + seconds)
-        await asyncio.sleep(until - now().timestamp())
+        run = journal.job_or_run
+        until = await journal.record(name, lambda: now_s(run) + seconds)
+        await asyncio.sleep(until - now_s(run))
 
     def external_event_waiter(self) -> WorkflowWaiter | JobWaiter | None:
         """Return what waits for answers from outside, see `resolve_external_event`."""

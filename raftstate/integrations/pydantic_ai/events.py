@@ -18,15 +18,9 @@ from pydantic_core import to_jsonable_python
 import raftstate
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.integrations._shared.clients import for_asyncio
-from raftstate.models import AsyncJob, AsyncQueue, AsyncWorkflow
-from raftstate.models.base.steps.kept import StepResult
+from raftstate.models import AsyncQueue, AsyncWorkflow
 from raftstate.models.base.store import Store
-from raftstate.models.codec import codec
-from raftstate.models.queue.stored.wait_keys import StepRow
-from raftstate.models.workflow.expiry import owned_workflow
-from raftstate.models.workflow.rows import CheckpointRows
-from raftstate.models.workflow.steps import decode_step, encode_step, step_key
-from raftstate.protocol.compare import Compare
+from raftstate.models.interface.outside_answers import WorkflowStep, job_step_result
 
 Answer = dict[str, Any]
 """Either {"payload": the value} or {"error": the reason}."""
@@ -108,36 +102,18 @@ async def _answer(client: raftstate.AsyncClient, text: str, answer: Answer) -> N
 
 
 async def _answer_workflow(store: Store, workflow: AsyncWorkflow, token: Token, answer: Answer) -> None:
-    key = step_key(CheckpointRows(store, workflow.name), token.wait)
-    first_step = await store.get(key)
-    if first_step is None or not token.fits(decode_step(first_step.value).value):
+    first_step = WorkflowStep(workflow, token.wait, store)
+    if not token.fits(await first_step.result()):
         raise _not_waiting(f"workflow {workflow.name!r}")
-    still_waits = raftstate.where(key).mod_revision == first_step.mod_revision
-    await store_answer(store, workflow, token, answer, still_waits)
-
-
-async def store_answer(store: Store, workflow: Any, token: Token, answer: Answer, *compares: Compare) -> None:
-    """Store the answer to a workflow's wait, unless it has one."""
-    store = owned_workflow(store, workflow.name, None)
-    key = step_key(CheckpointRows(store, workflow.name), token.answer_name)
-    row = await encode_step(workflow.name, workflow._now(), StepResult(token.answer_name, answer, None))
-    txn = store.txn().when(raftstate.where(key).missing(), *compares)
-    await txn.then(raftstate.Put(key, row)).commit()
+    await WorkflowStep(workflow, token.answer_name, store).store_once(answer, if_unchanged=first_step)
 
 
 async def _answer_job(queue: AsyncQueue, id: str, token: Token, answer: Answer) -> None:
     job = await queue.job(id)
-    if job is None or not token.fits(await _result_of_step(job, token.wait)):
+    if job is None or not token.fits(await job_step_result(job, token.wait)):
         raise _not_waiting(f"job {id!r:.80} of queue {queue.name!r}")
     with suppress(FailedPreconditionError):  # the job has ended, and so has its wait
         await job.send(token.topic, answer, id=token.topic)
-
-
-async def _result_of_step(job: AsyncJob, name: str) -> object:
-    """Return the stored result of a job's step, or None."""
-    rows = job._rows
-    row = await rows.store.get(rows.keys_of(job._record).named(StepRow.RESULT, name))
-    return None if row is None else codec.decode(row.value)
 
 
 def _not_waiting(who: str) -> FailedPreconditionError:

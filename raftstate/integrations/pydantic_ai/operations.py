@@ -21,10 +21,8 @@ from pydantic_ai import RunContext, UserError
 from pydantic_ai.capabilities import HandleDeferredToolCalls, WrapperCapability
 
 from raftstate._util.private_names import PrivateNames, require
-from raftstate.integrations._shared.agents.logs import warn
 from raftstate.integrations._shared.agents.run import AgentRun
 from raftstate.integrations.pydantic_ai.outcomes import BYTES, RUN_CHANGES, call_in_step, own_context
-from raftstate.models.queue.stored.wait_keys import StepRow
 
 _OPERATIONS = PrivateNames(
     "pydantic-ai-slim",
@@ -42,13 +40,13 @@ async def install(run: AgentRun, ctx: Any) -> None:
     if not found and not problems:
         return
     first = f"{run.prefix}operations"
-    has_begun = await run.has_stored(StepRow.RESULT, f"{run.prefix}model 1")
-    if has_begun and not await run.has_stored(StepRow.RESULT, first):
+    has_begun = await run.running.has_result(f"{run.prefix}model 1")
+    if has_begun and not await run.running.has_result(first):
         return
 
     async def warn_once() -> None:
         for each in problems:
-            await warn(run.job, f"a @durable_operation of {each}. So it runs again in each replay")
+            await run.running.warn(f"a @durable_operation of {each}. So it runs again in each replay")
 
     await run.job.step(first, warn_once)
     ctx._durable_operations.update(found)
@@ -131,13 +129,10 @@ class _Operation:
         self._function = partial(declared.function, capability)
         results: Any = GenericAlias(list, (declared.result_type,))
         self._results: TypeAdapter[Any] = TypeAdapter(results, config=BYTES)
-        self._outer_step = self._innermost_step()
-
-    def _innermost_step(self) -> str | None:
-        return self._run.job._job._steps._running.innermost()
+        self._outer_step = run.running.current_step
 
     async def __call__(self, ctx: Any, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        if self._innermost_step() != self._outer_step:  # a tool has called it, and that step covers it
+        if self._run.running.current_step != self._outer_step:  # a tool's step covers this call
             return await self._function(*args, **named)
 
         run, call = self._run, _Call(self._function, ctx, args, named)
@@ -175,8 +170,7 @@ class _Operation:
         return None
 
     async def _warn(self, problem: str, advice: str) -> None:
-        await warn(
-            self._run.job,
+        await self._run.running.warn(
             f"the @durable_operation {self._name} {problem}. So it runs again in each replay. {advice}",
         )
 

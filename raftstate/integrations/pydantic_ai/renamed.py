@@ -13,7 +13,7 @@ from collections import defaultdict
 
 from raftstate.errors import FailedPreconditionError
 from raftstate.models import AsyncJob, AsyncWorkflowRun
-from raftstate.models.queue.timeline.history import History
+from raftstate.models.interface.steps import stored_names
 
 _REQUEST = re.compile(r"(.*?__model\.request)(?:_stream)?(.*)", re.DOTALL)
 _TOOL = re.compile(
@@ -37,7 +37,7 @@ class StoredNames:
             return name
         async with self._lock:
             if self._unused is None:
-                stored, self._unused = await _read_names(run), defaultdict(list)
+                stored, self._unused = await stored_names(run), defaultdict(list)
                 for each in stored:
                     self._unused[_parts(each)[0] or ""].append(each)
         unused = self._unused[lasting]
@@ -68,11 +68,3 @@ def _parts(name: str) -> tuple[str | None, str | None]:
         return f"{call[1]} tool{call[3]}", call[2]
     request = _REQUEST.fullmatch(name)
     return None if request is None else request[1] + request[2], None
-
-
-async def _read_names(run: AsyncWorkflowRun | AsyncJob) -> list[str]:
-    if isinstance(run, AsyncWorkflowRun):
-        return [step.name for step in await run.steps()]
-    with run._run.calling():
-        history = await History.read(run._run.claim.rows, run._run.claim.record, 0, None)
-    return [call.name for call in history.in_order()]

@@ -30,6 +30,7 @@ from raftstate.integrations._shared.agents.run import MODEL_RETRIES, TIMED_OUT, 
 from raftstate.integrations.pydantic_ai.compactions import compactions_for
 from raftstate.integrations.pydantic_ai.steps import Steps, call_of
 from raftstate.models import AsyncConversation
+from raftstate.models.interface.running_job import misuse
 from raftstate.models.queue.run.calls import Time
 from raftstate.models.queue.typed.context import AsyncJobContext
 
@@ -123,9 +124,9 @@ async def run_agent(
         model_retries=model_retries,
     )
     if not isinstance(agent, AbstractAgent):
-        raise job._misuse(f"this run_agent is for Pydantic AI, and got a {type(agent)}", "agent")
+        raise misuse(job, f"this run_agent is for Pydantic AI, and got a {type(agent)}", "agent")
     if chat is not None and (prompt is None or options.keys() & {"message_history", "conversation"}):
-        raise job._misuse("with a chat, give a prompt and no other history", "chat")
+        raise misuse(job, "with a chat, give a prompt and no other history", "chat")
     steps = Steps(run, stream)
     capabilities = [
         *(options.pop("capabilities", None) or ()),

@@ -23,12 +23,11 @@ from typing import Any, NamedTuple, Protocol, cast
 from pydantic_ai.external_events import ExternalEventError, ExternalEventWaiter
 
 from raftstate.integrations._shared.agents.run import shown
-from raftstate.integrations.pydantic_ai.events import Answer, Token, store_answer
+from raftstate.integrations.pydantic_ai.events import Answer, Token
 from raftstate.models import AsyncJob, AsyncWorkflowRun
 from raftstate.models.base.records import now_ms
-from raftstate.models.codec import codec
-from raftstate.models.workflow.rows import CheckpointRows
-from raftstate.models.workflow.steps import step_key
+from raftstate.models.interface.outside_answers import WorkflowStep, raise_claim_lost, receive_answer
+from raftstate.models.interface.steps import now_s
 
 deferred_calls: ContextVar[dict[str, Any] | None] = ContextVar("raftstate_deferred_calls", default=None)
 """The `DeferredToolRequests` that the current task handles, by the name of the wait for their answer."""
@@ -102,10 +101,9 @@ class JobWaiter(_Waiter):
         question, schema = _question(requests)
         deadline = None if wait.until_s is None else datetime.fromtimestamp(wait.until_s, UTC)
         name = wait_name(wait.token.answer_name)
-        message = await self._job._receive(name, wait.token.topic, deadline, question, schema)
-        if not isinstance(message, bytes):
-            return wait.timeout_answer
-        answer = codec.decode(message)
+        answer = await receive_answer(
+            self._job, name, wait.token.topic, deadline, question, schema, default=wait.timeout_answer
+        )
         if isinstance(answer, bool) and requests is not None:  # a person's yes or no, for all calls
             return {"payload": {"approvals": {call.tool_call_id: answer for call in requests.approvals}}}
         return cast(Answer, answer)
@@ -138,7 +136,7 @@ class WorkflowWaiter(_Waiter):
         self._run = run
 
     def _now_s(self) -> float:
-        return self._run._now().timestamp()
+        return now_s(self._run)
 
     async def _wait_for_answer(self, wait: _Wait) -> Answer:
         limit = asyncio.timeout(None if wait.until_s is None else wait.until_s - self._now_s())
@@ -148,18 +146,12 @@ class WorkflowWaiter(_Waiter):
         except TimeoutError:
             if not limit.expired():
                 raise  # a timeout of the store, not of the wait
-            await store_answer(self._run._store, self._run, wait.token, wait.timeout_answer)
+            await WorkflowStep(self._run, wait.token.answer_name).store_once(wait.timeout_answer)
         return cast(Answer, await self._journal.record(wait.token.answer_name, self._raise_lost))
 
     async def _until_answered(self, token: Token) -> None:
-        store = self._run._store
-        key = step_key(CheckpointRows(store, self._run.name), token.answer_name)
-        async with store.watch(prefix=key) as watch:
-            if await store.get(key) is None:
-                async for event in watch:
-                    if event.key == key:
-                        return
+        await WorkflowStep(self._run, token.answer_name).until_stored()
 
     def _raise_lost(self) -> None:
         """Raise `ConflictError`. This runs only if the stored answer is gone: the workflow was deleted."""
-        raise self._run._claim.lost()
+        raise_claim_lost(self._run)

@@ -38,7 +38,6 @@ from raftstate.models.queue.definition import Topic
 from raftstate.models.queue.run.calls import QUESTION_BYTES_MAX, Time
 from raftstate.models.queue.run.escaping import Escaping
 from raftstate.models.queue.run.raised import note_task
-from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.queue.timeline.dialogue import (
     APPROVAL,
     SHOWN_CHARACTERS_MAX,
@@ -145,14 +144,6 @@ class AgentRun:
                 await self._draft.cut_off()
             except RaftstateError as failed:
                 log.warning("the chat doesn't show that %s has stopped: %s", self.running.what, failed)
-
-    async def has_stored(self, kind: str, name: str) -> bool:
-        """Return whether an earlier run has stored a `StepRow` of this kind for a call."""
-        return await (self.running.has_waited if kind == StepRow.WAIT else self.running.has_result)(name)
-
-    async def has_outcome(self, name: str) -> bool:
-        """Return whether an earlier run has stored a step's result, or an error that the program caught."""
-        return await self.running.has_outcome(name)
 
     def nested(self, call: ToolCall) -> AgentRun:
         """Return the run of an agent that answers a call. Its tools are siblings of this run's tools."""
