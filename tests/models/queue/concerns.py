@@ -12,8 +12,8 @@ REASON = (
     " answer false: the new call gets the cancel."
 )
 WARNING = (
-    "'charge' may not have been undone: a deploy has put '<audit>' before recorded calls; the function has"
-    " not come to the finished 'charge'. Define the job with cancel_scope=\"job\""
+    "'charge' may not have been undone: the function has not come to the finished 'charge'; a deploy has"
+    " put '<audit>' before recorded calls. Define the job with cancel_scope=\"job\""
 )
 
 

@@ -239,14 +239,14 @@ async def test_a_try_does_not_show_the_steps_of_an_earlier_one(store: raftstate.
 
     async def second(job: AsyncJob) -> None:
         seen.extend([await running(job), await rows_of_running(job)])
-        await job.step("next", until_running, job, ["next"])
+        await job.step("0", until_running, job, ["0"])
 
     job = await queue.add()
     async with queue.worker(first, grace=0):
         await until_async(lambda: len(begun) == 40)
         await until_running(job, begun[:25])
     await queue.work(second, until_empty=True)
-    assert (seen, await rows_of_running(job)) == ([[], 25], 0)
+    assert (seen, await rows_of_running(job)) == ([[], 25], 24)  # the others stay for a warning
 
 
 async def test_a_pause_of_the_process_does_not_show_a_younger_step_first(
