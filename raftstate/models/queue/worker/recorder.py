@@ -10,13 +10,16 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from raftstate.errors import ClockOffsetError, DataLossError, InvalidArgumentError
-from raftstate.models.base.change import Change
+from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.filters import ms_of
 from raftstate.models.base.merging import Merger
 from raftstate.models.base.outages import OUTAGES
 from raftstate.models.base.scan import read_keys
+from raftstate.models.codec.codec import encode_row
 from raftstate.models.queue import mailbox
 from raftstate.models.queue.inbox import warn_of_unread
 from raftstate.models.queue.job import AsyncJob
+from raftstate.models.queue.run.warning import log_warning, of_interrupted
 from raftstate.models.queue.stored import adding
 from raftstate.models.queue.stored.failures import unstorable_end
 from raftstate.models.queue.stored.record import ENDED, JobRecord, Rules
@@ -24,9 +27,12 @@ from raftstate.models.queue.stored.rounds import keep_round, next_round
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.queue.stored.wait_record import Again, Ending, Parked, Requeued, Tidied
+from raftstate.models.queue.timeline.events import TimelineRow, running_steps
+from raftstate.models.queue.timeline.history import History
 from raftstate.models.queue.worker import outcomes
 from raftstate.models.queue.worker.pools.pool import Pool
 from raftstate.protocol.clocks import without_deadlines
+from raftstate.protocol.operations import Put
 
 T = TypeVar("T")
 
@@ -49,7 +55,9 @@ class Recorder:
                 return outcomes.reset_retries(job)
         return job
 
-    async def record_ending(self, job: JobRecord, ending: Ending, data: bytes) -> JobRecord | None:
+    async def record_ending(
+        self, job: JobRecord, ending: Ending, data: bytes, warning: str
+    ) -> JobRecord | None:
         """Park a job, give it back, let it begin anew, or end it as cancelled; unless it was taken.
 
         Return the stored record if the job is parked now.
@@ -60,19 +68,17 @@ class Recorder:
             with nullcontext() if ending.not_before_ms else without_deadlines():  # or the try would count
                 await self._fail_if_unstorable(job, moving, data)
         elif isinstance(ending, Tidied):
-            cancelled = job.with_outcome("cancelled").ended(
-                self._rows.store, "cancelled", self._rules.keep_s, ending.warning
-            )
-            await self.record(job, cancelled, data)
+            cancelled = job.with_outcome("cancelled").ended(self._rows.store, "cancelled", self._rules.keep_s)
+            await self.record(job, cancelled.with_warning(warning), data)
         else:
-            return await self._fail_if_unstorable(job, self._suspend(job, ending), data)
+            return await self._fail_if_unstorable(job, self._suspend(job, ending, warning), data)
         return None
 
-    async def _suspend(self, job: JobRecord, ending: Parked | Again) -> JobRecord | None:
+    async def _suspend(self, job: JobRecord, ending: Parked | Again, warning: str) -> JobRecord | None:
         rows = self._rows
         restricted = await adding.restrict(rows, job, None)
         if isinstance(ending, Again):
-            ready, change = next_round(rows, restricted, ending.data)
+            ready, change = next_round(rows, restricted.with_warning(warning), ending.data)
             if self._rules.keep_rounds is not None:
                 ready = replace(ready, is_guarded=True)
                 change += await keep_round(rows, job.ended(self._rows.store, "done", 0))
@@ -84,6 +90,30 @@ class Recorder:
             return replace(parked, revision=revision)
         await rows.move(job, replace(parked.without_waits(), due_ms=0))  # a wait can end already
         return None
+
+    async def warn_of_loss(self, job: JobRecord, after: JobRecord) -> JobRecord:
+        """Warn of the interrupted steps of a job that ends after a lost try. Return `after` with that.
+
+        This is for a last run that could not do so, because it was killed or has made no call.
+        """
+        rows = self._rows
+        if after.is_under_way or not after.has_lost_try:
+            return after
+        steps = list((await running_steps(rows, job, None)).values())
+        if steps:
+            with suppress(DataLossError):  # then all are named
+                history = await History.read(rows, job, 0, None)
+                steps = [step for step in steps if not history.has_ended(step)]
+        if not steps:
+            return after
+        text = of_interrupted(list(dict.fromkeys(step.name for step in steps)))
+        # All workers that race for this job get the same key, so one of them logs.
+        key = rows.keys_of(job).of_run("timeline", max(ms_of(step.since) for step in steps), job.revision, 0)
+        put = Put(key, encode_row(TimelineRow.of_remark("warning", "", text)), owner=job.sealed_for)
+        with without_deadlines():
+            if await rows.commit(Change((rows.unmoved(job), unmoved(key, None)), (put,))):
+                log_warning(rows.name_of(job.id), text)
+        return after.with_warning(text)
 
     async def record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
         """Replace the claimed record `job` by `after`, unless it was taken from this worker.

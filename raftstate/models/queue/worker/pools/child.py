@@ -32,7 +32,7 @@ from raftstate.models.base.failures import Failure, failure_of
 from raftstate.models.base.middleware import MiddlewareStore
 from raftstate.models.base.store import Timeout
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.run import ending
+from raftstate.models.queue.run import ending, introspection
 from raftstate.models.queue.stored.failures import encode_error, encode_result
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.sync import Job
@@ -46,6 +46,7 @@ from raftstate.models.queue.worker.pools.processes import (
     Order,
     Request,
     Setup,
+    Warned,
     encode_message,
 )
 from raftstate.protocol.clocks import Clocks, sets_no_deadline
@@ -256,6 +257,8 @@ def _run_order(order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runn
     last: TryEnd | Last = outcome
     if is_async or run.has_calls or run.claim.has_wrong_clock:
         last = (runner.run if is_async else _run_on_job_loop)(_finish(job, outcome))
+    if run.warning:
+        parent.send(Warned(run.warning))
     with parent.lock:
         parent.job = None
     flush()
@@ -274,6 +277,8 @@ async def _finish(job: AsyncJob, result: bytes | Failure) -> TryEnd | Last:
 
 
 async def _as_task_of(job: AsyncJob, function: Coroutine[Any, Any, T]) -> T:
+    if introspection.failure is None:
+        await introspection.self_test()
     job._run.begin_task()
     with check_awaits(job):
         return await function
