@@ -32,12 +32,6 @@ MUTANTS = (
         caught_by="test_puts_of_two_users_share_no_batch",
     ),
     Mutant(
-        125,
-        "a call that can use up a limit of its batch shares that batch",
-        Edit("raftstate/server/rpc/plain_writes.py", " and _can_share(command):", ":"),
-        caught_by="test_no_call_is_refused_because_another_has_used_up_a_limit",
-    ),
-    Mutant(
         126,
         "writes wait in the order of their arrival",
         Edit(

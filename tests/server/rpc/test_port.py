@@ -146,9 +146,9 @@ async def test_a_cancelled_wait_is_not_taken_for_a_timeout(is_late):
 async def test_a_full_port_refuses_definitely_and_still_answers_health_checks(served, monkeypatch):
     monkeypatch.setattr(turns, "CALLS_MAX", 10 - turns.FEW_CALLS_MAX)
     gate = served.node.on_write = Gate()
-    request = kv_pb2.PutRequest(key=b"k", prev_kv=True)
+    request = kv_pb2.PutRequest(key=b"k")
     held = [served.kv.Put(request) for _ in range(10)]
-    await take(gate.entered, 10)
+    await until_async(lambda: sum(served.node.commands) == 10)
     with grpc.insecure_channel(
         f"127.0.0.1:{served.server.port}", [("grpc.primary_user_agent", "2")]
     ) as other:
@@ -162,7 +162,7 @@ async def test_a_full_port_refuses_definitely_and_still_answers_health_checks(se
     assert checked.status == health_pb2.HealthCheckResponse.SERVING
     gate.open()
     await asyncio.gather(*held)
-    assert len(served.node.items) == 10
+    assert sum(served.node.commands) == 10
 
 
 async def test_many_health_checks_at_once_are_all_answered(served):
