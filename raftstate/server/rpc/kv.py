@@ -49,7 +49,8 @@ class KVHandlers:
         self._writes = writes
         self._pace = pace
         self._large_pace = Pace()  # small answers don't wait in this line
-        self._gets = CallGroups(self._get_together, write=False)
+        self._usual_gets = CallGroups(self._get_together, write=False)
+        self._other_gets = CallGroups(self._get_together, write=False)
 
     async def put(self, request: kv_pb2.PutRequest, timeout_s: float) -> kv_pb2.PutResponse:
         """Store a value under a key."""
@@ -130,8 +131,11 @@ class KVHandlers:
                 request.min_applied_index,
                 request.revision,
             )
-            # Only a linearizable get saves a round to the leader by waiting for others.
-            head, kv = await self._gets.call(state, request, 0, timeout_s, may_linger=not request.consistency)
+            # Only a linearizable get saves a round to the leader by waiting for others. It must not wait for
+            # gets whose state may take longer than a round.
+            is_usual = not (request.consistency or request.min_applied_index)
+            gets = self._usual_gets if is_usual else self._other_gets
+            head, kv = await gets.call(state, request, 0, timeout_s, may_linger=is_usual)
         response = kv_pb2.GetResponse(header=head)
         if kv is not None:
             await self._pace_if_large(len(kv.value))

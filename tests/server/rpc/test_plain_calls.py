@@ -193,6 +193,20 @@ async def test_a_get_joins_no_read_that_has_begun():
     assert len(node.min_applied) == 2
 
 
+@pytest.mark.parametrize("state", [{"min_applied_index": 9}, {"consistency": common_pb2.CONSISTENCY_BOUNDED}])
+async def test_a_get_does_not_wait_for_those_that_wait_for_another_state(monkeypatch, state):
+    monkeypatch.setattr(call_groups, "LINGER_S_MAX", 60)
+    monkeypatch.setattr(call_groups, "DEADLINE_FRACTION", 0.1)
+    node, gate = FakeNode(), Gate()
+    get, node.on_read = getter(node), lambda *_: gate(None)
+    waiting = [get(b"a", **state) for _ in range(call_groups.BUSY_CALLS_MIN)]
+    await take(gate.entered, 1)
+    usual = get(b"a")
+    await take(gate.entered, 1)
+    gate.open()
+    assert set(await statuses(usual, *waiting)) == {"OK"}
+
+
 async def test_a_get_has_only_its_own_rights(guarded):
     get = getter(guarded.node)
     assert await statuses(get(b"a/1", user="r a/"), get(b"a/1", user="w b/")) == ["OK", "PERMISSION_DENIED"]
