@@ -72,21 +72,22 @@ async def test_the_renewals_of_streams_share_a_batch(rig, monkeypatch):
     assert [each["commands"] for each in writes] == [3]
 
 
-async def test_a_slow_renewal_is_answered_first_and_limits_the_open_ones(monkeypatch):
+@pytest.mark.parametrize("slow", range(3))
+async def test_a_slow_renewal_is_answered_first_and_limits_the_open_ones(monkeypatch, slow):
     begun, released = [], asyncio.Event()
 
     async def renew(_self, id):
         begun.append(id)
-        if not id:
+        if id == slow:
             await released.wait()
         return pb.LeaseResponse(ID=id)
 
     monkeypatch.setattr(lease, "RENEWALS_OPEN_MAX", 3)
     monkeypatch.setattr(lease.Leases, "_renew", renew)
-    stream = Stream(range(5))
+    stream = Stream(range(7))
     serving = asyncio.create_task(lease.Leases(None).keep_alive(stream))
-    await until_async(lambda: len(begun) >= 3)
-    assert (stream.unread, stream.answers) == ([3, 4], [])
+    await until_async(lambda: len(begun) >= slow + 3)
+    assert (stream.unread[0], len(stream.answers)) == (slow + 3, slow)
     released.set()
     await serving
-    assert [id for id, _ in stream.answers] == [0, 1, 2, 3, 4]
+    assert [id for id, _ in stream.answers] == list(range(7))
