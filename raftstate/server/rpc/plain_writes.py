@@ -85,9 +85,9 @@ class PlainWrites:
         author = author_of_call(service)  # before any wait, because rights may change meanwhile
         check_cluster(context.cluster_id, service.cluster_id)
         if service.machine_version < MACHINE_VERSION:
-            raise_if_fault(
-                (await refuse_too_new(service, CommandBatch(commands=[command]), timeout_s)).get(0)
-            )
+            alone = _batch_of_one(command, context)
+            _, check = _checked(alone)  # no version will take an invalid command, so it doesn't wait for one
+            raise_if_fault((check.faults or await refuse_too_new(service, alone, timeout_s)).get(0))
         size_bytes = command.ByteSize()
         if command.HasField("txn"):
             txn = command.txn

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftstate.errors import NoLeaderError
 from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
 from raftstate.server.machine.types import KEYS_SINCE, plain
 from raftstate.server.rpc import writing
@@ -39,3 +40,12 @@ async def test_new_commands_are_refused_by_an_old_cluster_but_not_by_a_node_that
     else:
         assert refused.code == common_pb2.ERROR_CODE_UNIMPLEMENTED
         assert "once all nodes run newer software" in refused.message
+
+
+async def test_an_old_cluster_calls_an_invalid_command_invalid_without_a_leader(guarded: Guarded) -> None:
+    async def confirm(timeout_s: float) -> None:
+        raise NoLeaderError("there is no leader")
+
+    guarded.node.machine_version, guarded.node.freshness = KEYS_SINCE - 1, SimpleNamespace(confirm=confirm)
+    refused = await guarded.ask("KV/Put", kv_pb2.PutRequest(key=bytes(481), needs=b"needed"), SECRET)
+    assert (refused.code, refused.field) == (common_pb2.ERROR_CODE_INVALID, "key")
