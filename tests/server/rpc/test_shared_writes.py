@@ -12,11 +12,13 @@ from chaos.sim.world.members import MemberCluster
 from chaos.sim.world.serving import Serving
 from raftstate.errors import IndefiniteError
 from raftstate.pb.v1 import pipeline_pb2
+from raftstate.protocol.limits import SPACE_FIELD
 from raftstate.protocol.wrapped_keys import REQUIRED
 from raftstate.server.machine.commands import batch, budget
 from raftstate.server.machine.limits import BATCH_OPERATIONS_MAX
 from raftstate.server.machine.types import plain
 from raftstate.server.node.consensus.flow.renewals import renewed_leases
+from raftstate.server.node.consensus.write_gate import UNLIMITED, Writes
 from raftstate.server.rpc import access, call_groups, plain_writes
 from raftstate.server.rpc.methods import call, methods_of
 from tests.server.node.members.rig import follower_of
@@ -237,3 +239,16 @@ def test_calls_at_a_follower_share_one_forward_and_one_question():
         )
         assert messages_for(calls("Renew"), calls("Renew")) == (1, 0)
         assert messages_for(*(calls(name, key=b"a/1") for name in ("Get", "Get", "Range", "Range"))) == (0, 1)
+
+
+def test_a_full_disk_refuses_only_the_calls_of_a_batch_that_need_space():
+    cluster = MemberCluster(3, 1)
+    follower, loop = follower_of(cluster), SimLoop(cluster.time)
+    cluster.run_for(1)
+    cluster.leader().driver.requests.gate.set(Writes.FREEING, "the disk is full", UNLIMITED)
+    with loop.running():
+        calls = Calls(Serving(follower, follower.driver.world.clock, loop).service)
+        put, delete, txn, grant = made = [calls(kind) for kind in ("Put", "Delete", "Txn", "Grant")]
+        cluster.run_until(lambda: all(each.done() for each in made))
+    assert delete.exception() is None
+    assert {each.exception().field for each in (put, txn, grant)} == {SPACE_FIELD}

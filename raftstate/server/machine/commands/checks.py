@@ -15,7 +15,6 @@ import msgspec
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from raftstate.pb.v1.kv_pb2 import PutRequest
 from raftstate.pb.v1.pipeline_pb2 import (
     Command,
     CommandBatch,
@@ -204,8 +203,7 @@ def _check_operation(command: Command) -> Fault | None:
     return _OPERATION_CHECKS[operation](getattr(command, operation))
 
 
-def check_put(put: PutCommand | PutRequest) -> Fault | None:
-    """Return what is wrong with the sizes in a put, or None."""
+def _check_put(put: PutCommand) -> Fault | None:
     if not 0 < len(put.key) <= KEY_BYTES_MAX:
         return _key_fault(put.key)
     if len(put.value) > VALUE_BYTES_MAX:
@@ -316,7 +314,7 @@ def _check_enum(field: str, got: int, known: Sequence[int]) -> Fault | None:
 
 _REQUEST_CHECKS: dict[str, Callable[[Any], Fault | None]] = {
     "range": _check_range,
-    "put": check_put,
+    "put": _check_put,
     "delete": _check_delete,
 }
 """Keyed by the field name in `RequestOp.op`. A test checks that none is missing."""
@@ -364,7 +362,7 @@ def _overlap_fault(name: str, position: int, what: str) -> Fault:
 
 
 _OPERATION_CHECKS: dict[str, Callable[[Any], Fault | None]] = {
-    "put": check_put,
+    "put": _check_put,
     "delete": _check_delete,
     "txn": _check_txn,
     "compact": _check_compact,
