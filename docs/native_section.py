@@ -22,7 +22,9 @@ with values of 256 bytes, and gets are linearizable. The part needs Debian's `go
 NOTES = """
 The *empty handler* is raftstate's gRPC port in three processes that only send a fixed answer. No node on this
 port can be faster. Through etcd's API, each renewal opens a stream of its own (`KeepAliveOnce`). raftstate
-writes a renewal to its log, while etcd's leader notes it only in memory.
+writes a renewal to its log, while etcd's leader notes it only in memory. The load suits batching: all callers
+share one client and one lease, no call has a deadline, and each compare succeeds. Python clients probe the
+lag.
 """
 
 

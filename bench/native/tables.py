@@ -58,7 +58,7 @@ def sections(figures: dict[str, Any]) -> Iterator[tuple[str, list[list[str]]]]:
             [case.title, *(f"{its[name]:.2f}" if name in its else "" for its in ratios)]
             for name, case in cases.items()
         ]
-        yield "over etcd's: a lone call's time, or else the rate", rows
+        yield "ratio to etcd (alone: time; others: rate)", rows
     for figure, title in FIGURES.items():
         rows = [
             [case.title, *(_cell(its[name], figure) if name in its else "" for its in systems.values())]

@@ -56,6 +56,18 @@ def test_cases_that_are_right_on_a_release_are_still_right() -> None:
     assert {name: each["verdict"] for name, each in results.items()} == dict.fromkeys(names, "right")
 
 
+@pytest.mark.gate
+@pytest.mark.sqlite
+def test_a_kill_hides_neither_a_struck_refund_nor_a_repeated_one() -> None:
+    names = (
+        "one handler | cancel, and kill as it lands, at ship a",
+        "failed shipment | make a child of refund a | deploy at the kill | kill after refund a",
+    )
+    by_name = {case.name: case for case in all_cases()}
+
+    assert_none_is_wrong([by_name[name] for name in names])
+
+
 def test_there_are_thousands_of_cases_with_names_of_their_own() -> None:
     cases = all_cases()
 

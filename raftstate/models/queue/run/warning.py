@@ -75,7 +75,9 @@ def of_interrupted(names: list[str]) -> str:
 def log_warning(what: str, text: str, *, is_cancelled: bool = False) -> None:
     """Log the warning of a job."""
     joint = " was cancelled, and" if is_cancelled else ":"
-    log.warning("%s%s %s. Check these steps, and undo them by hand", what, joint, text)
+    log.warning(
+        "%s%s %s. Check these steps, and undo them by hand unless you retry the job", what, joint, text
+    )
 
 
 def unfinished_handlers(run: JobRun) -> list[str]:
@@ -101,7 +103,8 @@ def _has_got_error(run: JobRun) -> bool:
 
 
 def _interrupted(names: list[str]) -> _Finding:
-    return names, f"a worker was interrupted in {format_names(names)}, and no run has come there again"
+    reason = f"a worker was interrupted in {format_names(names)}, and no run has come there again"
+    return names, f"{reason} (after a rename, the work may have been done twice)"
 
 
 def _recorded_steps(

@@ -175,8 +175,7 @@ async def raise_cancel(run: JobRun, call: Call) -> None:
         if cancels.scope == "job" and call.lineage:
             await _until_all_tasks_stop(run, call)
         await run.require_function()
-    if call.journal.errors.is_in_handler(call) and calls.handlers.is_owed(call):
-        cancels.doubt(f"the cancel has struck {call.name!r:.80} in an error's handler")
+    outcomes.doubt_if_in_handler(run, call)
     if cancels.scope == "job" and _would_go_on(run, call):
         cancels.doubt(f"the cancel has also struck the later {call.name!r:.80}")
     if cancels.is_told:
