@@ -99,6 +99,7 @@ class _Cancel:
         self._ctx, self._loop = ctx, asyncio.get_running_loop()
         self._task = cast("asyncio.Task[Any]", asyncio.current_task())
         self._is_over = self._has_interrupted = self.is_requested = False
+        self._cancels = 0
 
     def request(self) -> None:
         """Cancel the tool at its next `await`. Any thread may call this."""
@@ -111,14 +112,16 @@ class _Cancel:
     def _interrupt(self) -> None:
         if not self._is_over:
             self._has_interrupted = self._task.cancel()
+            # Count only now: before Python 3.13, a task group that fails leaves a cancel in the count.
+            self._cancels = self._task.cancelling()
 
     async def outcome_of(self, name: str, call: Awaitable[Any]) -> tuple[_Outcome, str]:
         """Like `_outcome_of`. A cancel wins over the tool's error, as it does in the framework."""
-        cancels = self._task.cancelling()
         try:
             return await _outcome_of(name, call)
-        except (Exception, asyncio.CancelledError):
-            is_cancelled_by_others = self._task.cancelling() > cancels + self._has_interrupted
+        except (Exception, asyncio.CancelledError) as error:
+            is_cancel = isinstance(error, asyncio.CancelledError)
+            is_cancelled_by_others = is_cancel and self._task.cancelling() > self._cancels
             if not self.is_requested or is_cancelled_by_others:
                 raise
             return _Outcome(), "It has cancelled the run."

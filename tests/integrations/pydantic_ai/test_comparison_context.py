@@ -135,6 +135,32 @@ def cancel_before_a_retry(model, effects):
     return with_work(model, lambda ctx: effects.append(ctx.cancel()) or raising(ModelRetry("Again."))(ctx))
 
 
+async def fail_in_a_task_group(before):
+    async def fail():
+        before()
+        raise LookupError
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(fail())
+
+
+@feature(WORK)
+def cancel_in_a_task_group_that_fails(model, effects):
+    return with_work(model, lambda ctx: fail_in_a_task_group(lambda: effects.append(ctx.cancel())))
+
+
+@feature(WORK)
+def cancel_after_a_task_group_has_failed(model, effects):
+    async def work(ctx):
+        try:
+            await fail_in_a_task_group(int)
+        except* LookupError:
+            effects.append(ctx.cancel())
+        await asyncio.Event().wait()
+
+    return with_work(model, work)
+
+
 @feature([call("bank_work")])
 def cancel_from_a_thread_and_a_copy_of_the_context(model, effects):
     async def work(ctx: RunContext):
