@@ -42,6 +42,7 @@ from raftstate.models.queue.stored.record import (
     JobRecord,
     Overlap,
     Status,
+    lists_of,
     owner_hashes,
     queued_us,
     with_owner,
@@ -256,7 +257,8 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
             await rows.commit(unlisted)
         present = [] if old is None else await _rows_of(rows, self.id, keys_only=True)
         stale = [key for key, _ in present if not (labels and key == (LABELS_ROW,))]
-        *early_batches, last_batch = _batches(prefix, stale, values)
+        list_rows = len(labels) + sum(len(lists_of(each)) for each in (old, job) if each is not None)
+        *early_batches, last_batch = _batches(prefix, stale, values, list_rows)
         last_batch += labelled
         has_same_lists = old is None or (old.owner_hash, old.group) == (job.owner_hash, job.group)
         staged = replace(job, status="cancelled", until_ms=LONG_AGO_MS, parent=None, waits=())
@@ -324,7 +326,7 @@ async def _rows_of(rows: JobRows, id: str, *, keys_only: bool = False) -> list[t
     return [(key, value) for _, key, value in sorted(found, key=lambda each: each[0])]
 
 
-def _batches(prefix: bytes, present: list[_Key], values: dict[_Key, bytes]) -> list[Change]:
+def _batches(prefix: bytes, present: list[_Key], values: dict[_Key, bytes], list_rows: int) -> list[Change]:
     """Return the commits that replace a job's rows. They create each sequence in the order of `values`.
 
     A row shares the commit of its predecessor only if its key is the greater one; see `sequence_of`.
@@ -343,7 +345,7 @@ def _batches(prefix: bytes, present: list[_Key], values: dict[_Key, bytes]) -> l
         last[sequence] = number, put.key
         rounds.setdefault(number, []).append(put)
     in_order = (sorted(rounds[number], key=lambda each: each.key) for number in sorted(rounds))
-    return [batch for operations in in_order for batch in operation_batches(operations)]
+    return [batch for operations in in_order for batch in operation_batches(operations, list_rows)]
 
 
 async def _commit(rows: JobRows, change: Change, old: JobRecord | None, new: JobRecord) -> int:

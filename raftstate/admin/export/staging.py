@@ -44,10 +44,14 @@ async def apply(store: Store, change: Change) -> int:
     return done.revision
 
 
-def operation_batches(operations: Iterable[Put | Delete]) -> list[Change]:
-    """Split operations into changes that each leave room in a transaction for a record and its lists."""
+def operation_batches(operations: Iterable[Put | Delete], list_rows: int = 0) -> list[Change]:
+    """Split operations into changes that each leave room in a transaction for a record and its lists.
+
+    `list_rows`: how many rows of lists may change with it, if they can be many. etcd allows 126 operations.
+    """
+    count_max = max(1, min(80, 110 - list_rows))
     found = batches_with_last(
-        operations, 80, BATCH_BYTES, lambda each: len(each.value) if isinstance(each, Put) else 0
+        operations, count_max, BATCH_BYTES, lambda each: len(each.value) if isinstance(each, Put) else 0
     )
     return [Change((), tuple(batch)) for batch, _ in found]
 

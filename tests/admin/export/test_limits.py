@@ -11,13 +11,15 @@ from typing import Any
 
 import pytest
 
-from raftstate.admin.export import transfer
+from raftstate.admin.export import staging, transfer
 from raftstate.admin.export.file import entries_of
 from raftstate.admin.export.sharing import SharingStore
 from raftstate.cli.models.export import KINDS
 from raftstate.errors import InvalidArgumentError, PermissionDeniedError
 from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.tuples import pack
+from raftstate.models.queue.stored.labels import LABELS_MAX
+from raftstate.models.queue.stored.wait_record import WAITS_MAX
 from tests.admin.export.conftest import Place
 from tests.models.memory_store import MemoryStore
 
@@ -190,3 +192,25 @@ def test_an_export_names_what_it_leaves_out(source: Place, tmp_path: Path) -> No
         source.store.put("k", b"", lease=lease)
         assert left_out() == ["Django's cache", "keys with a lease", r"unknown keys that begin with \x07"]
     assert left_out("--model", "items") == []
+
+
+def test_a_job_in_many_lists_is_imported_in_commits_that_etcd_takes(
+    source: Place, target: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    labels = {f"label {number}": "x" for number in range(LABELS_MAX)}
+    source.store.queue("q").add(id="a long id " * 9, owner="ann", labels=labels, delay=3_600)
+    job, labelled = source.export()
+    steps = [labelled | {"key": ["step", f"{number:02}"]} for number in range(80)]
+    sizes = []
+
+    def measure(store: Any, change: Any) -> Any:
+        sizes.append(len(change.operations))
+        return staging.apply(store, change)
+
+    monkeypatch.setattr("raftstate.admin.export.jobs.apply", measure)
+    for topic in "old", "new":
+        names = [f"{topic} {number}" for number in range(WAITS_MAX)]
+        waits = [{"kind": "message", "name": name, "topic": name, "since_ms": 1} for name in names]
+        target.take([job | {"waits": waits}, labelled, *steps], "--replace")
+    assert max(sizes) <= 126, sizes
+    assert len(target.export()) == 2 + len(steps)
