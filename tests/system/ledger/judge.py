@@ -104,7 +104,8 @@ def problems(case: Case, books: Books) -> Iterator[Problem]:
     for message in sorted(books.accepted - books.read - books.listed):
         yield Problem(f"message {message} is neither read nor listed")
     has_cause = case.edit or case.has_kill or (case.has_cancel and not case.has_option)
-    if books.on_home and not has_cause:
+    # With either scope, a cancel ends a wait in an error's handler, and says so.
+    if not has_cause and not all(each.endswith("in an error's handler") for each in books.on_home):
         yield Problem(f"it warns without a cause: {books.on_home[0]:.200}")
 
 
