@@ -79,6 +79,9 @@ def _is_no_worse(given: argparse.Namespace, cases: list[Case], results: dict[str
             print(f"SKIPPED the comparison with {given.against}: {error}")
             return True
         worse = regressions(cases, results, lambda left: run_apart(left, given.lanes, given.processes, code))
+    # Without the option, the load can decide which task gets a cancel. So give this code the same small run.
+    again = run_apart(worse, given.lanes, given.processes) if worse else {}
+    worse = [case for case in worse if again[case.name]["verdict"] != "right"]
     for case in worse:
         print(*_details(f"WORSE: {case.name}", results[case.name], with_story=False))
     print(f"{len(worse):,} cases are always right on {given.against}, and not now")
