@@ -259,7 +259,7 @@ def crashing(job):
 @pytest.mark.parametrize("victim", ["worker", "child process"])
 def test_a_step_that_was_running_at_a_crash_is_named(tmp_path, status, victim):
     url = f"sqlite:///{tmp_path}/state.db"
-    with raftstate.connect(url, keys=False) as store:
+    with raftstate.connect(url) as store:
         queue = store.queue(status, wait=0, retries=int(status != "dead"))
         added = queue.add(url, id="only")
         if victim == "worker":
