@@ -126,7 +126,7 @@ def url(url, monkeypatch):
 
 def test_each_model_is_here():
     folders = {path.parent.name for path in Path(raftstate.__file__).parent.glob("models/*/__init__.py")}
-    assert folders - {"base", "codec", "maintenance", "things"} == MODELS.keys()
+    assert folders - {"base", "codec", "interface", "maintenance", "things"} == MODELS.keys()
 
 
 @pytest.mark.parametrize("model", MODELS.values(), ids=MODELS)
