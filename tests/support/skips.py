@@ -16,6 +16,7 @@ ALLOWED = {
     "no recorded streams in": "the providers' recorded streams are not part of this repository",
     "from git": "a source archive has no history, so it can't run an earlier release",
     "conda-forge has it in": "Debian lacks Helm, MinIO and others; `.ci/run` installs them if it can",
+    "needs Go": "only a benchmark needs it; `.ci/tools --etcd-api` installs it",
     "a store without encryption": "these also run without `--with-keys`",
     "with keys, `raftstate keys add`": "this also runs without `--with-keys`",
     "annotations are evaluated at once": "only Python 3.14 and later defer them",
