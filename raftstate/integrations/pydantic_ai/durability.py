@@ -40,7 +40,7 @@ from xxhash import xxh3_64, xxh3_64_hexdigest
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.integrations._shared.retry import RetryingStore
 from raftstate.integrations.pydantic_ai.renamed import StoredNames
-from raftstate.integrations.pydantic_ai.waiters import JobWaiter, WorkflowWaiter, deferred_calls, wait_name
+from raftstate.integrations.pydantic_ai.waiters import JobWaiter, Waiter, deferred_calls, wait_name
 from raftstate.models import AsyncJob, AsyncWorkflowRun
 from raftstate.models.base.steps.runner import StepRunner, last_step
 from raftstate.models.base.steps.running import FINISH_S, open_steps
@@ -375,14 +375,14 @@ class RaftDurability(BaseDurabilityCapability[Any]):
         until = await journal.record(name, lambda: now_s(run) + seconds)
         await asyncio.sleep(until - now_s(run))
 
-    def external_event_waiter(self) -> WorkflowWaiter | JobWaiter | None:
+    def external_event_waiter(self) -> Waiter | JobWaiter | None:
         """Return what waits for answers from outside, see `resolve_external_event`."""
         journal = _active_journal()
         if journal is None:
             return None
         if isinstance(journal.job_or_run, AsyncJob):
             return JobWaiter(journal, self.name, journal.job_or_run)
-        return WorkflowWaiter(journal, self.name, journal.job_or_run)
+        return Waiter(journal, self.name, journal.job_or_run)
 
     async def wrap_run(self, ctx: Any, *, handler: Any) -> Any:
         """Run the agent. Its steps are numbered separately from those of other runs."""

@@ -128,7 +128,7 @@ def _question(requests: Any) -> tuple[object, str]:
     return question, '{"type":"object","required":["payload"]}' if requests.calls else '{"type":"boolean"}'
 
 
-class WorkflowWaiter(_Waiter):
+class Waiter(_Waiter):
     """Waits in a workflow, whose worker keeps its claim."""
 
     def __init__(self, journal: Journal, agent: str, run: AsyncWorkflowRun) -> None:

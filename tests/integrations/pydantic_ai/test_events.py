@@ -25,7 +25,7 @@ from pydantic_ai.tools import DeferredToolResults
 
 from raftstate.integrations.pydantic_ai import RaftDurability, durable
 from raftstate.integrations.pydantic_ai.events import fail_external_event, resolve_external_event
-from raftstate.integrations.pydantic_ai.waiters import WorkflowWaiter
+from raftstate.integrations.pydantic_ai.waiters import Waiter
 
 
 class Office:
@@ -72,7 +72,7 @@ async def test_a_run_waits_for_an_approval_also_after_its_worker_has_died(
 
     office = Office(async_store)
     with monkeypatch.context() as patch:
-        patch.setattr(WorkflowWaiter, "_until_answered", dies)
+        patch.setattr(Waiter, "_until_answered", dies)
         with pytest.raises(RuntimeError, match="the worker dies"):
             await office.work()
     worker, token = asyncio.create_task(office.work()), office.tokens.get_nowait()
@@ -112,7 +112,7 @@ async def test_a_slow_store_is_not_the_timeout_of_a_wait(
 
     office = Office(async_store, timeout=timedelta(days=3))
     with monkeypatch.context() as patch:
-        patch.setattr(WorkflowWaiter, "_until_answered", slow)
+        patch.setattr(Waiter, "_until_answered", slow)
         with pytest.raises(raftstate.DeadlineError, match="no node answered"):
             await office.work()
     await resolve_external_event(async_store, office.tokens.get_nowait(), APPROVED)
