@@ -1,5 +1,5 @@
 """A program in another language: it makes plain puts and gets, several at once, so that they share their
-work. Some puts are invalid, have little time, or are cancelled. None is sent twice.
+work. Some puts are transactions, are invalid, have little time, or are cancelled. None is sent twice.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from chaos.sim.run.simulation import Simulation
 
 PUT = Method("KV/Put", kv_pb2.PutRequest, kv_pb2.PutResponse)
+TXN = Method("KV/Txn", kv_pb2.TxnRequest, kv_pb2.TxnResponse)
 GET = Method("KV/Get", kv_pb2.GetRequest, kv_pb2.GetResponse)
 PAUSE_S = 1.0
 """The mean time between two rounds. Puts with unknown outcomes make the history hard to check."""
@@ -65,11 +66,10 @@ class PlainCaller:
         sim, invoke_ns, value = self._sim, self._sim.now_ns, self._sim.new_value()
         lease = NO_SUCH_LEASE if self._random.random() < 0.15 else 0
         cancel_s = self._random.uniform(0, 0.01) if self._random.random() < 0.05 else None
-        request = kv_pb2.PutRequest(key=key, value=value, lease=lease)
         outcome = "info"
         try:
             async with asyncio.timeout(cancel_s):
-                response = await self._wire.unary(address, PUT, request, self._random.choice(TIMEOUT_S))
+                revision = await self._send_put(address, key, value, lease)
         except RpcFailure as failure:
             error = failure.error or common_pb2.Error()
             if error.code == common_pb2.ERROR_CODE_LEASE_NOT_FOUND and not lease:
@@ -81,7 +81,20 @@ class PlainCaller:
         else:
             if lease:
                 sim.violated("plain_calls", f"the put of {value!r} names no lease that exists, and was done")
-            sim.views.shown(sim.now_ns, response.header.revision)
+            sim.views.shown(sim.now_ns, revision)
             outcome = "ok"
         end_ns = None if outcome == "info" else sim.now_ns
         sim.ended(Event(BURST_PROCESS, "write", key, value, invoke_ns, end_ns, outcome))
+
+    async def _send_put(self, address: str, key: bytes, value: bytes, lease: int) -> int:
+        """Send a put, or a transaction that also reads it back. Return its revision."""
+        timeout_s = self._random.choice(TIMEOUT_S)
+        if self._random.random() < 0.5:
+            request = kv_pb2.PutRequest(key=key, value=value, lease=lease)
+            return (await self._wire.unary(address, PUT, request, timeout_s)).header.revision
+        operations = [{"put": {"key": key, "value": value, "lease": lease}}, {"range": {"key": key}}]
+        done = await self._wire.unary(address, TXN, kv_pb2.TxnRequest(txn={"success": operations}), timeout_s)
+        read = [pair.value for pair in done.result.responses[1].range.kvs]
+        if read != [value]:
+            self._sim.violated("plain_calls", f"a transaction has put {value!r}, and then read {read!r}")
+        return done.header.revision
