@@ -1,7 +1,10 @@
 """Lets unary calls that arrive together share one piece of work, such as a batch or a read transaction.
 
-A group starts in the next turn of the loop, so a lone call waits for nothing. Only while many calls are under
-way does the next group wait a little for them, because each round costs as much as a dozen calls.
+A group starts in the next turn of the loop, so a lone caller waits for nothing. If several calls are under
+way, the next group waits a little for them, because each round costs as much as a dozen calls.
+
+A round of writes also costs every node a sync. Callers often write again at once, and would just miss the
+next group. So that group waits for them, too, but no longer than their round took.
 """
 
 from __future__ import annotations
@@ -18,11 +21,13 @@ from raftstate.server.rpc.refusals import RefusedError, refusal_of_error
 GROUP_BYTES_MAX = 64 << 10
 DEADLINE_FRACTION = 0.9
 """A call keeps at least this fraction of its time if it shares a group with an earlier deadline."""
-BUSY_CALLS_MIN = 8
+BUSY_CALLS_MIN = 3
 LINGER_S_MAX = 0.05
 """While `BUSY_CALLS_MIN` calls are under way, a group waits for at most this long, and gathers more calls.
 On nodes that are short of CPU time, a round of writes takes about as long.
 """
+RETURNING_FRACTION = 0.75
+"""A group of writes waits for this fraction of the last group's callers. The slowest are not worth a wait."""
 
 Key = TypeVar("Key", bound=Hashable)
 Request = TypeVar("Request")
@@ -45,6 +50,15 @@ class _Group(Generic[Request, Result]):
         return has_room and earliest_s - now_s >= (latest_s - now_s) * DEADLINE_FRACTION
 
 
+@dataclass(slots=True)
+class _Expected:
+    """The next calls of callers that have just been answered."""
+
+    calls: int
+    until_s: float
+    arrived: asyncio.Future[None] = field(default_factory=asyncio.Future)
+
+
 class CallGroups(Generic[Key, Request, Result]):
     """Groups the calls that have the same key, and about the same deadline.
 
@@ -65,6 +79,7 @@ class CallGroups(Generic[Key, Request, Result]):
         self._open: dict[Key, list[_Group[Request, Result]]] = {}
         self._under_way: dict[asyncio.Task[None], int] = {}
         """The task of each group that has started -> the number of its calls."""
+        self._expected: _Expected | None = None
 
     async def call(
         self, key: Key, request: Request, size_bytes: int, timeout_s: float, *, may_linger: bool = True
@@ -89,6 +104,10 @@ class CallGroups(Generic[Key, Request, Result]):
         group.size_bytes += size_bytes
         group.earliest_s = min(group.earliest_s, deadline_s)
         group.latest_s = max(group.latest_s, deadline_s)
+        if self._expected is not None:
+            self._expected.calls -= 1
+            if not self._expected.calls:
+                self._expect(None)
         try:
             return await answered
         except asyncio.CancelledError:
@@ -99,20 +118,22 @@ class CallGroups(Generic[Key, Request, Result]):
 
     async def _run(self, key: Key, group: _Group[Request, Result]) -> None:
         now = asyncio.get_running_loop().time
-        if group.may_linger and sum(self._under_way.values()) >= BUSY_CALLS_MIN:
-            spare_s = (group.earliest_s - now()) * (1 - DEADLINE_FRACTION)
-            await asyncio.wait([next(reversed(self._under_way))], timeout=min(LINGER_S_MAX, spare_s))
+        if group.may_linger:
+            await self._linger(min(LINGER_S_MAX, (group.earliest_s - now()) * (1 - DEADLINE_FRACTION)))
         self._close(key, group)
         calls = [(request, answered) for request, answered in group.calls if not answered.done()]
         if not calls:  # all callers have gone
             return
         self._under_way[group.task] = len(calls)
-        requests = [request for request, _ in calls]
+        requests, began_s = [request for request, _ in calls], now()
         try:
-            results = await self._serve(key, requests, max(0.0, group.earliest_s - now()))
+            results = await self._serve(key, requests, max(0.0, group.earliest_s - began_s))
         except Exception as error:  # noqa: BLE001 - every call gets it, and unexpected errors are logged
             refusal = refusal_of_error(error, write=self._write)
             results = [RefusedError(refusal) for _ in calls]
+        if self._write and len(calls) >= BUSY_CALLS_MIN:
+            took_s = now() - began_s
+            self._expect(_Expected(int(len(calls) * RETURNING_FRACTION), now() + min(took_s, LINGER_S_MAX)))
         for (_, answered), result in zip(calls, results, strict=True):
             if answered.done():
                 continue
@@ -120,6 +141,23 @@ class CallGroups(Generic[Key, Request, Result]):
                 answered.set_exception(result)
             else:
                 answered.set_result(result)
+
+    async def _linger(self, timeout_s: float) -> None:
+        """Wait for the last group if many calls are under way, and then for the calls that are expected."""
+        now = asyncio.get_running_loop().time
+        until_s = now() + timeout_s
+        if sum(self._under_way.values()) >= BUSY_CALLS_MIN:
+            await asyncio.wait([next(reversed(self._under_way))], timeout=timeout_s)
+        if self._expected is not None:
+            left_s = min(until_s, self._expected.until_s) - now()
+            if left_s > 0:
+                await asyncio.wait([self._expected.arrived], timeout=left_s)
+
+    def _expect(self, expected: _Expected | None) -> None:
+        """Replace the calls that are expected, and end all waits for the earlier ones."""
+        if self._expected is not None:
+            self._expected.arrived.set_result(None)
+        self._expected = expected
 
     def _close(self, key: Key, group: _Group[Request, Result]) -> None:
         """Let no more calls join a group."""

@@ -29,8 +29,9 @@ from raftstate.server.machine.commands.checks import BatchCheck, check_batch, pa
 from raftstate.server.machine.types import MACHINE_VERSION, Answer, Batch, BatchResult, Fault
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.rpc.access import current_caller
-from raftstate.server.rpc.call_groups import BUSY_CALLS_MIN, GROUP_BYTES_MAX, CallGroups
+from raftstate.server.rpc.call_groups import GROUP_BYTES_MAX, CallGroups
 from raftstate.server.rpc.conversion import write_header
+from raftstate.server.rpc.port.turns import FEW_CALLS_MAX
 from raftstate.server.rpc.refusals import RefusedError, raise_if_fault, refusal_of_error, refusal_of_fault
 from raftstate.server.rpc.validation import check_cluster
 from raftstate.server.rpc.writing import Author, apply_as, author_of_call, refuse_too_new
@@ -118,7 +119,7 @@ class PlainWrites:
             if not command.HasField("lease_renew"):
                 return await self._writes.call(key, call, size_bytes, timeout_s)
             # Only the leader knows how long a renewal can wait, so it gathers those of a fleet.
-            is_busy = open_bytes > BUSY_CALLS_MIN * CALL_BYTES_MIN
+            is_busy = open_bytes > FEW_CALLS_MAX * CALL_BYTES_MIN
             return await self._renewals.call(key, call, size_bytes, timeout_s, may_linger=is_busy)
         finally:
             self._open_bytes[address] -= counted_bytes

@@ -21,6 +21,7 @@ from raftstate.server.node.consensus.flow.renewals import renewed_leases
 from raftstate.server.node.consensus.write_gate import UNLIMITED, Writes
 from raftstate.server.rpc import access, call_groups, plain_writes
 from raftstate.server.rpc.methods import call, methods_of
+from raftstate.server.rpc.port.turns import FEW_CALLS_MAX
 from tests.server.node.members.rig import follower_of
 from tests.server.rpc.fake_node import FakeNode, Gate, take
 from tests.server.rpc.guarded import token_of
@@ -94,7 +95,7 @@ async def test_renewals_share_a_batch_that_the_leader_lets_pass(calls):
 async def test_a_renewal_does_not_wait_for_those_of_other_connections(calls, monkeypatch):
     monkeypatch.setattr(call_groups, "LINGER_S_MAX", 600)
     gate = calls.node.on_write = Gate()
-    busy = [calls("Renew", address="a:1") for _ in range(call_groups.BUSY_CALLS_MIN)]
+    busy = [calls("Renew", address="a:1") for _ in range(FEW_CALLS_MAX)]
     await take(gate.entered, 1)
     later = calls("Renew", address="a:1"), calls("Renew", id=9, address="b:1")
     await take(gate.entered, 1)

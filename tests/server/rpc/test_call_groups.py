@@ -1,0 +1,61 @@
+"""When the groups of plain calls start, in simulated time."""
+
+import asyncio
+
+import pytest
+
+from chaos.sim.world.clock import SimTime
+from chaos.sim.world.loop import SimLoop
+from raftstate.server.rpc.call_groups import CallGroups
+
+
+def starts(arrivals_ms, *, round_ms=10, timeout_s=5.0, write=True, may_linger=True):
+    """Make a call at each of these times. Return each group's start in ms, and its number of calls."""
+    time, started = SimTime(), []
+    loop = SimLoop(time)
+    began_s = loop.time()
+
+    async def serve(_key, requests, _timeout_s):
+        started.append((round((loop.time() - began_s) * 1e3), len(requests)))
+        await asyncio.sleep(round_ms / 1e3)
+        return requests
+
+    async def call(number, at_ms):
+        await asyncio.sleep(at_ms / 1e3)
+        return await groups.call(None, number, 0, timeout_s, may_linger=may_linger)
+
+    groups = CallGroups(serve, write=write)
+    with loop.running():
+        calls = asyncio.gather(*(call(*each) for each in enumerate(arrivals_ms)))
+        while not calls.done():
+            time.step()
+    assert calls.result() == list(range(len(arrivals_ms)))
+    return started
+
+
+FOUR = [0] * 4
+
+
+def test_a_group_of_writes_starts_when_most_of_the_last_callers_are_back():
+    assert starts([*FOUR, 5, 11, 12, 13]) == [(0, 4), (13, 4)]
+
+
+@pytest.mark.parametrize(
+    ("arrival_ms", "options", "start_ms"),
+    [
+        (5, {}, 20),
+        (15, {}, 20),
+        (25, {}, 25),
+        (5, {"round_ms": 40}, 55),
+        (1_100, {"round_ms": 1_000}, 1_100),
+        (5, {"timeout_s": 0.07}, 12),
+        (5, {"write": False}, 10),
+        (11, {"may_linger": False}, 11),
+    ],
+)
+def test_the_wait_for_callers_that_stay_away_has_limits(arrival_ms, options, start_ms):
+    assert starts([*FOUR, arrival_ms], **options) == [(0, 4), (start_ms, 1)]
+
+
+def test_one_or_two_callers_never_wait():
+    assert starts([0, 0, 11, 12, 22]) == [(0, 2), (11, 1), (12, 1), (22, 1)]
