@@ -1,6 +1,6 @@
 """Generates the reference pages in this folder from the code that they describe.
 
-python docs/generate.py            write the reference pages, the README's tables, and parts of evidence/
+python docs/generate.py            write the reference pages, the README's table, and parts of evidence/
 python docs/generate.py --check    write nothing; exit with 1 if a checked-in page is out of date
 """
 

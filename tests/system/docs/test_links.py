@@ -9,7 +9,7 @@ import pytest
 
 from tests.system.docs.pages import LINKED_PAGES, MANUAL, README, ROOT, anchors, without_code
 
-LINES_MAX = 170
+LINES_MAX = 140
 
 
 def links(page: Path) -> list[str]:
@@ -47,10 +47,13 @@ def test_the_index_links_to_every_page() -> None:
     assert set(MANUAL) - linked == {index}
 
 
+def numbers(text: str) -> set[float]:
+    return {float(each.replace(",", "")) for each in re.findall(r"\d+(?:,\d{3})*(?:\.\d+)?", text)}
+
+
 def test_the_figures_in_the_readme_are_those_of_the_page_about_performance() -> None:
     section = README.read_text().partition("## How fast it is")[2].partition("\n## ")[0]
     cells = " ".join(line.split("|", 2)[2] for line in section.splitlines() if line.startswith("|"))
-    number = r"\d+(?:[,.]\d+)*"
-    shown = set(re.findall(number, cells))
+    shown = numbers(cells)
     assert len(shown) > 10
-    assert shown - set(re.findall(number, (ROOT / "docs/evidence/performance.md").read_text())) == set()
+    assert shown - numbers((ROOT / "docs/evidence/performance.md").read_text()) == set()

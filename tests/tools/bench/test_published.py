@@ -42,15 +42,24 @@ def with_durable() -> dict[str, Any]:
     return stored() | {"durable": {"figures": figures}}
 
 
-def test_the_readme_shows_dbos_and_marks_the_faster_peer() -> None:
-    assert [
-        line for line in readme(README, with_durable()).splitlines() if "DBOS " in line and "| " in line
-    ] == [
-        "| jobs of ten steps a second | PostgreSQL | 100 (50.0 to 200) | DBOS 50.0 (25.0 to 100) |",
-        "| one job of ten steps | PostgreSQL | 10.0 ms (5.00 to 20.0) | **DBOS 5.00 ms (2.50 to 10.0)** |",
-        "| a job handles its 300th message | PostgreSQL | 12.0 ms (6.00 to 24.0)"
-        " | **DBOS 7.00 ms (3.50 to 14.0)** |",
-    ]
+@pytest.mark.parametrize(
+    ("case", "figure", "etcds", "cells"),
+    [
+        ("put", "ops_per_s", 3, "| 2.00 (2.00 to 2.00) | **etcd: 3.00 (3.00 to 3.00)** |"),
+        ("put", "ops_per_s", 1, "| 2.00 (2.00 to 2.00) | etcd: 1.00 (1.00 to 1.00) |"),
+        ("lone-put", "p50_ms", 3, "| 2.00 ms (2.00 to 2.00) | etcd: 3.00 ms (3.00 to 3.00) |"),
+        ("lone-put", "p50_ms", 1, "| 2.00 ms (2.00 to 2.00) | **etcd: 1.00 ms (1.00 to 1.00)** |"),
+    ],
+)
+def test_the_readme_marks_a_faster_peer(case, figure, etcds, cells) -> None:
+    results = stored()
+    for name, value in (("raftstate", 2), ("etcd", etcds)):
+        results["native"]["systems"][name][case] = compare.summary([{figure: value}])
+    assert cells in readme(README, results)
+
+
+def test_the_readme_shows_dbos() -> None:
+    assert "| 100 (50.0 to 200) | DBOS: 50.0 (25.0 to 100) |" in readme(README, with_durable())
 
 
 def test_the_page_shows_each_engine_beside_dbos() -> None:
