@@ -68,7 +68,8 @@ async def run_agent(
     """Run an agent in a job, and return the result of `Runner.run`.
 
     Each request to the model, each tool call and each handoff is a step, and each approval is a question of
-    the job. The model's text goes to the job's stream. "Agents in jobs" in the manual lists what differs.
+    the job. The model's text goes to the job's stream. "Rules for agents in jobs" in the manual lists what
+    differs.
 
     - A handoff's step includes its `on_handoff`.
     - An agent from `as_tool` has its own steps and approvals, and takes one more of its `max_turns`. Don't

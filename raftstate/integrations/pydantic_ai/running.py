@@ -90,7 +90,7 @@ async def run_agent(
     """Run an agent in a job, and return the result of `agent.run`.
 
     Each request to the model and each tool call is a step, and each approval is a question of the job. The
-    model's text goes to the job's stream. "Agents in jobs" in the manual lists what differs in a job.
+    model's text goes to the job's stream. "Rules for agents in jobs" in the manual lists what differs.
 
     - A tool that runs another agent is one step. If it calls `run_agent` for that, with the job from `deps`,
       the inner requests and tools are stored, too. Such an inner agent can't wait for an approval.

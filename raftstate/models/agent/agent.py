@@ -158,7 +158,7 @@ class AsyncAgent:
 
         A refused event doesn't use up its id, so it can succeed later. To change only the data, give the
         state an event that leads to itself. If a refused event ends a function of `together`, not even the
-        refusal is stored.
+        refusal is stored. Otherwise a refusal is a write: it creates a new agent, and stores the table.
 
         Each event with data validates all of the agent's data. A class refuses an unknown field, unless it is
         a Pydantic model that sets `extra`. It also refuses data that a validator would change on every read.

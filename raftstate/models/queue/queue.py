@@ -115,6 +115,7 @@ class AsyncQueue(Generic[In, Out]):
                 strs of up to 500 characters. A schedule gives its labels to its jobs; children get none.
             overlap: what a schedule does while its last job has not ended. "allow": it adds the next one.
                 "skip": it leaves that time out. "queue": it adds the next one, which waits for the last.
+                This also counts the jobs that the schedule had added before it got this setting.
             timeout: seconds for each request to the store.
 
         Returns:
