@@ -26,7 +26,7 @@ def program_of(page, job):
     ("has_new_name", "charges"), [(True, [100, 200, 350]), (False, [100, 150, 200, 250, 350])]
 )
 async def test_only_a_deploy_with_a_new_name_charges_each_order_once(store, has_new_name, charges):
-    program, bank = program_of("replays.md", "order_v2"), {}
+    program, bank = program_of("deploys.md", "order_v2"), {}
 
     def book(cents: int) -> None:
         is_new = raftstate.idempotency_key() not in bank
@@ -42,6 +42,8 @@ async def test_only_a_deploy_with_a_new_name_charges_each_order_once(store, has_
     deployed = [old, new] if has_new_name else [raftstate.job(name="order")(new.function)]
     jobs.append(await store.queue(deployed[-1]).add(300))
     await jobs[1].retry()
+    for each in jobs:
+        await each.send(program["PACKED"], True)
     await run(store, *deployed)
     assert [await each.result() for each in jobs] == [None] * 3
     assert sorted(bank.values()) == charges

@@ -152,13 +152,12 @@ def test_the_programs_on_conversations_can_share_a_store_and_run_twice(
 
 def test_the_shown_fixtures_and_test_work(raftstate_store: Client) -> None:
     files = {name: block.text for block in blocks("python") if (name := file_of(block))}
-    assert sorted(files) == [
-        "conftest.py",
-        "models.py",
-        "settings.py",
-        "task_settings.py",
-        "test_jobs.py",
-    ]  # test_web_django.py uses the settings
+    assert set(files) == {
+        *("conftest.py", "models.py", "test_jobs.py"),
+        *("settings.py", "task_settings.py"),  # test_web_django.py uses the settings
+        # test_job_guides.py runs these.
+        *("approve.py", "expenses.py", "openai_desk.py", "shop.py", "signup.py", "tasks.py"),
+    }
     conftest: dict[str, Any] = {}
     exec(files["conftest.py"], conftest)
     assert conftest["pytest_plugins"] == [testing.__name__]
