@@ -7,6 +7,10 @@ A restored etcd keeps its cluster id, so only its contents show it:
   written so much that the revision has caught up, and after `--bump-revision`.
 
 A member that lags behind looks the same, so only a linearizable read counts as proof.
+
+The client checks after a timeout or a broken connection, after five seconds without an answer, and when an
+answer looks too old. It can miss a restore if the revision has caught up, that newest change is compacted,
+and its key is gone or has a newer value.
 """
 
 from __future__ import annotations
