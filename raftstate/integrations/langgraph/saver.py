@@ -106,6 +106,11 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
     The beta types `DeltaChannel` and `TranscriptChannel` work. With a `DeltaChannel`, two concurrent runs
     conflict even if they answer different interrupts.
 
+    A checkpoint, or the writes of one task, can have 8 MiB after compression, or 1.5 MiB on etcd. Each
+    checkpoint stores up to 100 new messages and other list items separately, and those don't count. With
+    `durability="exit"`, a whole run stores one checkpoint. With an `EncryptedSerializer`, everything counts.
+    A `thread_id` and a subgraph's `checkpoint_ns` can have 360 bytes together.
+
     Existing threads get `keep` with their next write. If a saver without `keep` writes to a thread, upkeep
     notices at the deadline, and restarts `keep`. Upkeep doesn't need LangGraph installed.
 
