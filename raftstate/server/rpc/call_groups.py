@@ -21,7 +21,9 @@ from raftstate.server.rpc.refusals import RefusedError, refusal_of_error
 GROUP_BYTES_MAX = 64 << 10
 DEADLINE_FRACTION = 0.9
 """A call keeps at least this fraction of its time if it shares a group with an earlier deadline."""
-BUSY_CALLS_MIN = 3
+BUSY_CALLS_MIN = 8
+BUSY_WRITES_MIN = 3
+"""Fewer calls are worth a wait if they are writes with the group's own key, because sharing saves a sync."""
 LINGER_S_MAX = 0.05
 """While `BUSY_CALLS_MIN` calls are under way, a group waits for at most this long, and gathers more calls.
 On nodes that are short of CPU time, a round of writes takes about as long.
@@ -54,6 +56,7 @@ class _Group(Generic[Request, Result]):
 class _Expected:
     """The next calls of callers that have just been answered."""
 
+    key: Hashable
     calls: int
     until_s: float
     arrived: asyncio.Future[None] = field(default_factory=asyncio.Future)
@@ -77,8 +80,8 @@ class CallGroups(Generic[Key, Request, Result]):
         self._serve = serve
         self._write = write
         self._open: dict[Key, list[_Group[Request, Result]]] = {}
-        self._under_way: dict[asyncio.Task[None], int] = {}
-        """The task of each group that has started -> the number of its calls."""
+        self._under_way: dict[asyncio.Task[None], tuple[Key, int]] = {}
+        """The task of each group that has started -> its key, and the number of its calls."""
         self._expected: _Expected | None = None
 
     async def call(
@@ -104,7 +107,7 @@ class CallGroups(Generic[Key, Request, Result]):
         group.size_bytes += size_bytes
         group.earliest_s = min(group.earliest_s, deadline_s)
         group.latest_s = max(group.latest_s, deadline_s)
-        if self._expected is not None:
+        if self._expected is not None and self._expected.key == key:
             self._expected.calls -= 1
             if not self._expected.calls:
                 self._expect(None)
@@ -119,21 +122,21 @@ class CallGroups(Generic[Key, Request, Result]):
     async def _run(self, key: Key, group: _Group[Request, Result]) -> None:
         now = asyncio.get_running_loop().time
         if group.may_linger:
-            await self._linger(min(LINGER_S_MAX, (group.earliest_s - now()) * (1 - DEADLINE_FRACTION)))
+            await self._linger(key, min(LINGER_S_MAX, (group.earliest_s - now()) * (1 - DEADLINE_FRACTION)))
         self._close(key, group)
         calls = [(request, answered) for request, answered in group.calls if not answered.done()]
         if not calls:  # all callers have gone
             return
-        self._under_way[group.task] = len(calls)
+        self._under_way[group.task] = key, len(calls)
         requests, began_s = [request for request, _ in calls], now()
         try:
             results = await self._serve(key, requests, max(0.0, group.earliest_s - began_s))
         except Exception as error:  # noqa: BLE001 - every call gets it, and unexpected errors are logged
             refusal = refusal_of_error(error, write=self._write)
             results = [RefusedError(refusal) for _ in calls]
-        if self._write and len(calls) >= BUSY_CALLS_MIN:
-            took_s = now() - began_s
-            self._expect(_Expected(int(len(calls) * RETURNING_FRACTION), now() + min(took_s, LINGER_S_MAX)))
+        if self._write and len(calls) >= BUSY_WRITES_MIN:
+            until_s = now() + min(now() - began_s, LINGER_S_MAX)
+            self._expect(_Expected(key, int(len(calls) * RETURNING_FRACTION), until_s))
         for (_, answered), result in zip(calls, results, strict=True):
             if answered.done():
                 continue
@@ -142,13 +145,16 @@ class CallGroups(Generic[Key, Request, Result]):
             else:
                 answered.set_result(result)
 
-    async def _linger(self, timeout_s: float) -> None:
+    async def _linger(self, key: Key, timeout_s: float) -> None:
         """Wait for the last group if many calls are under way, and then for the calls that are expected."""
         now = asyncio.get_running_loop().time
         until_s = now() + timeout_s
-        if sum(self._under_way.values()) >= BUSY_CALLS_MIN:
+        under_way = self._under_way.values()
+        if sum(calls for _, calls in under_way) >= BUSY_CALLS_MIN or (
+            self._write and sum(calls for each, calls in under_way if each == key) >= BUSY_WRITES_MIN
+        ):
             await asyncio.wait([next(reversed(self._under_way))], timeout=timeout_s)
-        if self._expected is not None:
+        if self._expected is not None and self._expected.key == key:
             left_s = min(until_s, self._expected.until_s) - now()
             if left_s > 0:
                 await asyncio.wait([self._expected.arrived], timeout=left_s)

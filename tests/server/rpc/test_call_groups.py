@@ -9,7 +9,7 @@ from chaos.sim.world.loop import SimLoop
 from raftstate.server.rpc.call_groups import CallGroups
 
 
-def starts(arrivals_ms, *, round_ms=10, timeout_s=5.0, write=True, may_linger=True):
+def starts(arrivals_ms, *, round_ms=10, timeout_s=5.0, write=True, may_linger=True, keys=None):
     """Make a call at each of these times. Return each group's start in ms, and its number of calls."""
     time, started = SimTime(), []
     loop = SimLoop(time)
@@ -22,7 +22,7 @@ def starts(arrivals_ms, *, round_ms=10, timeout_s=5.0, write=True, may_linger=Tr
 
     async def call(number, at_ms):
         await asyncio.sleep(at_ms / 1e3)
-        return await groups.call(None, number, 0, timeout_s, may_linger=may_linger)
+        return await groups.call(keys and keys[number], number, 0, timeout_s, may_linger=may_linger)
 
     groups = CallGroups(serve, write=write)
     with loop.running():
@@ -49,7 +49,8 @@ def test_a_group_of_writes_starts_when_most_of_the_last_callers_are_back():
         (5, {"round_ms": 40}, 55),
         (1_100, {"round_ms": 1_000}, 1_100),
         (5, {"timeout_s": 0.07}, 12),
-        (5, {"write": False}, 10),
+        (5, {"keys": "aaaab"}, 5),
+        (11, {"keys": "aaaab"}, 11),
         (11, {"may_linger": False}, 11),
     ],
 )
@@ -59,3 +60,13 @@ def test_the_wait_for_callers_that_stay_away_has_limits(arrival_ms, options, sta
 
 def test_one_or_two_callers_never_wait():
     assert starts([0, 0, 11, 12, 22]) == [(0, 2), (11, 1), (12, 1), (22, 1)]
+
+
+@pytest.mark.parametrize(("under_way", "start_ms"), [(3, 5), (7, 5), (8, 10)])
+@pytest.mark.parametrize("options", [{"write": False}, {"keys": range(9)}])
+def test_a_call_that_saves_no_sync_waits_only_for_many(options, under_way, start_ms):
+    assert starts([0] * under_way + [5], **options)[-1] == (start_ms, 1)
+
+
+def test_writes_of_another_user_are_not_taken_for_callers_that_are_back():
+    assert starts([*FOUR, 11, 12, 13, 14], keys="aaaaabaa") == [(0, 4), (12, 1), (14, 3)]
