@@ -46,13 +46,15 @@ class SavedRows:
     def apply(self, record: BackupRecord) -> None:
         """Store a pair, or apply a change to it. Keys with a lease are only counted."""
         key = record.key
+        if key.startswith(backup_note.PREFIX):
+            return
         if record.lease and key.startswith(self._prefix):
             self._db.execute("REPLACE INTO leased VALUES (?)", (key,))
         else:
             self._db.execute("DELETE FROM leased WHERE key = ?", (key,))
         if record.lease or not record.version:
             self._db.execute("DELETE FROM rows WHERE key = ?", (key,))
-        elif not key.startswith(backup_note.PREFIX):
+        else:
             self._add(record)
 
     def count_leased(self) -> int:

@@ -282,7 +282,7 @@ async def test_keys_are_given_back_only_to_another_cluster_without_keys(
 
     await client.erase(ANN, keep_other_history=True)
     await client.delete("words")
-    assert await give(client, overwrite=True) == RestoredKeys(written=1, leased=1, in_clear=1)
+    assert await give(client, overwrite=True) == RestoredKeys(written=1, in_clear=1)
     assert (await client.get(ANN), (await client.get("words")).value) == (None, b"sealed")
     async with connect_async(f"embedded:{tmp_path / 'other'}") as other:
         assert await give(other, b"w") == RestoredKeys(written=1, encryption_keys_left_out=3)

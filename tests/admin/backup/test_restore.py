@@ -199,6 +199,8 @@ async def test_keys_are_copied_into_a_running_cluster(client: AsyncClient, files
     await restore_into(client, catalog, select(catalog), b"jobs/", overwrite=True)
     assert [pair.value async for pair in client.scan(prefix="jobs/")] == [b"old", b"old", b"old"]
     assert await client.get("other") is None
+    whole = await restore_into(client, catalog, select(catalog), b"", overwrite=False)
+    assert whole.leased == 1  # the backup's own lock doesn't count
 
 
 @pytest.mark.gate
