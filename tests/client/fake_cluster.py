@@ -202,6 +202,7 @@ class FakeNode:
 
     def __init__(self, cluster: FakeCluster, number: int) -> None:
         self.peer_status = SimpleNamespace()
+        self.cpu_ns = lambda: 0
         self.cluster = cluster
         self.number = number
         self.address = ""

@@ -107,6 +107,7 @@ class LocalService(DriverPart):
         self._committed_at_start = self.driver.committed_index
         """The last index that this node knew to be committed at its start. No read returns an older state."""
         self.timing = self.driver.timing
+        self.cpu_ns = clock.cpu_ns
         self.freshness = Freshness(
             clock,
             self.driver.read,

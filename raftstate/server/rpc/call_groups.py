@@ -1,10 +1,10 @@
 """Lets unary calls that arrive together share one piece of work, such as a batch or a read transaction.
 
-A group starts in the next turn of the loop, so a lone caller waits for nothing. If several calls are under
+A group starts in the next turn of the loop, so a call to a quiet node waits for nothing. If many are under
 way, the next group waits a little for them, because each round costs as much as a dozen calls.
 
 A round of writes also costs every node a sync. Callers often write again at once, and would just miss the
-next group. So that group waits for them, too, but no longer than their round took.
+next group. So on a busy node that group waits for them, too, but no longer than their round took.
 """
 
 from __future__ import annotations
@@ -23,7 +23,11 @@ DEADLINE_FRACTION = 0.9
 """A call keeps at least this fraction of its time if it shares a group with an earlier deadline."""
 BUSY_CALLS_MIN = 8
 BUSY_WRITES_MIN = 3
-"""Fewer calls are worth a wait if they are writes with the group's own key, because sharing saves a sync."""
+"""On a busy node, this many writes with the group's own key are worth a wait. Sharing saves a sync."""
+BUSY_CPU_FRACTION = 0.25
+"""A node is busy if its loop has run for more than this fraction of the last round. Otherwise the round has
+mostly waited for disks or distant nodes, and fewer rounds would only delay the callers.
+"""
 LINGER_S_MAX = 0.05
 """While `BUSY_CALLS_MIN` calls are under way, a group waits for at most this long, and gathers more calls.
 On nodes that are short of CPU time, a round of writes takes about as long.
@@ -69,6 +73,7 @@ class CallGroups(Generic[Key, Request, Result]):
         serve: takes a group's key, its requests and its timeout in seconds. It returns a result or an error
             for each request. If it raises, every call is refused.
         write: whether the calls may change something.
+        cpu_ns: returns the CPU time of the loop's thread. Without it, the node never counts as busy.
     """
 
     def __init__(
@@ -76,9 +81,12 @@ class CallGroups(Generic[Key, Request, Result]):
         serve: Callable[[Key, list[Request], float], Awaitable[Sequence[Result | Exception]]],
         *,
         write: bool,
+        cpu_ns: Callable[[], int] = lambda: 0,
     ) -> None:
         self._serve = serve
         self._write = write
+        self._cpu_ns = cpu_ns
+        self._is_busy = False
         self._open: dict[Key, list[_Group[Request, Result]]] = {}
         self._under_way: dict[asyncio.Task[None], tuple[Key, int]] = {}
         """The task of each group that has started -> its key, and the number of its calls."""
@@ -128,14 +136,17 @@ class CallGroups(Generic[Key, Request, Result]):
         if not calls:  # all callers have gone
             return
         self._under_way[group.task] = key, len(calls)
-        requests, began_s = [request for request, _ in calls], now()
+        requests = [request for request, _ in calls]
+        began_s, began_cpu_ns = now(), self._cpu_ns()
         try:
             results = await self._serve(key, requests, max(0.0, group.earliest_s - began_s))
         except Exception as error:  # noqa: BLE001 - every call gets it, and unexpected errors are logged
             refusal = refusal_of_error(error, write=self._write)
             results = [RefusedError(refusal) for _ in calls]
-        if self._write and len(calls) >= BUSY_WRITES_MIN:
-            until_s = now() + min(now() - began_s, LINGER_S_MAX)
+        took_s = now() - began_s
+        self._is_busy = (self._cpu_ns() - began_cpu_ns) / 1e9 > took_s * BUSY_CPU_FRACTION
+        if self._is_busy and len(calls) >= BUSY_WRITES_MIN:
+            until_s = now() + min(took_s, LINGER_S_MAX)
             self._expect(_Expected(key, int(len(calls) * RETURNING_FRACTION), until_s))
         for (_, answered), result in zip(calls, results, strict=True):
             if answered.done():
@@ -151,7 +162,7 @@ class CallGroups(Generic[Key, Request, Result]):
         until_s = now() + timeout_s
         under_way = self._under_way.values()
         if sum(calls for _, calls in under_way) >= BUSY_CALLS_MIN or (
-            self._write and sum(calls for each, calls in under_way if each == key) >= BUSY_WRITES_MIN
+            self._is_busy and sum(calls for each, calls in under_way if each == key) >= BUSY_WRITES_MIN
         ):
             await asyncio.wait([next(reversed(self._under_way))], timeout=timeout_s)
         if self._expected is not None and self._expected.key == key:

@@ -63,8 +63,8 @@ class PlainWrites:
 
     def __init__(self, service: LocalService) -> None:
         self._service = service
-        self._writes = CallGroups(self._write_group, write=True)
-        self._renewals = CallGroups(self._renew_group, write=True)
+        self._writes = CallGroups(self._write_group, write=True, cpu_ns=service.cpu_ns)
+        self._renewals = CallGroups(self._renew_group, write=True, cpu_ns=service.cpu_ns)
         self._open_bytes: dict[str, int] = {}
         """A connection's address -> the size of its open calls that share batches."""
 

@@ -58,6 +58,7 @@ class FakeNode:
     """
 
     timing = Timing(heartbeat_ms=80, election_timeout_ms=400)
+    cpu_ns = staticmethod(lambda: 0)
 
     def __init__(self) -> None:
         self.peer_status = SimpleNamespace()
