@@ -95,6 +95,9 @@ def backup(
     changes that the store has lost. --follow and --every exit with an error if the store loses what they have
     stored; run them again. If 0.3.0 or earlier made the last backup, the next one is a full copy, too.
 
+    A new full copy is due when the saved changes exceed both the last full copy and 64 MiB. --keep removes a
+    full copy only together with all its changes, and never the newest one that can be read.
+
     After damage or an early compaction, later changes can be restored only once the new full copy is
     complete. If a new full copy is due but there is no space for it, the backup warns, and keeps adding
     changes to the old one. But it fails if --full or --full-every has asked for that copy.
@@ -115,7 +118,7 @@ def backup(
             less than the age at which it archives or deletes files.
         with_users: Also save the users, their roles and the hashes of their tokens, so that a restored
             cluster is closed. All later backups into this location then do so. Releases without this option
-            refuse the location.
+            refuse the location. The cluster must have an administrator.
     """
     if place is None:
         if to in ("list", "verify"):

@@ -138,6 +138,10 @@ def remove(
     This is refused unless a majority of the remaining voters answers. In that case, first restart or remove
     the dead ones.
 
+    A removal waits for at least four commits, so slow disks need a longer --timeout. If its outcome is
+    unknown, the member may be left as a learner; remove it again. A removed node exits with code 0. If only
+    one node stays, take the others out of the URL, or each new client waits two seconds for them.
+
     Args:
         names: Names of the members.
     """
@@ -165,7 +169,7 @@ def replace(
 
     Args:
         address: HOST:PORT where clients will reach the node.
-        peer_address: HOST:PORT where the other nodes will reach it.
+        peer_address: HOST:PORT where the other nodes will reach it. On a new machine, give both addresses.
     """
     shared = {} if config is None else _shared_settings(config, out)
     with _prepared_folder(out), options.client() as client:

@@ -85,7 +85,8 @@ def restore(
     with --time or --revision. Otherwise it is open. --into copies no users.
 
     It checks all the files that it needs before it writes anything. No node can start on an unfinished
-    restore.
+    restore. DIR needs little more room than the restored store. Read-only access to the backup is enough, but
+    then --keep may remove it meanwhile; if so, restore again.
 
     --time is exact to a second if the backup ran with --follow, and to about 8 seconds with hourly backups.
     The command prints the revision that it found, and its time. If that is much earlier, the backup lacks the
@@ -93,7 +94,7 @@ def restore(
 
     --into leaves out data that exist already, keys with a lease or a TTL, forgotten owners, indexes that the
     store rebuilds, and leftovers of deletes. It prints their counts. The data pass through a file in TMPDIR.
-    Pydantic AI's conversations are copied key by key.
+    Pydantic AI's conversations are copied key by key. A restored job goes behind the others of its group.
 
     If --into can't restore some things, it names them and exits with 1. Examples are a thing that is
     incomplete in the backup, a conversation that was forked at a later message, and a job whose group has

@@ -55,17 +55,19 @@ def status(
     """Say whether the cluster serves, and show every node.
 
     Exit code 4: no node answers. If one gives its status, the code is 0, even without a leader. For an etcd,
-    use etcdctl.
+    use etcdctl. For SQLite and PostgreSQL, it says only whether the database answers.
 
     A follower's lag is the time from a write's acknowledgement until the follower shows it. The table has the
-    highest lag of the last 5 s, or "unknown".
+    highest lag of the last 5 s, or 0 without writes. It is "unknown" without a leader, and for a follower
+    that is cut off, refuses reads, or has not applied the writes from before the election.
 
     For a cluster, --all adds up to three tables. In them, "compacted" is the oldest revision that you can
     still read or watch from, and "watches" counts the watches that the node serves. The third table compares
     the followers' logs with the leader's.
 
     With --json, the lag is `visibility_lag_ms`: null if it is unknown, and for the leader. `lag` counts the
-    committed entries that a node has not applied yet.
+    committed entries that a node has not applied yet. `lag_entries` and `lag_ms` compare logs. `disk` is
+    "ok", "slow" or "hung", and `disk_wait_ms` has its time. A silent node has only `endpoint` and `error`.
 
     Args:
         watch: Refresh until SIGINT or SIGTERM. With --json, print a line each time.
