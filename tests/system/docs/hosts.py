@@ -25,7 +25,7 @@ from tests.system.docs.pages import ROOT
 COMMAND_TIMEOUT_S = 120.0
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _PROGRAMS = ("bin", "sbin", "lib", "lib32", "lib64", "libx32", "usr")
-_EMPTY = ("dev", "home", "opt", "proc", "root", "run", "srv", "sys", "tmp", "var/log")
+_EMPTY = ("dev", "home", "mnt/backup", "opt", "proc", "root", "run", "srv", "sys", "tmp", "var/log")
 _MOUNTS = """
 set -e
 mount --bind {root} {root}
@@ -112,8 +112,9 @@ def _host(root: Path) -> Iterator[Host]:
             (root / name).symlink_to(os.readlink(f"/{name}"))
         elif Path("/", name).is_dir():
             programs.append(f"/{name}")
-    # Include this clone and its Python, wherever they are.
-    programs += [path for path in {sys.base_prefix, sys.prefix, str(ROOT)} if not path.startswith("/usr")]
+    # Include this clone, its Python and its packages, wherever they are.
+    needed = {sys.base_prefix, sys.prefix, str(ROOT), str(Path(pytest.__file__).parents[1])}
+    programs += [path for path in needed if not path.startswith("/usr")]
     script = _MOUNTS.format(root=shlex.quote(str(root)), programs=shlex.join(sorted(programs)))
     process = subprocess.Popen(
         ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "/bin/sh", "-c", script],

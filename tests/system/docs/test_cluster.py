@@ -1,5 +1,5 @@
-"""Follows docs/operations/cluster.md on three simulated machines: writes its files, runs its commands in
-order, and compares their output with the page.
+"""Follows the manual on simulated machines: sets up a cluster, backs it up, restores it, and changes its
+members. It writes the pages' files, runs their commands in order, and compares their output with the pages.
 
 Three things differ from real machines. Nothing is installed: this clone is mounted where the page installs
 the package. There is no systemd: `Machine` runs the page's unit itself. And there is no sshd: `scp` copies
@@ -8,7 +8,6 @@ between the machines' folders.
 
 from __future__ import annotations
 
-import configparser
 import re
 import shutil
 import subprocess
@@ -19,27 +18,32 @@ from pathlib import Path
 
 import pytest
 
+from tests.real.balancers.support import need
 from tests.system.docs.hosts import Host, hosts
-from tests.system.docs.pages import ROOT, blocks_of, typed
+from tests.system.docs.pages import ROOT, Block, blocks_of, typed
 
 pytestmark = pytest.mark.gate
 
-PAGE = ROOT / "docs/operations/cluster.md"
 NODES = ("n1", "n2", "n3")
-ADDED = "n4"
+ADDED = ("n4", "new")
 ADDRESSES = {
     "n1": "10.0.0.1/24",
     "n2": "10.0.0.2/24",
     "n3": "10.0.0.3/24",
-    ADDED: "10.0.0.4/24",
-    "client": "10.0.0.9/24",
+    "n4": "10.0.0.4/24",
+    "new": "10.0.0.5/24",
+    "app": "10.0.0.9/24",
+    "lb": "10.0.0.10/24",
 }
+SETTINGS = "/etc/raftstate/node.toml"
+BALANCER_SETTINGS = "/etc/haproxy/haproxy.cfg"
 SETTLED_S = 120.0
 """How long a command that only shows something is repeated until its output agrees with the page."""
-LOOKS = ("journalctl", "raftstate doctor", "raftstate member list", "raftstate status")
-PREPARES = ("python3 -m venv", "useradd", "install -d", "export PATH", "sed -i", "nft -f")
+LOOKS = ("journalctl", "raftstate doctor", "raftstate member list", "raftstate get greeting --url")
+INSTALLS = ("python3 -m venv", "export PATH")
+"""Commands that every machine with the command `raftstate` needs."""
+PREPARES = ("useradd", "install -d", "sed -i", "nft -f")
 """Commands on each machine that the page also asks for on a machine that is added later."""
-MAKE_DATA = "install -d -o raftstate -g raftstate -m 0700 /srv/raftstate/data"
 COMMAND = f"""#!{sys.executable} -B
 import sys
 sys.path.insert(0, {str(ROOT)!r})
@@ -57,7 +61,7 @@ class Machine:
         self._settings = ""
         """Commands such as `export` that affect all later commands in the shell."""
         self._log = host.folder / "var/log/raftstate"
-        self._node: subprocess.Popen[str] | None = None
+        self._services: dict[str, subprocess.Popen[str]] = {}
 
     def write(self, path: str, text: str) -> None:
         """Write a file from the page. The settings of the machines differ only in the name."""
@@ -75,8 +79,8 @@ class Machine:
                 pass
             case ["export" | "umask", _]:
                 self._settings += f"{line}\n"
-            case ["systemctl", *action, "raftstate"]:
-                self._systemctl(" ".join(action))
+            case ["systemctl", *action, service]:
+                self._systemctl(" ".join(action), service)
             case ["journalctl", "--unit", "raftstate", "--output", "cat"]:
                 return 0, self._log.read_text()
             case ["scp", "-q" | "-qr" as options, source, target]:
@@ -89,21 +93,31 @@ class Machine:
                 return self.host.run(self._settings + line)
         return 0, ""
 
-    def _systemctl(self, action: str) -> None:
+    def _systemctl(self, action: str, service: str) -> None:
         assert action in ("enable --now", "restart", "start", "stop")
-        if self._node is not None:
-            self.host.run("pkill -TERM -u raftstate")
-            assert self._node.wait(SETTLED_S) == 0
-            self._node = None
+        if service in self._services:
+            assert self._end(service, "TERM") == 0
         if action != "stop":
-            unit = configparser.ConfigParser()
-            unit.read(self.host.folder / "etc/systemd/system/raftstate.service")
-            service = unit["Service"]
-            assert self.host.run(service["ExecStartPre"].removeprefix("+")) == (0, "")
-            user = f"--reuid {service['User']} --regid {service['User']} --init-groups"
-            line = f"exec setpriv {user} {service['ExecStart']}"
+            line = f"echo $$ > /run/{service}.pid; exec {self._prepare(service)}"
             with open(self._log, "a") as log:
-                self._node = self.host.start(line, stdout=log.fileno())
+                self._services[service] = self.host.start(line, stdout=log.fileno())
+
+    def _prepare(self, service: str) -> str:
+        """Run a service's ExecStartPre, and return its main command."""
+        if service == "haproxy":
+            return f"haproxy -db -f {BALANCER_SETTINGS}"
+        text = (self.host.folder / f"etc/systemd/system/{service}.service").read_text()
+        pairs = re.findall(r"(?m)^(\w+)=(.*)$", text)
+        unit = dict(pairs)
+        if "ExecStartPre" in unit:
+            assert self.host.run(unit["ExecStartPre"].removeprefix("+")) == (0, "")
+        environment = " ".join(value for key, value in pairs if key == "Environment")
+        user = f"--reuid {unit['User']} --regid {unit['User']} --init-groups"
+        return f"env {environment} setpriv {user} {unit['ExecStart']}"
+
+    def _end(self, service: str, signal: str) -> int:
+        self.host.run(f"kill -{signal} $(cat /run/{service}.pid)")
+        return self._services.pop(service).wait(SETTLED_S)
 
     def reaches(self, address: str, port: int) -> bool:
         """Return whether this machine can connect to a port of another one."""
@@ -111,10 +125,7 @@ class Machine:
 
     def lose_disk(self) -> None:
         """Delete the machine's disk, and kill the node."""
-        self.host.run("pkill -KILL -u raftstate")
-        assert self._node is not None
-        assert self._node.wait(SETTLED_S)
-        self._node = None
+        assert self._end("raftstate", "KILL")
         shutil.rmtree(self.host.folder / "srv/raftstate")
 
 
@@ -141,31 +152,68 @@ def shows(output: str, page: str) -> bool:
     return set(shown) - {"..."} <= set(got) if "..." in shown else got == shown
 
 
-@pytest.mark.timeout(600)
-@pytest.mark.root
-@pytest.mark.processes
-def test_the_commands_of_the_page_give_the_shown_output(machines: dict[str, Machine]) -> None:
-    for block in blocks_of(PAGE):
+def sections(page: str, first: str, end: str | None = None) -> list[Block]:
+    """Return a page's blocks from the heading `first` up to the heading `end`."""
+    path = ROOT / "docs/operations" / page
+    lines = path.read_text().splitlines()
+    numbers = range(lines.index(first), len(lines) if end is None else lines.index(end))
+    return [block for block in blocks_of(path) if block.line in numbers]
+
+
+def follow(machines: dict[str, Machine], blocks: list[Block]) -> str:
+    """Write the blocks' files, run their commands, and check the outputs. Return all that was printed."""
+    printed = ""
+    for block in blocks:
         file = re.match(r"# (/\S+)\n", block.text)
         if file is not None:
-            for name in (*NODES, *([] if file[1].endswith("node.toml") else [ADDED])):
+            for name in {SETTINGS: NODES, BALANCER_SETTINGS: ("lb",)}.get(file[1], NODES + ADDED):
                 machines[name].write(file[1], block.text)
             continue
         for number, machine, line, shown in typed(block.text):
-            if (machine, line) == (
-                "n3",
-                MAKE_DATA,
-            ):  # the page uses this command again after n3 has lost its disk
-                machines["n3"].lose_disk()
-            everywhere = (*NODES, ADDED) if line.startswith(PREPARES) else NODES
+            everywhere = (*NODES, *ADDED, "app") if line.startswith(INSTALLS) else NODES
+            if line.startswith(PREPARES):
+                everywhere += ADDED
             for name in [machine] if machine else everywhere:
                 deadline = time.monotonic() + SETTLED_S
-                _, output = machines[name].type(line)
+                code, output = machines[name].type(line)
                 while line.startswith(LOOKS) and not shows(output, shown) and time.monotonic() < deadline:
-                    time.sleep(0.5)
-                    _, output = machines[name].type(line)
-                where = f"{block.page}:{block.line + 1 + number}"
-                assert shows(output, shown), f"{where}: {line!r} on {name} printed:\n{output}"
-    assert machines["n1"].type("stat -c %a ingest.token alice.token") == (0, "600\n600\n")
-    client = machines["client"]
-    assert [client.reaches("10.0.0.1", port) for port in (7001, 7101, 7201)] == [True, False, True]
+                    time.sleep(2)
+                    code, output = machines[name].type(line)
+                problem = f"{block.page}:{block.line + 1 + number}: {line!r} on {name} printed:\n{output}"
+                assert shows(output, shown), problem
+                assert code == 0 or line.startswith(LOOKS), problem
+                printed += output
+    return printed
+
+
+def restore(machines: dict[str, Machine]) -> None:
+    """Follow restore.md, with the steps that it gives in prose."""
+    machines["n1"].type("systemctl stop raftstate-backup")
+    *prepare, start = sections("restore.md", "## Restore three machines", "## After a restore")
+    _, heading, cluster = follow(machines, prepare).partition("\n[cluster]\n")
+    for name in NODES:
+        file = Path(f"{machines[name].host.folder}{SETTINGS}")
+        file.write_text(file.read_text().partition(heading)[0] + heading + cluster)
+    follow(machines, [start])
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.root
+@pytest.mark.processes
+def test_the_commands_of_the_pages_give_the_shown_output(machines: dict[str, Machine]) -> None:
+    need("haproxy")
+    app = machines["app"]
+    follow(machines, sections("cluster.md", "## Install", "## Add a machine"))
+    assert machines["n1"].type("stat -c %a app.token alice.token") == (0, "600\n600\n")
+    assert [app.reaches("10.0.0.1", port) for port in (7001, 7101, 7201)] == [True, False, True]
+
+    follow(machines, sections("backup.md", "## Run it as a service", "## Test a restore"))
+    restore(machines)
+    assert app.type("raftstate get greeting") == (0, "hello")
+    assert "this cluster has users" in machines["n2"].type("raftstate get greeting")[1]
+
+    machines["n3"].lose_disk()
+    follow(machines, sections("replace.md", "# Replace a member", "## Use a new address"))
+    machines["n3"].lose_disk()
+    follow(machines, sections("replace.md", "## Use a new address", "## Replace a node's folder"))
+    follow(machines, sections("cluster.md", "## Add a machine"))

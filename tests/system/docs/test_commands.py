@@ -20,6 +20,7 @@ OTHER_PROGRAMS = {
     "etcdctl",
     "helm",
     "kubectl",
+    "promtool",
     *(
         "chown",
         "cp",
@@ -36,6 +37,7 @@ OTHER_PROGRAMS = {
         "rmdir",
         "scp",
         "sed",
+        "sleep",
         "systemctl",
         "umask",
     ),
