@@ -52,6 +52,8 @@ nav:
       - models/agent-jobs.md
       - models/payments.md
       - models/replays.md
+      - models/deploys.md
+      - models/failed-jobs.md
       - models/workflows.md
       - models/conversations.md
       - models/live-chats.md
@@ -89,9 +91,11 @@ nav:
       - operations/kubernetes.md
       - operations/balancers.md
       - operations/nodes.md
+      - operations/replace.md
       - operations/monitoring.md
       - operations/tracing.md
       - operations/backup.md
+      - operations/restore.md
       - operations/sqlite.md
       - operations/postgres.md
       - operations/export.md
@@ -118,6 +122,8 @@ nav:
       - reference/metrics.md
       - reference/errors.md
       - reference/limits.md
+      - reference/job-rules.md
+      - reference/agent-rules.md
   - Evidence:
       - evidence/guarantees.md
       - evidence/performance.md

@@ -67,7 +67,7 @@ backup:
   keep: 336  # at least a week
   # Copy everything again once the last full copy is this old, such as 7d. Empty: only when that is needed.
   fullEvery: ""
-  # Keep users and roles, too. Otherwise a restored cluster is open to everybody.
+  # Keep users and roles, too. A restore into a folder brings them back, but `restore --into` does not.
   withUsers: false
   # A backup that takes longer is ended, because no other begins while it runs.
   deadlineSeconds: 21600

@@ -17,7 +17,7 @@ from raftstate.testing import JobDriver
 from tests.integrations.dialogues.provider import Provider
 
 PROMPTS = "First.", "Second."
-_MANUAL = Path(__file__).parents[3] / "docs/models/agent-jobs.md"
+_MANUAL = Path(__file__).parents[3] / "docs/reference/agent-rules.md"
 
 
 class Feature(NamedTuple):
