@@ -295,7 +295,7 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}. From then on nobody connects to it."
           action: "Issue a new one (raftstate certs issue), and copy it over the old one. The node takes it without a restart."
-      # `raftstate queue metrics --listen HOST:PORT` serves this metric; see docs/models/jobs.md.
+      # `raftstate queue metrics --listen HOST:PORT` serves this metric; see docs/operations/monitoring.md.
       - alert: RaftstateQueueStuck
         expr: raftstate_queue_oldest_seconds > 600
         for: 5m
