@@ -44,11 +44,13 @@ def _rows(results: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
     yield beside_etcd(f"puts/s from etcd's Go client, {callers} callers", "native", "put", "ops_per_s", RATE)
     yield beside_etcd("one put from that client", "native", "lone-put", "p50_ms", MS)
     yield beside_etcd(f"{programs:,} programs start", "fleet", "fleet", "start.s", " s")
-    yield beside_etcd("all of them see a change", "fleet", "fleet", "change.ms", MS)
 
     systems = results["durable"]["figures"]["postgres"]["systems"]
-    ours, dbos = (of_runs(systems[name], "many_per_s") for name in (OURS, "dbos"))
-    yield _row("jobs/s of ten steps, both on PostgreSQL", ours, "DBOS", dbos, RATE)
+    for title, figure, unit in (
+        ("jobs/s of ten steps, both on PostgreSQL", "many_per_s", RATE),
+        ("one such job", "lone_ms", MS),
+    ):
+        yield _row(title, of_runs(systems[OURS], figure), "DBOS", of_runs(systems["dbos"], figure), unit)
 
 
 def _row(title: str, ours: Figure, peer: str, its: Figure, unit: str) -> tuple[str, str, str]:
