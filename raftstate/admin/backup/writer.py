@@ -98,6 +98,7 @@ class Backup:
     """Called after each part of a full copy."""
     _with_users: bool = False
     """Whether to save users and roles, even if the place has none yet."""
+    cluster_has_users: bool = False
 
     def __post_init__(self) -> None:
         self._chains = ChainWriter(
@@ -426,7 +427,9 @@ async def begin_backup(
             f"another backup into {files.name} is running, or the cluster does not answer"
         ) from error
     try:
-        yield Backup(client, catalog, lock, place, warn, progress, with_users)
+        yield Backup(
+            client, catalog, lock, place, warn, progress, with_users, any(node.user for node in nodes)
+        )
     except BaseException:
         with suppress(RaftstateError):  # the first error matters more, and the lock expires by itself
             await lock.release()

@@ -230,6 +230,8 @@ def _run_backups(
             removed = 0 if keep is None else len(await backup.prune(keep))  # make room first
             chain = await backup.take(full=full, store_s=store_s, base_age_s_max=full_every_s)
             has_finished_one = True
+            if backup.cluster_has_users and chain.users is None:
+                _warn("the users were not saved, so a restored cluster would be open; add --with-users")
             while True:
                 removed += 0 if keep is None else len(await backup.prune(keep))
                 _report(files, chain, removed, json=options.json)

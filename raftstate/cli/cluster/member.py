@@ -279,8 +279,10 @@ def _print_how_to_start(added: MemberAdded, what: str, start: _Start | None, *, 
             }
         )
     elif start is not None:
-        hint = f"\nFirst issue its certificates: {start.certificates}" if start.certificates else ""
-        typer.echo(f"{what}. {start.how}: {start.command}{hint}")
+        typer.echo(f"{what}. {start.how}: {start.command}")
+        if start.certificates:
+            typer.echo(f"First issue its certificates: {start.certificates}")
+            typer.echo("If clients use a load balancer, add a --host for it.")
     else:
         again = shlex.join([*sys.argv[1:], "--out", f"./{added.member.name}"])
         typer.echo(f"{what}. Its settings are not written yet. Write them with: {program()} {again}")

@@ -133,6 +133,8 @@ class Caller:
         if user is None:
             self.count_refusals("unauthenticated")
             given = "the given token belongs to no user (any more)" if self._token_hash else "none was given"
+            if self._proof.certificate and not self._token_hash:
+                given += f", and the certificate's name {self._proof.certificate!r} is no user"
             raise UnauthenticatedError(
                 f"this cluster has users, and wants a token: {given}; set RAFTSTATE_TOKEN or "
                 "RAFTSTATE_TOKEN_FILE, or give --token-file, or connect(token=...)"

@@ -218,3 +218,9 @@ async def test_a_chain_with_users_and_encryption_keys_has_the_newer_format(
     await take(client, files)
     found = select(Catalog(files))
     assert (found.chain.format_version, len(found.keys.records), list(found.users.users)) == (3, 1, ["ann"])
+
+
+@pytest.mark.gate
+def test_a_backup_warns_until_its_location_has_the_users(closed: Closed) -> None:
+    said = [closed.back_up(*options) for options in ((), ("--with-users",), ())]
+    assert ["add --with-users" in each for each in said] == [True, False, False]

@@ -146,7 +146,8 @@ def test_for_a_cluster_with_tls_the_printed_command_has_certificates(
     assert json.loads(run(*add, "--json", "--url", "h1:7001?tls=certs/app").out)["start"] == start
     monkeypatch.setenv("RAFTSTATE_TLS", "certs/app")
     said = run(*add).out.decode()
-    assert said.endswith(f"{start}\nFirst issue its certificates: raftstate certs issue n4 --host h4\n")
+    assert f"{start}\nFirst issue its certificates: raftstate certs issue n4 --host h4\n" in said
+    assert said.endswith("load balancer, add a --host for it.\n")
 
 
 def test_members_that_a_new_machine_can_not_reach_are_named(

@@ -172,3 +172,9 @@ async def test_refused_users_are_counted_also_on_streams(guarded: Guarded) -> No
     assert guarded.server.meter.refusals == {"unauthenticated": 0, "permission_denied": 2}
     await guarded.ask("KV/Put", kv_pb2.PutRequest(key=KEY), "nobody's")
     assert guarded.server.meter.refusals["unauthenticated"] > 0
+
+
+async def test_a_certificate_that_names_no_user_is_told_so(guarded) -> None:
+    caller = Caller(Gate(guarded.node), Proof(certificate="stranger"))
+    with pytest.raises(UnauthenticatedError, match="the certificate's name 'stranger' is no user"):
+        await caller.rights()
