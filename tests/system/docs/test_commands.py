@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import runpy
 import subprocess
 import sys
 from typing import Any, NoReturn
+from unittest.mock import patch
 
 import pytest
 import typer
@@ -53,7 +55,8 @@ def parse_by_cli(words: list[str]) -> None:
         name, *words = words
         command = command.get_command(None, name)
         assert command is not None, f"there is no command {name!r}"
-    command.make_context(name, words).close()
+    with patch.dict(os.environ):  # --token-file sets a variable, which later tests would read
+        command.make_context(name, words).close()
 
 
 class ParsedError(Exception):
