@@ -17,7 +17,7 @@ from tests.system.docs.test_programs import PROGRAMS, checked, needs_a_framework
 
 raftstate_url = testing.raftstate_url
 
-_LOCAL_URL = re.compile(r'"(embedded|sqlite):[^"]*"')
+_SHOWN_URL = re.compile(r'"(embedded|sqlite|raftstate):[^"]*"')
 _NOT_ON_THE_CLUSTER = "docs/models/", "docs/keys/revisions.md"
 """All tests share the cluster, and these programs expect an empty store."""
 _PROGRAMS = [
@@ -41,7 +41,7 @@ _PROGRAMS = [
 def test_a_program_gives_the_values_in_its_comments(
     program: Block, url: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    code, printed, _ = checked(_LOCAL_URL.sub(f'"{url}"', program.text))
+    code, printed, _ = checked(_SHOWN_URL.sub(f'"{url}"', program.text))
     exec(compile(code, program.id, "exec", dont_inherit=True), {"__name__": "__main__"})
     output = capsys.readouterr()
     assert (output.out.splitlines(), output.err) == (printed, "")
