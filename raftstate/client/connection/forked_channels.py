@@ -7,11 +7,11 @@ node for its status, reads, writes and watches go over the node's port for strea
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from ssl import SSLContext
-from typing import Any, Generic
+from typing import Any, Generic, TypeVar
 
 from grpclib.client import Channel
 from grpclib.config import Configuration
@@ -23,6 +23,7 @@ from h2.exceptions import H2Error
 from raftstate._util.address import split_address
 from raftstate._util.private_names import PrivateNames, require
 from raftstate.client.connection.errors import TRAILER, RpcFailure, StatusCode, explain_proxy
+from raftstate.client.connection.status_calls import mark_error_seen
 from raftstate.client.connection.transport import LazyStream, Metadata, Method, Request, Response, Stream
 from raftstate.pb.v1 import common_pb2
 
@@ -36,6 +37,23 @@ _GRPCLIB = (
     ),
     PrivateNames("grpclib", "grpclib.protocol", "Connection.close", words="_transport connection handler"),
 )
+
+T = TypeVar("T")
+
+
+async def _in_own_task(call: Coroutine[Any, Any, T]) -> T:
+    """Run a call of grpclib outside the caller's task.
+
+    grpclib ends a call by cancelling its task, and never takes that back. The caller's task would look
+    cancelled for good, and up to Python 3.11.2 its next `asyncio.timeout` would raise `CancelledError`.
+    """
+    task = asyncio.create_task(call, name="raftstate-call")
+    task.add_done_callback(mark_error_seen)
+    try:
+        await asyncio.wait([task])  # with a plain await, grpclib could swallow the caller's own cancellation
+    finally:
+        task.cancel()
+    return task.result()
 
 
 class _AbortingChannel(Channel):
@@ -81,6 +99,11 @@ class ForkedChannel:
         self, method: Method[Request, Response], request: Request, timeout_s: float, metadata: Metadata
     ) -> Response:
         """Call a method. Raises `RpcFailure`."""
+        return await _in_own_task(self._unary(method, request, timeout_s, metadata))
+
+    async def _unary(
+        self, method: Method[Request, Response], request: Request, timeout_s: float, metadata: Metadata
+    ) -> Response:
         async with self.call(method, Cardinality.UNARY_UNARY, metadata, timeout_s) as call:
             await call.send_message(request)
             response: Response = await call.recv_message()
@@ -157,7 +180,7 @@ class _Stream(Generic[Request, Response]):
         if self._task.done():
             raise self._channel.broken()
         try:
-            await self._call.result().send_message(message)
+            await _in_own_task(self._call.result().send_message(message))
         except (OSError, StreamTerminatedError, ProtocolError, H2Error) as error:
             raise self._channel.broken() from error
 

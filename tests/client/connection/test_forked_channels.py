@@ -1,8 +1,9 @@
-"""The channel of a forked child gives up a connection that has gone silent."""
+"""How the calls of a forked child end if their connection goes silent, or breaks."""
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing, suppress
 
 import pytest
 from h2.config import H2Configuration
@@ -44,3 +45,25 @@ async def test_a_connection_that_goes_silent_after_a_ping_ends_its_calls(size_by
                 (RpcFailure, StatusCode.UNAVAILABLE)
             ]
         await channel.close()
+
+
+@pytest.mark.parametrize("failure", ["timeout", "broken call", "broken stream"])
+async def test_a_failed_call_leaves_the_timeouts_of_its_task_working(failure: str) -> None:
+    async def never_answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(ConnectionResetError):
+            await (reader.read() if failure == "timeout" else reader.readexactly(1 << 16))
+
+    async with await asyncio.start_server(never_answer, "127.0.0.1", 0) as server:
+        channel = ForkedChannel(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", None, (600, 600))
+        request = RANGE.request(key=bytes(1 << 20))  # more than the window, so the sending waits
+        if failure == "broken stream":
+            call = channel.stream(RANGE, ()).write(request)
+        else:
+            call = channel.unary(RANGE, request, 0.2 if failure == "timeout" else 60, ())
+        with pytest.raises(RpcFailure):
+            await call
+        await channel.close()
+    assert asyncio.current_task().cancelling() == 0
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0):
+            await asyncio.Event().wait()
