@@ -59,9 +59,15 @@ async def _in_own_task(call: Coroutine[Any, Any, T]) -> T:
 class _AbortingChannel(Channel):
     """Ends a connection at once. An orderly close waits for unsent data, and for the other end of TLS."""
 
+    is_closed = False
+    """grpclib itself connects again after `close`, and nobody would close that connection."""
+
     async def _create_connection(self) -> H2Protocol:
         protocol = await super()._create_connection()
         transport, close = protocol.connection._transport, protocol.connection.close
+        if self.is_closed:
+            transport.abort()
+            raise ConnectionAbortedError("the channel was closed")
 
         def abort() -> None:
             transport.abort()
@@ -116,6 +122,7 @@ class ForkedChannel:
 
     async def close(self) -> None:
         """End the connection and its calls."""
+        self._channel.is_closed = True
         with suppress(RuntimeError):  # its loop has ended
             self._channel.close()
 

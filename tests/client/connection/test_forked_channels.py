@@ -1,8 +1,9 @@
-"""How the calls of a forked child end if their connection goes silent, or breaks."""
+"""How the calls of a forked child end if their connection goes silent, breaks, or is closed."""
 
 from __future__ import annotations
 
 import asyncio
+import socket
 from contextlib import closing, suppress
 
 import pytest
@@ -67,3 +68,19 @@ async def test_a_failed_call_leaves_the_timeouts_of_its_task_working(failure: st
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0):
             await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize("turns", [1, 3, 20])
+@pytest.mark.parametrize("is_connected", [False, True])
+async def test_closing_ends_a_call_that_has_just_begun(is_connected: bool, turns: int) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        channel = ForkedChannel(f"127.0.0.1:{silent.getsockname()[1]}", None, (600, 600))
+        if is_connected:
+            await channel.stream(RANGE, ()).write(RANGE.request())
+        call = asyncio.create_task(channel.unary(RANGE, RANGE.request(), 30, ()))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        await channel.close()
+        with pytest.raises(RpcFailure) as raised:
+            await call
+    assert raised.value.status == StatusCode.UNAVAILABLE
