@@ -216,7 +216,9 @@ async def test_a_restore_into_a_cluster_does_not_keep_the_changed_keys_in_memory
     catalog, held = Catalog(files), []
 
     async def note_memory(*_: object) -> None:
-        held.append(tracemalloc.get_traced_memory()[0])
+        # pathlib interns names. Now and then, Python rebuilds its table of those, which takes megabytes.
+        snapshot = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(False, "*pathlib*")])
+        held.append(sum(trace.size for trace in snapshot.traces))
 
     monkeypatch.setattr(RowWriter, "write_each", note_memory)
     tracemalloc.start()
