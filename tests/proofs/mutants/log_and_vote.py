@@ -37,12 +37,8 @@ MUTANTS: tuple[Mutant, ...] = (
             "        self.send(Message(MessageType.APP_RESP, to=self.id, index=last))\n"
             "        if self.tracker.is_singleton():\n"
             "            self.tracker.progress[self.id].maybe_update(last)\n"
-            "            self.raft_log.maybe_commit(last, term)\n",
-        ),
-        Edit(
-            "raftstate/server/raft/log.py",
-            "min(self.committed, self.unstable.offset - 1)\n",
-            "min(self.committed, self.unstable.offset_in_progress - 1)\n",
+            "            self.raft_log.maybe_commit(last, term)\n"
+            "            self.raft_log.applies_unstable = True\n",
         ),
         caught_by="test_a_single_node_commits_its_first_entry_and_a_proposal_only_when_each_is_durable",
     ),
