@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import signal
 import sys
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 import pytest
@@ -49,6 +50,15 @@ async def load_on(client: AsyncClient) -> AsyncIterator[Load]:
         yield load
     finally:
         await load.stop()
+
+
+@contextmanager
+def paused(pid: int) -> Iterator[None]:
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
 
 
 def logged(cluster: LocalCluster, name: str) -> str:
@@ -154,9 +164,12 @@ async def test_a_large_snapshot_shows_its_progress_and_survives_the_death_of_its
             await asyncio.to_thread(cluster.restart, name)
             await until_async(lambda: children_of(leader.pid))
             (child,) = children_of(leader.pid)
-            await asyncio.to_thread(cluster.kill, leader.name)
-            await until_async(lambda: not is_running(child))
-            await asyncio.to_thread(cluster.restart, leader.name)
+            # Otherwise the next leader would make its snapshot while this test still waits for the restart.
+            with paused(cluster.node(name).pid):
+                await asyncio.to_thread(cluster.kill, leader.name)
+                await until_async(lambda: not is_running(child))
+                await asyncio.to_thread(cluster.restart, leader.name)
+                await asyncio.to_thread(cluster.wait_for_leader)
             stages = set()
             async with asyncio.timeout(120):
                 while "snapshot installed" not in logged(cluster, name):
