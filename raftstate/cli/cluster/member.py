@@ -178,6 +178,12 @@ def replace(
     what = f"{name} begins anew as incarnation {member.incarnation} of node {member.id}"
     start = None if out is None else _prepare(replaced, out, options.url, config, shared)
     _print_how_to_start(replaced, what, start, json=options.json)
+    if address and not peer_address and split_address(address)[0] != split_address(member.peer_address)[0]:
+        typer.echo(
+            f"the other nodes still look for {name} at {member.peer_address}. If it moves to another machine,"
+            " run this again with --peer-address, too",
+            err=True,
+        )
 
 
 @contextmanager

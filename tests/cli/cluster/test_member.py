@@ -208,6 +208,22 @@ def test_a_replaced_node_can_start_empty_in_its_old_folder(
     assert (settings.member.incarnation, settings.join, settings.bootstrap) == (2, True, True)
 
 
+@pytest.mark.parametrize(
+    ("addresses", "warns"),
+    [
+        (["--address", "h9:7001"], True),
+        (["--address", "h9:7001", "--peer-address", "h2:7101"], False),
+        (["--address", "h2:8001"], False),
+        ([], False),
+    ],
+)
+def test_a_move_to_another_host_warns_if_the_peer_address_stays(
+    run: Run, client: FakeClient, addresses: list[str], warns: bool
+) -> None:
+    code, _, err = run("member", "replace", "n2", *addresses)
+    assert (code, "still look for n2 at h2:7101" in err) == (0, warns)
+
+
 def test_promote_and_remove_print_the_remaining_members(run: Run, client: FakeClient) -> None:
     assert run("member", "promote", "n3").out == b"n3 votes; members are n1, n2, n3\n"
     assert run("member", "remove", "n2", "n3").out == b"n2, n3 are no members any more; members are n1\n"
