@@ -157,7 +157,7 @@ def same_arguments(
     """
 
     def decorate(forwarding: Any) -> Any:
-        method = _naming_itself(forwarding)
+        method = naming_itself(forwarding)
         returned = method.__annotations__["return"]
         method.__signature__ = inspect.signature(source).replace(return_annotation=returned)
         # Annotations are texts, whose names must be looked up in the module of `source`.
@@ -185,7 +185,7 @@ def _forwarding(
     return forward
 
 
-def _naming_itself(method: Callable[..., Any]) -> Any:
+def naming_itself(method: Callable[..., Any]) -> Any:
     """Return `method`, wrapped so that the `TypeError` for wrong arguments names it."""
 
     def call(*args: Any, **kwargs: Any) -> Any:

@@ -8,6 +8,7 @@ from functools import wraps
 from typing import Any, NamedTuple, TypeVar, cast
 
 from raftstate._util.logs import calling_line, hiding_logger, warn_once
+from raftstate._util.sync_wrapper import naming_itself
 from raftstate.errors import InvalidArgumentError, StepTimeoutError
 from raftstate.models.base.arguments import check_whole, duration_s
 from raftstate.models.base.steps.kept import is_final
@@ -116,7 +117,7 @@ def warning_of_resets(options_of: Callable[[Any], Options]) -> Callable[[F], F]:
                 warn_once(log, (line, names), message, line, names)
             return changed
 
-        return cast(F, with_options)
+        return cast(F, naming_itself(with_options))
 
     return decorate
 
