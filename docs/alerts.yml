@@ -246,6 +246,14 @@ groups:
         annotations:
           summary: "{{ $value }} log records on {{ $labels.instance }} are damaged, and have not been repaired for five minutes."
           action: "The node fetches them from the other nodes: check that those run and are reachable. Check the disk, and replace the node if it happens again."
+      - alert: RaftstateBackupMissing
+        # Every node reports the first metric. The second one appears with the first backup.
+        expr: count by (job) (raftstate_server_backups_failed) unless on (job) raftstate_server_backup_age_seconds
+        for: 26h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has never had a backup."
+          action: "Set up raftstate backup as a service, or see what that service logged last. Remove this rule if the cluster needs no backups."
       - alert: RaftstateBackupOld
         expr: min by (job) (raftstate_server_backup_age_seconds) > 26 * 3600
         for: 10m

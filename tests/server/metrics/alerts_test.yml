@@ -391,6 +391,7 @@ tests:
       - {series: 'raftstate_server_version{instance="n1:7201", job="raftstate-RaftstateVersionsDiffer", server_version="0.1.0"}', values: '1x3000'}
       - {series: 'raftstate_server_version{instance="n2:7201", job="raftstate-RaftstateVersionsDiffer", server_version="0.2.0"}', values: '1x3000'}
       - {series: 'raftstate_server_backup_age_seconds{instance="n1:7201", job="raftstate-RaftstateBackupOld"}', values: '0+60x3000'}
+      - {series: 'raftstate_server_backups_failed{instance="n1:7201", job="raftstate-RaftstateBackupMissing"}', values: '0x3000'}
     promql_expr_test:
       - expr: ALERTS{alertname="RaftstateVersionsDiffer", alertstate="firing", job="raftstate-RaftstateVersionsDiffer"}
         eval_time: 25h
@@ -400,17 +401,27 @@ tests:
         eval_time: 27h
         exp_samples:
           - {labels: 'ALERTS{alertname="RaftstateBackupOld", alertstate="firing", job="raftstate-RaftstateBackupOld", severity="warning"}', value: 1}
+      - expr: ALERTS{alertname="RaftstateBackupMissing", alertstate="firing", job="raftstate-RaftstateBackupMissing"}
+        eval_time: 27h
+        exp_samples:
+          - {labels: 'ALERTS{alertname="RaftstateBackupMissing", alertstate="firing", job="raftstate-RaftstateBackupMissing", severity="warning"}', value: 1}
   - name: quiet, after a day
     interval: 1m
     input_series:
       - {series: 'raftstate_server_version{instance="n1:7201", job="raftstate-RaftstateVersionsDiffer", server_version="0.2.0"}', values: '1x3000'}
       - {series: 'raftstate_server_version{instance="n2:7201", job="raftstate-RaftstateVersionsDiffer", server_version="0.2.0"}', values: '1x3000'}
       - {series: 'raftstate_server_backup_age_seconds{instance="n1:7201", job="raftstate-RaftstateBackupOld"}', values: '0+30x3000'}
+      - {series: 'raftstate_server_backups_failed{instance="n1:7201", job="raftstate-RaftstateBackupMissing"}', values: '0x3000'}
+      - {series: 'raftstate_server_backups_failed{instance="n2:7201", job="raftstate-RaftstateBackupMissing"}', values: '0x3000'}
+      - {series: 'raftstate_server_backup_age_seconds{instance="n1:7201", job="raftstate-RaftstateBackupMissing"}', values: '_x1440 0+60x1560'}
     promql_expr_test:
       - expr: ALERTS{alertname="RaftstateVersionsDiffer", alertstate="firing", job="raftstate-RaftstateVersionsDiffer"}
         eval_time: 25h
         exp_samples: []
       - expr: ALERTS{alertname="RaftstateBackupOld", alertstate="firing", job="raftstate-RaftstateBackupOld"}
+        eval_time: 27h
+        exp_samples: []
+      - expr: ALERTS{alertname="RaftstateBackupMissing", alertstate="firing", job="raftstate-RaftstateBackupMissing"}
         eval_time: 27h
         exp_samples: []
   - name: fire, queues
