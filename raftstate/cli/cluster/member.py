@@ -175,7 +175,7 @@ def replace(
     with _prepared_folder(out), options.client() as client:
         replaced = client.replace_member(name, peer_address=peer_address, client_address=address)
     member = replaced.member
-    what = f"{name} begins anew as incarnation {member.incarnation} of node {member.id}"
+    what = f"{name} will rejoin as node {member.id}, with empty data"
     start = None if out is None else _prepare(replaced, out, options.url, config, shared)
     _print_how_to_start(replaced, what, start, json=options.json)
     if address and not peer_address and split_address(address)[0] != split_address(member.peer_address)[0]:

@@ -202,7 +202,7 @@ def test_a_replaced_node_can_start_empty_in_its_old_folder(
     assert not settings_for(None, tmp_path, {"insecure": True}).bootstrap
     code, said, _ = run("member", "replace", "n2", "--address", "h9:1", "--out", str(tmp_path))
     assert code == 0
-    assert said.startswith(b"n2 begins anew as incarnation 2 of node 2. Start it with: raftstate serve")
+    assert said.startswith(b"n2 will rejoin as node 2, with empty data. Start it with: raftstate serve")
     assert client.calls[-1] == ("n2", None, "h9:1")
     settings = settings_for(None, tmp_path, {"insecure": True})
     assert (settings.member.incarnation, settings.join, settings.bootstrap) == (2, True, True)
