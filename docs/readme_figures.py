@@ -43,7 +43,8 @@ def _rows(results: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
     callers, programs = results["native"]["callers"], results["fleet"]["programs"]
     yield beside_etcd(f"puts/s from etcd's Go client, {callers} callers", "native", "put", "ops_per_s", RATE)
     yield beside_etcd("one put from that client", "native", "lone-put", "p50_ms", MS)
-    yield beside_etcd(f"{programs:,} programs start", "fleet", "fleet", "start.s", " s")
+    title, ours, etcd = beside_etcd(f"{programs:,} programs start", "fleet", "fleet", "start.s", " s")
+    yield title, ours + _not_started(results, OURS), etcd + _not_started(results, "etcd")
 
     systems = results["durable"]["figures"]["postgres"]["systems"]
     for title, figure, unit in (
@@ -51,6 +52,12 @@ def _rows(results: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
         ("one such job", "lone_ms", MS),
     ):
         yield _row(title, of_runs(systems[OURS], figure), "DBOS", of_runs(systems["dbos"], figure), unit)
+
+
+def _not_started(results: dict[str, Any], system: str) -> str:
+    """Return a remark if a run stopped waiting for its programs, because its time is then too short."""
+    missing = of_runs(results["fleet"]["systems"][system]["fleet"], "start.missing").highest
+    return f", and up to {missing:,.0f} had not started" if missing else ""
 
 
 def _row(title: str, ours: Figure, peer: str, its: Figure, unit: str) -> tuple[str, str, str]:

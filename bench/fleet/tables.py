@@ -95,7 +95,11 @@ def combine(results: list[Result]) -> dict[str, Any]:
     # A median of only the runs that got that far would flatter a system.
     common = [name for name in runs[0] if all(name in run for run in runs)]
     broke = [result["broke"] for result in results if result["broke"]]
-    return summary([{name: run[name] for name in common} for run in runs]) | {"broke": broke}
+    combined = summary([{name: run[name] for name in common} for run in runs]) | {"broke": broke}
+    # But every figure has a range, so that a run that broke off hides no failure of another.
+    for name in dict.fromkeys(name for run in runs for name in run):
+        combined["spread"] |= summary([{name: run[name]} for run in runs if name in run])["spread"]
+    return combined
 
 
 def ratios(systems: dict[str, Any]) -> dict[str, dict[str, float]]:
@@ -119,7 +123,7 @@ def _counterpart(systems: dict[str, Any], system: str, part: str, name: str) -> 
 
 
 def _worst(its: dict[str, Any], name: str) -> float:
-    return float(its["spread"][name][1]) if name in its else 0
+    return float(its["spread"][name][1]) if name in its["spread"] else 0
 
 
 def _is_whole(its: dict[str, Any], name: str) -> bool:
@@ -169,7 +173,8 @@ def caveats(figures: dict[str, Any]) -> Iterator[str]:
                 failures = "; ".join(f"{label}: {count:,.0f}" for label, count in worst.items() if count)
                 if failures:
                     yield f"{system}, {part}.{row}, in the worst run: {failures}."
-                if its[f"{row}.late_ms"] > _LATE_MS_MAX or its[f"{row}.starved_pct"] > _STARVED_PCT_MAX:
+                late_ms, starved_pct = its.get(f"{row}.late_ms", 0), its.get(f"{row}.starved_pct", 0)
+                if late_ms > _LATE_MS_MAX or starved_pct > _STARVED_PCT_MAX:
                     starved.append(f"{part}.{row}")
         if starved:
             yield f"{system}: the programs were short of CPU, which adds time in {', '.join(starved)}."

@@ -52,6 +52,12 @@ def test_one_incomplete_run_is_named_and_gives_no_ratio(bad: Result, caveat: str
     assert list(tables.caveats(figures)) == [f"raftstate, {caveat}"]
 
 
+@pytest.mark.parametrize("rows", [{}, idle(5)["rows"]])
+def test_a_run_that_broke_off_hides_no_failure_of_another(rows) -> None:
+    figures = beside_etcd(fleet=[Result(rows=rows, broke="it took too long"), idle(30, leases_lost=7)])
+    assert "raftstate, fleet.idle, in the worst run: registrations lost: 7." in tables.caveats(figures)
+
+
 def test_a_lag_ends_when_the_follower_shows_that_write_or_a_later_one() -> None:
     writes = [Write(0, 1, revision=1), Write(1, 3, revision=2), Write(2, 6, revision=3)]
     assert percentiles(writes, [(0, 0), (1, 0.5), (3, 9)]) == {

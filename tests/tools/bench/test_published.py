@@ -58,6 +58,22 @@ def test_the_readme_marks_a_faster_peer(case, figure, etcds, cells) -> None:
     assert cells in readme(README, results)
 
 
+@pytest.mark.parametrize(
+    ("ours", "etcds", "cells"),
+    [
+        (0, 0, "| 2.00 s (2.00 to 2.00) | etcd: 2.00 s (2.00 to 2.00) |"),
+        (9, 0, "| 2.00 s (2.00 to 2.00), and up to 9 had not started | etcd: 2.00 s (2.00 to 2.00) |"),
+        (0, 9, "| 2.00 s (2.00 to 2.00) | etcd: 2.00 s (2.00 to 2.00), and up to 9 had not started |"),
+    ],
+)
+def test_the_readme_counts_programs_that_did_not_start(ours, etcds, cells) -> None:
+    results = stored()
+    for name, missing in (("raftstate", ours), ("etcd", etcds)):
+        runs = [{"start.s": 2, "start.missing": each} for each in (0, missing, 0)]
+        results["fleet"]["systems"][name]["fleet"] = compare.summary(runs)
+    assert cells in readme(README, results)
+
+
 def test_the_readme_shows_dbos() -> None:
     assert "| 100 (50.0 to 200) | DBOS: 50.0 (25.0 to 100) |" in readme(README, with_durable())
 
