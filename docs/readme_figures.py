@@ -13,7 +13,7 @@ OURS = "raftstate"
 BATCHED = "etcd with batches"
 """raftstate's Python client batches its puts, so this is its fair peer."""
 LAG_LOAD = 4_000
-"""The README shows the lag at this rate, which all systems reach even on one core."""
+"""The README shows the lag at this rate, which all systems reach on two cores."""
 _TABLE = re.compile(r"(## How fast it is\n.*?)^\|.*?\n(?!\|)", re.DOTALL | re.MULTILINE)
 
 
