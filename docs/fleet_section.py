@@ -23,7 +23,8 @@ FIGURES = """
 All figures are costs, so a ratio below 1 favours raftstate. CPU time and memory are those of the three nodes
 together. Unless they start at once, programs start over at least 1 s (`files`), 3.3 s (`small`, `fleet`) or
 20 s (`hold`). The signals go to the leader, and their times count from its exit. Renewals are 3.3 s apart.
-`unit` shows the CPU time that watches and mirrors add, so noise can make it negative.
+`unit` shows the CPU time that watches and mirrors add, so noise can make it negative. An incomplete time may
+be the moment at which the benchmark stopped waiting. If a run broke off before a figure, its cell is empty.
 """
 
 
