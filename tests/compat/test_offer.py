@@ -10,13 +10,14 @@ from typing import Any
 import pytest
 
 import raftstate
+from chaos.live.released import released_command
 from raftstate.config.sources import load_settings
 from raftstate.config.tomlfile import dump_toml
 from raftstate.pb.v1.kv_pb2 import RangeRequest
 from raftstate.protocol import backup_note
-from tests.compat import offer
+from tests.compat import names, offer
 from tests.compat.lost import check_kept, lost
-from tests.compat.releases import with_file
+from tests.compat.releases import each_with, with_file
 
 RELEASES = with_file("offer.json")
 NOW = {
@@ -33,6 +34,22 @@ NOW = {
 }
 NEW_DEFAULTS = {"cluster.heartbeat_ms": 80}
 """Settings whose default has changed on purpose. All values that worked before still do."""
+REMOVED_MODULES = """
+    clients expiry langgraph_configs langgraph_deltas langgraph_reading langgraph_removal langgraph_rows
+    langgraph_search langgraph_threads langgraph_timeline langgraph_transcripts langgraph_turns
+    langgraph_unfinished langgraph_values mcp_server mcp_tools parts patience portions
+"""
+REMOVED_NAMES = {
+    "langgraph.deltas": {"needed"},
+    "langgraph.reading": {"Look", "Written"},
+    "langgraph.removal": {"forget_runs", "remove", "threads_of"},
+    "langgraph.threads": {"chained"},
+    "langgraph.transcripts": {"plan", "unread"},
+}
+"""Helpers in `raftstate.integrations` that were moved or renamed on purpose. No manual named their modules.
+
+A module that programs import must never be listed here.
+"""
 
 
 def offered(release: Path, topic: str) -> Any:
@@ -63,6 +80,23 @@ def test_the_interface_of_an_earlier_release_still_exists(release: Path, topic: 
     before = offered(release, topic)
     assert before
     check_kept(release.name, before, NOW[topic]())
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("release", each_with("offer.json"))
+def test_modules_keep_all_names_that_they_have_defined(release: Path, tmp_path: Path) -> None:
+    """`offer.INTEGRATIONS` lists only some names, so it misses others that a split of a module loses."""
+    try:
+        released_command(tmp_path / "release", release.name)
+    except raftstate.FailedPreconditionError as error:
+        pytest.skip(error.message)  # a copy without the git history
+    before = {}
+    for module, defined in names.defined(tmp_path / "release").items():
+        short = module.removeprefix("raftstate.integrations.")
+        if short not in REMOVED_MODULES.split():
+            before[module] = [name for name in defined if name not in REMOVED_NAMES.get(short, ())]
+    assert "connect" in before["raftstate"]
+    check_kept(release.name, before, names.importable())
 
 
 @pytest.mark.parametrize(("release", "topic"), with_topics("classes"))
@@ -158,6 +192,6 @@ def test_the_notes_of_backups_keep_their_keys() -> None:
 
 
 def test_a_star_import_gets_the_classes_of_a_models_package() -> None:
-    names: dict[str, object] = {}
-    exec("from raftstate.models.workflow import *", names)
-    assert names.keys() >= {"AsyncWorkflow", "Merged", "Restored"}
+    found: dict[str, object] = {}
+    exec("from raftstate.models.workflow import *", found)
+    assert found.keys() >= {"AsyncWorkflow", "Merged", "Restored"}

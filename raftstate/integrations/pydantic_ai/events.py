@@ -7,66 +7,38 @@ A workflow gets the answer as the result of a step, and a job as a message. `wai
 
 from __future__ import annotations
 
-import json
-from base64 import urlsafe_b64decode, urlsafe_b64encode
 from contextlib import suppress
-from hashlib import blake2b
-from typing import Any, NamedTuple
 
 from pydantic_core import to_jsonable_python
 
 import raftstate
-from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.errors import FailedPreconditionError
 from raftstate.integrations._shared.clients import for_asyncio
+from raftstate.integrations.pydantic_ai.waiters import (
+    Answer,
+    JobWaiter,
+    Journal,
+    Token,
+    Waiter,
+    deferred_calls,
+    wait_name,
+)
 from raftstate.models import AsyncQueue, AsyncWorkflow
 from raftstate.models.base.store import Store
 from raftstate.models.interface.outside_answers import WorkflowStep, job_step_result
 
-Answer = dict[str, Any]
-"""Either {"payload": the value} or {"error": the reason}."""
-
-
-class Token(NamedTuple):
-    """Names a wait, and allows its holder to answer it.
-
-    Attributes:
-        place: a workflow's name, or a job's queue and id.
-        wait: the name of the wait's first step, whose result has the secret.
-        secret: random text.
-    """
-
-    place: tuple[str, ...]
-    wait: str
-    secret: str
-
-    @classmethod
-    def parse(cls, text: str) -> Token:
-        """Return the token that `encode` has written. Raises InvalidArgumentError."""
-        with suppress(TypeError, ValueError):
-            match json.loads(urlsafe_b64decode(text)):
-                case [str(workflow), str(wait), str(secret)]:
-                    return cls((workflow,), wait, secret)
-                case [str(queue), str(id), str(wait), str(secret)]:
-                    return cls((queue, id), wait, secret)
-        raise InvalidArgumentError(f"this is no token of a waiting run: {text!r:.80}", field="token")
-
-    def encode(self) -> str:
-        """Return it as a JSON list in base64."""
-        return urlsafe_b64encode(json.dumps([*self.place, self.wait, self.secret]).encode()).decode()
-
-    def fits(self, first_result: object) -> bool:
-        """Return whether the result of the wait's first step has this token's secret."""
-        return isinstance(first_result, dict) and first_result.get("secret") == self.secret
-
-    @property
-    def answer_name(self) -> str:
-        """The name of the workflow's step, or of the job's `receive`, that gets the answer."""
-        return f"{self.wait} answer"
-
-    @property
-    def topic(self) -> str:
-        """The topic of a job's answer. The secret is hashed, because job lists show topics."""
-        return f"answer {blake2b(self.secret.encode(), digest_size=8).hexdigest()}"
+# Earlier releases defined all of these here.
+__all__ = [
+    "Answer",
+    "JobWaiter",
+    "Journal",
+    "Token",
+    "Waiter",
+    "deferred_calls",
+    "fail_external_event",
+    "resolve_external_event",
+    "wait_name",
+]
 
 
 async def resolve_external_event(store: raftstate.AsyncClient, token: str, payload: object) -> None:

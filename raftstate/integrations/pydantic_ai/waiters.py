@@ -12,7 +12,9 @@ from __future__ import annotations
 import asyncio
 import json
 from abc import abstractmethod
+from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -22,8 +24,8 @@ from typing import Any, NamedTuple, Protocol, cast
 
 from pydantic_ai.external_events import ExternalEventError, ExternalEventWaiter
 
+from raftstate.errors import InvalidArgumentError
 from raftstate.integrations._shared.agents.run import shown
-from raftstate.integrations.pydantic_ai.events import Answer, Token
 from raftstate.models import AsyncJob, AsyncWorkflowRun
 from raftstate.models.base.records import now_ms
 from raftstate.models.interface.outside_answers import WorkflowStep, raise_claim_lost, receive_answer
@@ -31,6 +33,52 @@ from raftstate.models.interface.steps import now_s
 
 deferred_calls: ContextVar[dict[str, Any] | None] = ContextVar("raftstate_deferred_calls", default=None)
 """The `DeferredToolRequests` that the current task handles, by the name of the wait for their answer."""
+
+Answer = dict[str, Any]
+"""Either {"payload": the value} or {"error": the reason}."""
+
+
+class Token(NamedTuple):
+    """Names a wait, and allows its holder to answer it.
+
+    Attributes:
+        place: a workflow's name, or a job's queue and id.
+        wait: the name of the wait's first step, whose result has the secret.
+        secret: random text.
+    """
+
+    place: tuple[str, ...]
+    wait: str
+    secret: str
+
+    @classmethod
+    def parse(cls, text: str) -> Token:
+        """Return the token that `encode` has written. Raises InvalidArgumentError."""
+        with suppress(TypeError, ValueError):
+            match json.loads(urlsafe_b64decode(text)):
+                case [str(workflow), str(wait), str(secret)]:
+                    return cls((workflow,), wait, secret)
+                case [str(queue), str(id), str(wait), str(secret)]:
+                    return cls((queue, id), wait, secret)
+        raise InvalidArgumentError(f"this is no token of a waiting run: {text!r:.80}", field="token")
+
+    def encode(self) -> str:
+        """Return it as a JSON list in base64."""
+        return urlsafe_b64encode(json.dumps([*self.place, self.wait, self.secret]).encode()).decode()
+
+    def fits(self, first_result: object) -> bool:
+        """Return whether the result of the wait's first step has this token's secret."""
+        return isinstance(first_result, dict) and first_result.get("secret") == self.secret
+
+    @property
+    def answer_name(self) -> str:
+        """The name of the workflow's step, or of the job's `receive`, that gets the answer."""
+        return f"{self.wait} answer"
+
+    @property
+    def topic(self) -> str:
+        """The topic of a job's answer. The secret is hashed, because job lists show topics."""
+        return f"answer {blake2b(self.secret.encode(), digest_size=8).hexdigest()}"
 
 
 class Journal(Protocol):
