@@ -9,7 +9,8 @@ These commits brought new formats:
     80b79b49    2                   5                  1
     964cd558    3                   6                  2
 
-Only a backup with --with-users has backup format 3. The folder `backups` has one.
+Only a backup with --with-users has backup format 3. 445a29ab is the first release that writes it. The folder
+`backups` has an earlier one.
 
 Each release has a folder here, named after its commit. So have two commits between releases:
 
@@ -23,10 +24,12 @@ Each release has a folder here, named after its commit. So have two commits betw
     99c2b6cc    yes         964cd558
     434de23a    yes         964cd558
     23b75639    yes         964cd558
+    445a29ab    yes         964cd558
 
 05b4839f has stores with every model, ef8d5cf5 has stores with plain jobs that wait, and 99c2b6cc has stores
 with typed jobs. The jobs of 434de23a have a stored order, labels, rounds and an agent's chat. 23b75639 has
-held and cancelled jobs, keys with a TTL, and PostgreSQL's schema 4.
+held and cancelled jobs, keys with a TTL, and PostgreSQL's schema 4. 445a29ab has etcd's API, a backup with
+users, an export with chats, and jobs with interrupted steps, warnings and time rows.
 `docs/upgrading.md` has the versions of the releases.
 
 Most tests use only checked-in files. Those that run an old release beside this code take it from the git
@@ -41,7 +44,7 @@ module moves, update `offer.py`.
 1. Check out its commit elsewhere and set it up with all extras, as `make_data.py` describes.
 2. Create its folder, which takes a minute or two: `../old/.venv/bin/python tests/compat/make_data.py
    tests/compat/COMMIT`. If it stores models or jobs in a new way, also run `with_models.py`, `with_waits.py`,
-   `with_typed.py`, `with_lasting.py` or `with_cancels.py`, as they describe.
+   `with_typed.py`, `with_lasting.py`, `with_cancels.py` or `with_interrupted.py`, as they describe.
 3. Add it to the tables above and in `docs/upgrading.md`, name it as `NEWEST` in `releases.py`, and commit the
    folder. Where a test takes seconds, `make test` runs it only for the oldest and the newest release, and
    `make test-slow` for the rest.

@@ -12,6 +12,8 @@ It writes these files into that folder:
     cluster.tar.xz     three nodes: n3 has installed a snapshot after a long absence; n2 was killed, and lacks
                        the last writes; n1 and n3 were stopped
     backup.tar.xz      a backup of the embedded store: a full copy, and changes after it
+    users.tar.xz       a backup with users and roles, and their tokens
+    export.tar.xz      an export of the embedded store, with the chats of the agent frameworks
     etcd.json          the rows of an etcd, where some of the same things are stored
     held.json          what the release itself reads from a copy of each
     frameworks.json    for each agent framework: what a program finds that continues on a copy of the embedded
@@ -21,7 +23,8 @@ It writes these files into that folder:
 
 `with_keys` makes the files that have wrapped keys, `with_models` those with data of every model,
 `with_waits` those with plain jobs that wait, `with_typed` those with typed jobs, `with_lasting` those
-with labels, rounds and chats, and `with_cancels` those with held and cancelled jobs.
+with labels, rounds and chats, `with_cancels` those with held and cancelled jobs, and `with_interrupted` those
+with interrupted steps and warnings.
 
 This also needs an etcd on PATH. Archives that exist already are kept, and only the JSON files are written
 again. The cluster has fixed ports, so its settings can stay unchanged. These ports are outside the ranges for
@@ -37,6 +40,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -71,6 +75,8 @@ def main() -> None:
             "killed": make_killed,
             "cluster": make_cluster,
             "backup": make_backup,
+            "users": make_backup_with_users,
+            "export": partial(make_export, target / "embedded.tar.xz"),
         }
         for name, make in made.items():
             if not (target / f"{name}.tar.xz").exists():
@@ -181,6 +187,29 @@ def make_backup(folder: Path) -> None:
         with raftstate.connect(url) as client:
             fill_more(client)
         subprocess.run([*runs.COMMAND, "backup", folder, "--url", url], check=True)
+
+
+def make_backup_with_users(folder: Path) -> None:
+    """Back up a closed store with its users. Then write more, give bob a second token, and back up again."""
+    url = f"embedded:{folder.with_name('closed')}"
+    command = [*runs.COMMAND, "backup", folder / "backup", "--url", url, "--with-users"]
+    with raftstate.connect(url) as client:
+        client.put("jobs/1", b"first")
+        client.set_role("jobs", ["rw jobs/", r"r \xff\x00"])
+        tokens = [client.add_user("bob", ["jobs"]), client.add_user("ann", ["admin"])]
+    subprocess.run(command, check=True)
+    with raftstate.connect(url) as client:
+        client.put("jobs/1", b"second")
+        tokens.append(client.rotate_token("bob", keep=True))
+    subprocess.run(command, check=True)
+    (folder / "tokens.json").write_text(json.dumps(tokens))
+
+
+def make_export(embedded: Path, folder: Path) -> None:
+    """Export a copy of the stored embedded store."""
+    folder.mkdir()
+    url = f"embedded:{held.unpack(embedded, folder.with_name('exported'))}"
+    subprocess.run([*runs.COMMAND, "export", folder / "export.jsonl", "--chats", "--url", url], check=True)
 
 
 def make_killed(folder: Path) -> None:

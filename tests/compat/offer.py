@@ -1,6 +1,6 @@
 """Describes the public interface of the installed raftstate as JSON: names, arguments, commands and more.
 
-This module describes 434de23a and later commits. If the modules that define these names move, only
+This module describes 445a29ab and later commits. If the modules that define these names move, only
 this file must change.
 """
 
@@ -25,6 +25,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import typer
@@ -102,6 +103,7 @@ def everything() -> dict[str, Any]:
         "settings": settings(),
         "metrics": metrics(),
         "grpc": grpc_contract(),
+        "etcd api": etcd_api(),
     }
 
 
@@ -465,6 +467,37 @@ def grpc_contract() -> dict[str, Any]:
                     for method in service.methods
                 }
     return found
+
+
+def etcd_api() -> dict[str, Any]:
+    """Return the methods of etcd that nodes serve, with their paths in the JSON gateway, and their fields.
+
+    Fields are named by their paths. Our names of the messages are not sent, so they may change.
+    """
+    from raftstate.server.rpc.etcd.methods import Form, methods_of
+
+    return {
+        method.path: {
+            "json path": method.json_path,
+            "is stream": method.form is Form.STREAM,
+            "request": dict(_wire_fields(method.request.DESCRIPTOR)),
+            "response": dict(_wire_fields(method.response.DESCRIPTOR)),
+        }
+        for method in methods_of(mock.Mock())
+    }
+
+
+def _wire_fields(
+    message: Descriptor, path: str = "", within: tuple[Descriptor, ...] = ()
+) -> Iterator[tuple[str, str]]:
+    for field in message.fields:
+        named = field.message_type or field.enum_type
+        yield path + field.name, _field(field).replace(f" {named.full_name}", "") if named else _field(field)
+        if field.enum_type:
+            for value in field.enum_type.values:
+                yield f"{path}{field.name}={value.name}", str(value.number)
+        elif field.message_type and field.message_type not in (message, *within):
+            yield from _wire_fields(field.message_type, f"{path}{field.name}.", (message, *within))
 
 
 def _message(message: Descriptor) -> dict[str, Any]:

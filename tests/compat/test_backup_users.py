@@ -1,7 +1,8 @@
-"""Backups with users have format 3. This code restores a stored one, and releases leave them alone."""
+"""Backups with users have format 3. This code restores stored ones, and older releases leave them alone."""
 
 from __future__ import annotations
 
+import json
 import subprocess
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from raftstate.errors import FailedPreconditionError
 from raftstate.protocol.types import RightStatus, UserList, UserStatus
 from tests.admin.backup.test_users import Closed, closed, read_job, serving  # noqa: F401
 from tests.compat import held
-from tests.compat.releases import FOLDER
+from tests.compat.releases import FOLDER, each_with
 from tests.support.commands import Run
 
 WITHOUT_USERS = "23b75639"
@@ -22,6 +23,17 @@ WITHOUT_USERS = "23b75639"
 @pytest.mark.gate
 def test_a_stored_backup_with_users_can_be_restored(run: Run, tmp_path: Path) -> None:
     backup = held.unpack(FOLDER / "backups" / "format-3.tar.xz", tmp_path)
+    check_restore(backup, ["ann-1", "bob-1", "bob-2"], run, tmp_path)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("release", each_with("users.tar.xz"))
+def test_a_release_s_backup_with_users_can_be_restored(release: Path, run: Run, tmp_path: Path) -> None:
+    folder = held.unpack(release / "users.tar.xz", tmp_path)
+    check_restore(folder / "backup", json.loads((folder / "tokens.json").read_text()), run, tmp_path)
+
+
+def check_restore(backup: Path, tokens: list[str], run: Run, tmp_path: Path) -> None:
     assert run("restore", backup, tmp_path / "new", "--port", 0).code == 0
     with serving(tmp_path / "new") as (owner, address):
         assert owner.users() == UserList(
@@ -30,7 +42,7 @@ def test_a_stored_backup_with_users_can_be_restored(run: Run, tmp_path: Path) ->
             False,
         )
         assert read_job(address, None) is None
-        assert [read_job(address, token) for token in ("ann-1", "bob-1", "bob-2")] == [b"second"] * 3
+        assert [read_job(address, token) for token in tokens] == [b"second"] * 3
 
 
 @pytest.mark.slow

@@ -31,6 +31,7 @@ NOW = {
     "settings": offer.settings,
     "metrics": offer.metrics,
     "grpc": offer.grpc_contract,
+    "etcd api": offer.etcd_api,
 }
 NEW_DEFAULTS = {"cluster.heartbeat_ms": 80}
 """Settings whose default has changed on purpose. All values that worked before still do."""
