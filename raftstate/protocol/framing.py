@@ -27,7 +27,7 @@ import errno
 import socket
 import struct
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from enum import IntEnum
 from typing import cast
 
@@ -44,6 +44,8 @@ _TIMEOUT = struct.Struct("!d")
 HAND_OVER = "Folder/HandOver"
 _READ_AHEAD_BYTES = 1 << 20
 """The maximum size of received frames that nobody has taken yet. Then the connection is not read further."""
+LARGE_BYTES = (1 << 20) + (64 << 10)
+"""A larger frame may have to wait for its memory: see `Frames.before_large`. A full batch is smaller."""
 _TURN_BYTES, _TURN_FRAMES = 16 << 10, 8
 """A sender gives other tasks a turn after this much, because a fast reader would never make it wait."""
 OPENING_BYTES_MAX = 16 << 10
@@ -128,6 +130,11 @@ class Frames(asyncio.Protocol):
         self._too_long: FrameTooLongError | None = None
         self.on_received: Callable[[int], None] | None = None
         """Called with the size of the data that arrive."""
+        self.before_large: Callable[[int], Awaitable[None]] | None = None
+        """If set, the rest of a large frame is read only after this returns. It gets the frame's size."""
+        self._large_bytes = 0
+        """The size of the frame that waits for that; 0: none."""
+        self._takes_large = False
         self._loop = asyncio.get_running_loop()
         self.closed = self._loop.create_future()
         """Done when the connection has ended, whichever end closed it."""
@@ -167,11 +174,21 @@ class Frames(asyncio.Protocol):
                 raise self._too_long
             if self.closed.done():
                 return None
+            if self._large_bytes and self.before_large is not None:
+                await self.before_large(self._large_bytes)
+                self._large_bytes, self._takes_large = 0, True
+                self._resume_reading()
+                continue
             self._reader = self._loop.create_future()
             await self._reader
         frame = self._frames.popleft()
         self._waiting_bytes -= _HEAD.size + len(frame.body)
-        if self._is_paused and self._is_admitted and self._waiting_bytes < _READ_AHEAD_BYTES:
+        if (
+            self._is_paused
+            and self._is_admitted
+            and self._waiting_bytes < _READ_AHEAD_BYTES
+            and not self._large_bytes
+        ):
             self._resume_reading()
         return frame
 
@@ -216,7 +233,8 @@ class Frames(asyncio.Protocol):
             self._transport.close()
 
     def abort(self) -> None:
-        """Close the connection at once."""
+        """Close the connection at once, and drop what has arrived of the next frame."""
+        self._is_ignored, self._received = True, bytearray()
         if self._transport is not None:
             self._transport.abort()
 
@@ -236,6 +254,8 @@ class Frames(asyncio.Protocol):
             return
         if self.on_received is not None:
             self.on_received(len(data))
+            if self._is_ignored:  # that has ended the connection
+                return
         received = self._received
         received += data
         start, end = 0, len(received)
@@ -250,8 +270,11 @@ class Frames(asyncio.Protocol):
                 break
             body = start + _HEAD.size
             if end < body + length:
+                if length > LARGE_BYTES and self.before_large is not None and not self._takes_large:
+                    self._large_bytes = length
+                    self._stop_reading()
                 break
-            start = body + length
+            start, self._takes_large, self._large_bytes = body + length, False, 0
             self._frames.append(Frame(kind, bytes(received[body:start])))
             self._waiting_bytes += _HEAD.size + length
             if not self._is_admitted:
@@ -267,6 +290,7 @@ class Frames(asyncio.Protocol):
         """See `asyncio.Protocol`."""
         if not self.closed.done():
             self.closed.set_result(None)
+        self._received = bytearray()  # the rest of that frame won't come
         self._wake()
         self.resume_writing()
 

@@ -215,6 +215,11 @@ TITLES: dict[int, str] = {
     152: "a paused process doesn't blame its disk",
     # Lag
     136: "a real node that is cut off serves no bounded read that is older than it says",
+    # Memory
+    182: "a transaction of the state ends when its answers get large",
+    183: "an entry whose answers don't fit into memory gets the same digest",
+    184: "sessions forget the answers of a transaction that did not commit",
+    185: "a watch's news are counted at the size with which they leave",
 }
 """A new case gets the next free number, and stands below its topic. No number is used twice."""
 

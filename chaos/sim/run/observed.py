@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 
 MAX_APPLYING_BYTES, APPLY_DELAY_S = 512, 0.02
 """With these, a replay takes many steps and some time."""
+SMALL_ANSWERS_EVERY = 7
+"""In every seventh seed, any answer with a pair ends its transaction, as a large one does."""
 STALL_NS = 600_000_000
 """A node treats a jump of its clock by 500 ms as a stall. Its clock may run slow."""
 CONNECTED_NS = 100_000_000
@@ -96,7 +98,9 @@ class ObservedNode(MemberNode):
             tables: object, entries: Sequence[Entry], conf_states: Mapping[int, ConfState], **options: int
         ) -> list[EntryResult]:
             results = apply(tables, entries, conf_states, **options)  # type: ignore[arg-type]
-            self.simulation.applied(self, entries, results, dict(conf_states))
+            last = results[-1].index if results else entries[-1].index
+            changes = {index: state for index, state in conf_states.items() if index <= last}
+            self.simulation.applied(self, entries, results, changes)
             return results
 
         self.machine.apply = applied  # type: ignore[method-assign]
@@ -235,6 +239,8 @@ class ObservedCluster(MemberCluster):
         self.crashes_keep_writes = True
         self.max_applying_bytes, self.apply_delay_s = MAX_APPLYING_BYTES, APPLY_DELAY_S
         self.max_message_bytes = (1 << 20, 200)[seed % 2]
+        if seed % SMALL_ANSWERS_EVERY == 0:
+            self.answers_bytes_max = 1
 
     @cached_property
     def loop(self) -> SimLoop:

@@ -326,7 +326,7 @@ class Simulation:
 
     def _note_serials(self, entries: Sequence[Entry], results: Sequence[EntryResult]) -> None:
         """Check the effects on sessions of entries that no node had applied before."""
-        for entry, result in zip(entries, results, strict=True):
+        for entry, result in zip(entries, results, strict=False):  # large answers end a transaction early
             if entry.index <= self._serials_to or entry.type is not EntryType.NORMAL or not entry.data:
                 continue
             self._serials_to = entry.index

@@ -44,6 +44,10 @@ class BufferedTables(BufferedWrites[MemoryTables]):
         view.flush()
         return view.stored
 
+    def limit_values(self, bytes_max: float) -> float:
+        """These rows are in memory, so a read copies nothing."""
+        return bytes_max
+
     def count_between(self, table: Table, start: bytes, end: bytes | None) -> int:
         return self.stored.count_between(table, start, end) + self._more_between(table, start, end)
 

@@ -31,7 +31,7 @@ from raftstate.server.machine.types import MACHINE_VERSION, Batch, Member
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.requests import PROPOSED_COMMANDS_MAX
 from raftstate.server.node.environment import ApplyTime, Timing, World
-from raftstate.server.node.files.applier import ApplierEvents, StateApplier
+from raftstate.server.node.files.applier import ANSWERS_BYTES_MAX, ApplierEvents, StateApplier
 from raftstate.server.node.peers.messages import Executed, Outcome, PeerBody, Rejected
 from raftstate.server.node.repair.integrity import Integrity
 from raftstate.server.node.repair.log_repair import Refill
@@ -202,7 +202,7 @@ class SimNode:
             is_logged=lambda index: index <= self.storage.last_index(),
             log_needed_from=lambda: 0 if self.log_is_held else self.driver.snapshots.log_needed_from(),
         )
-        return StateApplier(
+        applier = StateApplier(
             self.machine,
             cast("StateStore", self.state),
             cast("LogWriter", self.log_disk),
@@ -214,6 +214,8 @@ class SimNode:
             events=self.events,
             thread=lambda name: applying if name == "raftstate-apply" else disk,
         )
+        applier.answers_bytes_max = self.cluster.answers_bytes_max
+        return applier
 
     @property
     def tables(self) -> BufferedTables:
@@ -330,6 +332,8 @@ class SimCluster:
         """Limit for the entries in one append."""
         self.max_applying_bytes = APPLYING_BYTES_MAX
         """Limit for the committed entries that are given to the applier at once."""
+        self.answers_bytes_max = ANSWERS_BYTES_MAX
+        """The size of the answers that end a transaction of the applier."""
         self.apply_delay_s = 0.0
         """How long a step of applying may wait on a node's slow disk soon after its start."""
         self.apply_time: ApplyTime | None = None

@@ -55,6 +55,10 @@ class MemoryTables:
     def count(self, table: Table) -> int:
         return len(self._keys[table])
 
+    def limit_values(self, bytes_max: float) -> float:
+        """These rows are in memory, so a read copies nothing."""
+        return bytes_max
+
     def count_between(self, table: Table, start: bytes, end: bytes | None) -> int:
         keys = self._keys[table]
         return max(0, (len(keys) if end is None else bisect_left(keys, end)) - bisect_left(keys, start))

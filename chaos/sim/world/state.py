@@ -133,9 +133,10 @@ class SimMachine(Machine):
         conf_states: Mapping[int, ConfState],
         **options: int,
     ) -> list[EntryResult]:
-        if options and self._state.is_cold:
+        is_on_loop = options.get("keys_at_once_max") is not None
+        if is_on_loop and self._state.is_cold:
             raise LongApply
-        if options:
+        if is_on_loop:
             self._state.spend_apply_time()
         return super().apply(tables, entries, conf_states, **options)
 

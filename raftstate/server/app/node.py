@@ -19,6 +19,7 @@ from raftstate.config.disk_floors import SOFT_FLOOR_BYTES_MAX
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import FailedPreconditionError, ListenError, StorageError
 from raftstate.server.app.directory_watch import DirectoryWatch
+from raftstate.server.app.heap import Heap
 from raftstate.server.app.parameters import peer_addresses, timing_of
 from raftstate.server.app.ports import client_server, open_metrics, open_streams
 from raftstate.server.app.security import NO_PORTS, port_security
@@ -50,6 +51,7 @@ from raftstate.server.node.repair.log_repair import LOST, Refill
 from raftstate.server.node.repair.scrub import Scrubber
 from raftstate.server.node.snapshots.disk import StateSnapshots
 from raftstate.server.node.startup import StartStorage, core_config
+from raftstate.server.node.watch.pending import WatchLimits
 from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.replication import maybe_send_append
 from raftstate.server.raft.roles import Role
@@ -181,8 +183,12 @@ class Node(DriverPart):
                 is_logged=lambda index: index <= stores.log.last_index(),
                 may_cut=lambda: self._scrubber.may_cut_log(),
                 sleep_s=self._pacer.sleep_s,
+                has_room=self._has_room_for_answers,
             ),
         )
+
+    def _has_room_for_answers(self) -> bool:
+        return self._links.has_room() and (self._rpc is None or self._rpc.gate.answers.has_room())
 
     def _make_driver(self, rng: random.Random) -> None:
         """Create the core on the node's stored data, and its driver."""
@@ -327,6 +333,7 @@ class Node(DriverPart):
             snapshot_disk=self._snapshot_disk,
             sleep_s=self._pacer.sleep_s,
             begins_alone=self._settings.begins_alone,
+            watch_limits=WatchLimits.within(self._settings.client_memory_bytes),
             name=self._settings.name,
             version=VERSION,
         )
@@ -348,6 +355,13 @@ class Node(DriverPart):
         )
 
     # -- starting and stopping
+
+    def watch_heap(self) -> None:
+        """Watch the memory of the process, which must belong to this node alone. Call it after `start`."""
+        if self._rpc is not None:
+            heap = Heap(self._settings.client_memory_bytes, self._rpc.end_write_streams)
+            self._rpc.gate.is_short_of_memory = heap.is_short
+            self.driver.add(heap)
 
     async def start(self) -> None:
         """Open the ports and join the cluster. Call `stop` afterwards, even if this fails."""

@@ -155,6 +155,7 @@ async def _serve_once(
         node = Node(settings, stores, halted.set)
         try:
             await node.start()
+            node.watch_heap()
             # Everything that exists now lives as long as the node, so the garbage collector need not check it
             # again and again.
             gc.collect()

@@ -14,13 +14,17 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from struct import Struct, pack
 
-from raftstate.server.machine.rows.layout import checksum
+import msgspec
+from xxhash import xxh3_64
+
+from raftstate.server.machine.types import ItemResult
 
 BUCKETS = 256
 BUCKET_MASK = BUCKETS - 1
 SUM_MASK = (1 << 64) - 1
 
 _HEADER = Struct("<QQQIQQII")
+_encode = msgspec.msgpack.Encoder().encode
 
 
 class SumChanges:
@@ -61,7 +65,7 @@ class SumChanges:
             yield from changes
 
 
-def next_digest(
+def digest_head(
     previous: int,
     *,
     index: int,
@@ -70,9 +74,8 @@ def next_digest(
     clocks_ms: tuple[int, int],
     changes: Sequence[int],
     facts: bytes,
-    results: bytes,
-) -> int:
-    """Return the digest after one entry.
+) -> bytes:
+    """Return all that the digest after one entry covers, except for the entry's results.
 
     Args:
         previous: the digest after the entry before.
@@ -82,7 +85,23 @@ def next_digest(
         clocks_ms: the lease clock and the wall clock at the entry.
         changes: checksums of the changes that it made, in order.
         facts: its effects on sessions, leases, membership, history and the machine version.
-        results: its results, encoded.
     """
     header = _HEADER.pack(previous, index, term, machine_version, *clocks_ms, len(changes), len(facts))
-    return checksum(b"".join((header, pack(f"<{len(changes)}Q", *changes), facts, results)))
+    return b"".join((header, pack(f"<{len(changes)}Q", *changes), facts))
+
+
+class EntryDigest:
+    """The digest after one entry: the checksum of its `digest_head`, and of the MessagePack list of its
+    `count` results. It takes one result at a time, because all together may not fit into memory.
+    """
+
+    def __init__(self, head: bytes, count: int) -> None:
+        self._hash = xxh3_64(head)
+        nils = _encode([None] * count)
+        self._hash.update(nils[: len(nils) - count])  # the list's header, because each nil has one byte
+        self.value = self._hash.intdigest
+        """Returns the digest, once all results are added."""
+
+    def add(self, result: ItemResult) -> None:
+        """Add the next result."""
+        self._hash.update(_encode(result))

@@ -33,7 +33,7 @@ transaction.
 """
 SESSION_WINDOW = 4_096
 """How far a serial may be above its session's floor: eight full batches, more than a client has in flight.
-This limits the answers that a session holds in memory.
+This limits the number of answers that a session stores.
 """
 ANSWERS_BYTES_MAX = 9 << 20
 """The size of all pairs in one command's answer. One pair with the largest key and value fits."""
@@ -48,6 +48,10 @@ So a session stores at most 3 + 9 + 9 = 21 MiB: this much, the answer that excee
 floor (`ANSWERS_BYTES_MAX` each). One batch can ask for all of them again, so they must fit into one frame
 between peers (`FRAME_BYTES_MAX`).
 """
+ENTRY_ANSWERS_BYTES_MAX = 64 << 20
+"""A node keeps at most this much of one entry's results. This is no rule of the machine: it changes no result
+and no digest. Leaders fill their entries so that new answers fit (`entries.READING_MAX`).
+"""
 PAIR_OVERHEAD_BYTES_MAX = 64
 """The maximum overhead of a pair in an answer, in any encoding: tags, lengths and four numbers."""
 SESSION_TTL_MS_DEFAULT = 600_000
@@ -57,7 +61,7 @@ SESSION_TTL_MS_MIN = 10_000
 SESSION_TTL_MS_MAX = 86_400_000
 """A day. The sessions of clients that died without closing them must end at some time."""
 SESSIONS_MAX = 100_000
-"""All sessions are in memory, with a few hundred bytes each plus their answers."""
+"""All sessions are in memory, with a few hundred bytes each, and as many for each row of answers."""
 TXN_OPERATIONS_MAX = 1_024
 """Compares and operations of both branches of one transaction, together."""
 BATCH_OPERATIONS_MAX = 16_384

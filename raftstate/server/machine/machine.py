@@ -5,11 +5,16 @@ The results depend on the entries alone. Every client request gets an answer, if
 moves on. Environmental problems (disk, memory, a damaged row) are raised and never become a result. If the
 transaction does not commit, the caller loads the machine again and applies the same entries, with the same
 results.
+
+An entry's answers may not fit into memory: a leader of 0.6.0 or earlier put hundreds of reads of large values
+into one. The digest covers them, but after the entry's effects, which are known only at its end. So such an
+entry is applied twice. The first pass finds the effects, and the second adds each result as it is made.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from math import inf
 from struct import Struct
 from types import MappingProxyType
 
@@ -21,9 +26,10 @@ from raftstate.server.machine.commands.budget import Budget
 from raftstate.server.machine.commands.checked import CheckedBatches
 from raftstate.server.machine.commands.items import Items
 from raftstate.server.machine.compaction import Sweeper
-from raftstate.server.machine.digest import BUCKETS, SumChanges, next_digest
+from raftstate.server.machine.digest import BUCKETS, EntryDigest, SumChanges, digest_head
 from raftstate.server.machine.keyspace import Keyspace
 from raftstate.server.machine.leases import DUE_AT_ONCE_MAX, Lease, Leases
+from raftstate.server.machine.limits import ENTRY_ANSWERS_BYTES_MAX
 from raftstate.server.machine.rows.hot_rows import (
     META_KEY,
     SUMS_KEY,
@@ -50,6 +56,7 @@ from raftstate.server.machine.types import (
     EntryResult,
     Envelope,
     ItemResult,
+    LongApply,
     Member,
     MemberChange,
     SessionId,
@@ -64,6 +71,8 @@ _COMPACTED = 4
 """The kind of this fact in the digest. The lower numbers are those of leases."""
 _NO_CONF_STATES: Mapping[int, ConfState] = MappingProxyType({})
 _NO_USERS = Directory()
+_GATHERED_BYTES_MAX = 1 << 20
+"""After an entry has made this much, sessions' rows are written at once, so that they have only one copy."""
 _envelope_decoder = msgspec.msgpack.Decoder(Envelope)
 _member_change_decoder = msgspec.msgpack.Decoder(MemberChange)
 _encoder = msgspec.msgpack.Encoder()
@@ -71,6 +80,15 @@ _encoder = msgspec.msgpack.Encoder()
 
 class NewerStateError(FailedPreconditionError):
     """Newer software has written the state, by rules that this one doesn't know."""
+
+
+class _Results(msgspec.Struct):
+    """The results of an entry with `count` items. `digest`: only in a second pass."""
+
+    count: int = 0
+    kept: list[ItemResult] = []
+    made_bytes: int = 0
+    digest: EntryDigest | None = None
 
 
 class Machine(Items):
@@ -93,6 +111,8 @@ class Machine(Items):
         self._sweeper = Sweeper()
         self._swept_last = False
         self._sum_changes: SumChanges | None = None
+        self._first_pass: tuple[int, bytes] | None = None
+        """The index and the `digest_head` of the entry that is applied a second time."""
         self.load(tables)
 
     @staticmethod
@@ -147,6 +167,14 @@ class Machine(Items):
 
     def load(self, tables: ReadTables) -> None:
         """Load everything from the committed tables. Raises `DataLossError` if a row is damaged."""
+        self._first_pass = None
+        self._load(tables, None)
+
+    def roll_back(self, tables: ReadTables) -> None:
+        """Do the same as `load` after a transaction that did not commit, but faster."""
+        self._load(tables, self._sessions)
+
+    def _load(self, tables: ReadTables, sessions: Sessions | None) -> None:
         meta = read_meta(tables)
         if meta.machine_version > MACHINE_VERSION:
             raise NewerStateError(
@@ -177,7 +205,7 @@ class Machine(Items):
         self._times = Times(read_times(tables), Point(meta.revision, meta.revision_ms))
         self.users = Users(read_users(tables))
         """The users and their rights, as of the applied index."""
-        self._sessions = Sessions(tables)
+        self._sessions = Sessions(tables, sessions)
         self._leases = Leases(tables)
         if self._sum_changes is not None:
             self._sum_changes.go_back_to(self.applied_index)
@@ -213,6 +241,14 @@ class Machine(Items):
         """How many client sessions are open."""
         return len(self._sessions)
 
+    def stored_answer_bytes(self, id: SessionId, serials: Sequence[int]) -> int:
+        """Return the size of a session's stored pairs that repeating these serials may return. Another thread
+        may apply meanwhile.
+        """
+        session = self._sessions.get(id)
+        rows = session and session.rows_for(serials)
+        return sum([row.counted_bytes for row in rows if row.has_pairs]) if rows else 0
+
     def expired_sessions(self, clock_ms: int) -> list[SessionId]:
         """Return the sessions that have expired at lease clock `clock_ms`. A leader may propose to end
         them.
@@ -247,6 +283,7 @@ class Machine(Items):
         entries: Sequence[Entry],
         conf_states: Mapping[int, ConfState] = _NO_CONF_STATES,
         keys_at_once_max: int | None = None,
+        answers_bytes_max: int | None = None,
     ) -> list[EntryResult]:
         """Apply committed entries. All writes go into `tables`, including the applied index.
 
@@ -257,10 +294,12 @@ class Machine(Items):
                 computed by the core.
             keys_at_once_max: the maximum number of keys that their ranges and revoked leases may cover before
                 the call gives up; None: no limit. It does not affect the results.
+            answers_bytes_max: the call ends after the entry with which the answers reach this size. None:
+                all entries are applied, and all their results are kept.
 
         Raises:
-            LongApply: `keys_at_once_max` was exceeded, or an entry needs a sync. Nothing was applied;
-                abort the transaction.
+            LongApply: `keys_at_once_max` was exceeded, or an entry needs a sync or a second pass. Nothing
+                was applied; abort the transaction.
             StorageError, DataLossError, MemoryError: the environment failed. Nothing was applied; abort the
                 transaction.
             InvariantError: an entry or a configuration is missing, a term decreases, or an entry moves the
@@ -268,6 +307,7 @@ class Machine(Items):
         """
         self._begin()
         self._swept_last = False
+        self._sessions.begin()
         keyspace = Keyspace(
             tables,
             self._sums,
@@ -278,11 +318,13 @@ class Machine(Items):
         )
         if self._sum_changes is not None:
             keyspace.sum_changes = []
-        results = [
-            self._apply_entry(keyspace, entry, conf_states)
-            for entry in entries
-            if entry.index > self.applied_index
-        ]
+        results: list[EntryResult] = []
+        kept_bytes_max = inf if answers_bytes_max is None else ENTRY_ANSWERS_BYTES_MAX
+        left_bytes = answers_bytes_max or inf
+        for entry in entries:
+            if entry.index > self.applied_index and left_bytes > 0:
+                results.append(self._apply_entry(keyspace, entry, conf_states, kept_bytes_max))
+                left_bytes -= results[-1].made_bytes
         if results:
             keyspace.flush()
             self._leases.flush(tables)
@@ -341,20 +383,20 @@ class Machine(Items):
     # -- one entry
 
     def _apply_entry(
-        self, keyspace: Keyspace, entry: Entry, conf_states: Mapping[int, ConfState]
+        self, keyspace: Keyspace, entry: Entry, conf_states: Mapping[int, ConfState], kept_bytes_max: float
     ) -> EntryResult:
         if entry.index != self.applied_index + 1 or entry.term < self.applied_term:
             raise InvariantError(
                 f"entry {entry.index} of term {entry.term} can't follow applied index {self.applied_index} "
                 f"of term {self.applied_term}"
             )
-        items: list[ItemResult] = []
+        results = _Results()
         facts = b""
         if entry.type != EntryType.NORMAL:
             facts = self._change_membership(entry, conf_states)
         elif entry.data:
             users, birth = self.users, self.birth
-            items = self._apply_envelope(keyspace, entry)
+            results = self._apply_envelope(keyspace, entry, kept_bytes_max)
             facts = self._sessions.take_facts() + self._leases.take_facts() + self._compact(keyspace)
             if self.machine_version >= TIMES_SINCE:
                 facts += self._times.note(keyspace.revision, self.wall_clock_ms)
@@ -367,7 +409,7 @@ class Machine(Items):
         self.applied_index = entry.index
         self.applied_term = entry.term
         self.revision = keyspace.revision
-        self.digest = next_digest(
+        head = digest_head(
             self.digest,
             index=entry.index,
             term=entry.term,
@@ -375,9 +417,25 @@ class Machine(Items):
             clocks_ms=(self.lease_clock_ms, self.wall_clock_ms),
             changes=keyspace.take_checksums(),
             facts=facts,
-            results=_encoder.encode(items),
         )
-        return EntryResult(entry.index, entry.term, self.revision, items, self.digest)
+        self.digest = self._digest_of(entry.index, head, results)
+        return EntryResult(
+            entry.index, entry.term, self.revision, results.kept, self.digest, results.made_bytes
+        )
+
+    def _digest_of(self, index: int, head: bytes, results: _Results) -> int:
+        """Return the digest after an entry. Raises `LongApply` if that needs a second pass."""
+        if results.digest is not None:
+            if self._first_pass != (index, head):
+                raise InvariantError(f"entry {index} had other effects in its second pass than in its first")
+            return results.digest.value()
+        if len(results.kept) < results.count:
+            self._first_pass = index, head
+            raise LongApply("an entry's results need a second pass")
+        digest = EntryDigest(head, results.count)
+        for result in results.kept:
+            digest.add(result)
+        return digest.value()
 
     def _compact(self, keyspace: Keyspace) -> bytes:
         """Apply the compactions of an entry, and return the data for the digest."""
@@ -405,19 +463,28 @@ class Machine(Items):
         self.last_member_id = max(self.last_member_id, *(member.id for member in self.members), 0)
         return _encoder.encode((state, self.members))
 
-    def _apply_envelope(self, keyspace: Keyspace, entry: Entry) -> list[ItemResult]:
+    def _apply_envelope(self, keyspace: Keyspace, entry: Entry, kept_bytes_max: float) -> _Results:
         try:
             envelope = _envelope_decoder.decode(entry.data)
         except (msgspec.DecodeError, UnicodeDecodeError):
             # No leader of this version proposes such bytes. If one ever did, all nodes ignore them alike.
-            return []
+            return _Results()
         self.lease_clock_ms = max(self.lease_clock_ms, envelope.lease_clock_ms)
         may_go_back = self.machine_version >= TIMES_SINCE
         self.wall_clock_ms = max(0 if may_go_back else self.wall_clock_ms, envelope.wall_clock_ms)
-        return [
-            self._apply_item(keyspace, entry.index, position, item)
-            for position, item in enumerate(envelope.items)
-        ]
+        results, before_bytes = _Results(len(envelope.items)), keyspace.budget.made_bytes
+        if self._first_pass is not None and self._first_pass[0] == entry.index:
+            results.digest = EntryDigest(self._first_pass[1], results.count)
+        for position, item in enumerate(envelope.items):
+            result = self._apply_item(keyspace, entry.index, position, item)
+            results.made_bytes = keyspace.budget.made_bytes - before_bytes
+            if results.digest is not None:
+                results.digest.add(result)
+            if results.made_bytes <= kept_bytes_max:
+                results.kept.append(result)
+            if results.made_bytes > _GATHERED_BYTES_MAX:
+                self._sessions.flush(keyspace.tables)
+        return results
 
 
 def conf_state_of(members: Sequence[Member]) -> ConfState:

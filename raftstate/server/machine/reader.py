@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from itertools import islice
+from math import inf
 from typing import NamedTuple
 
 import msgspec
@@ -34,7 +35,13 @@ from raftstate.server.machine.rows.layout import (
     read_index,
     read_live_value,
 )
-from raftstate.server.machine.rows.tables import CommittedTables, ReadTables, Table, TwoWayTables
+from raftstate.server.machine.rows.tables import (
+    CommittedTables,
+    LargeValueError,
+    ReadTables,
+    Table,
+    TwoWayTables,
+)
 from raftstate.server.machine.times import TimeFound, find_time
 from raftstate.server.machine.types import KeyValue
 
@@ -45,8 +52,8 @@ _INDEX = Table.INDEX  # looking up a member of an enum is slow
 _ROW_BYTES = 4 << 10
 """Copying and verifying this many bytes takes about as long as reading a small row."""
 
-Found = KeyValue | RaftstateError | None
-"""The result or the error of one get."""
+Found = KeyValue | RaftstateError | int | None
+"""The result or the error of one get. A number is about the size of a value that was too large."""
 
 
 class RangePage(msgspec.Struct, frozen=True):
@@ -160,20 +167,35 @@ class Reader:
         row = self._tables.get(_INDEX, key)
         return None if row is None else _pair(self._tables, key, read_index(key, row))
 
-    def get_many(self, wanted: Iterable[tuple[bytes, int]], bytes_max: int) -> list[Found]:
-        """Get each (key, revision), until the values exceed `bytes_max`. Errors are returned, not raised."""
+    def get_many(
+        self, wanted: Iterable[tuple[bytes, int]], bytes_max: int, value_bytes_max: float = inf
+    ) -> list[Found]:
+        """Get each (key, revision), until the values exceed `bytes_max`. Errors are returned, not raised.
+
+        A value over `value_bytes_max` is left out, and doesn't count. A large one is not even read.
+        """
         found: list[Found] = []
-        for key, revision in wanted:
-            try:
-                pair = self.get(key, revision=revision)
-            except RaftstateError as error:
-                found.append(error)
-                continue
-            found.append(pair)
-            if pair is not None:
-                bytes_max -= len(pair.value)
+        before = self._tables.limit_values(value_bytes_max)
+        try:
+            for key, revision in wanted:
+                try:
+                    pair = self.get(key, revision=revision)
+                except RaftstateError as error:
+                    found.append(error)
+                    continue
+                except LargeValueError as error:
+                    found.append(error.size_bytes)
+                    continue
+                size_bytes = 0 if pair is None else len(pair.value)
+                if size_bytes > value_bytes_max:
+                    found.append(size_bytes)
+                    continue
+                found.append(pair)
+                bytes_max -= size_bytes
                 if bytes_max < 0:
                     break
+        finally:
+            self._tables.limit_values(before)
         return found
 
     def range(
@@ -189,6 +211,7 @@ class Reader:
         sort: Sort | None = None,
         skip_count: bool = False,
         rows_max: int | None = None,
+        value_bytes_max: float = inf,
     ) -> RangePage:
         """Return the pairs of start <= key < end at a revision.
 
@@ -203,8 +226,10 @@ class Reader:
             sort: the order of the pairs; None: ascending by key.
             skip_count: leave `count` at 0, and don't look beyond the page.
             rows_max: how many rows it may look at to find the keys of the past; None: any number.
+            value_bytes_max: see `CommittedTables.limit_values`.
 
         Raises:
+            LargeValueError: it has met a value over `value_bytes_max`.
             LongReadError: `rows_max` is not enough.
             OutOfRangeError: the revision is compacted or lies in the future. The detail has the
                 `compacted_revision` and the latest `revision`.
@@ -217,16 +242,20 @@ class Reader:
         searched = _LimitedTables(self._tables, rows_max) if past and rows_max else self._tables
         find_rows = rows_back_at if sort == BY_KEY_DESCENDING else rows_at
         is_by_key = sort is None or sort.target == SortTarget.KEY
-        page = page_of(
-            self._tables,
-            find_rows(searched, start, end, past),
-            limit=limit,
-            keys_only=keys_only,
-            count_only=False,
-            bytes_max=bytes_max,
-            sort=None if is_by_key else sort,
-            skip_count=skip_count or is_by_key,  # a sort reads all keys anyway
-        )
+        before = self._tables.limit_values(value_bytes_max)
+        try:
+            page = page_of(
+                self._tables,
+                find_rows(searched, start, end, past),
+                limit=limit,
+                keys_only=keys_only,
+                count_only=False,
+                bytes_max=bytes_max,
+                sort=None if is_by_key else sort,
+                skip_count=skip_count or is_by_key,  # a sort reads all keys anyway
+            )
+        finally:
+            self._tables.limit_values(before)
         if skip_count or not is_by_key:
             return page
         return RangePage(page.kvs, page.more, self._count(start, end, past) if page.more else len(page.kvs))

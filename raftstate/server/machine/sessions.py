@@ -5,18 +5,28 @@ serial that the client still waits for.
 
 On disk, a session has one row for itself, and one row for all answers that one item of an entry has added. So
 the cost of a batch does not depend on the number of stored answers. A row is deleted once all its serials are
-below the floor. Until then, loading skips the answers below the floor.
+below the floor.
+
+Answers stay in their rows, because they may be large, and few are ever needed. Memory has only the range of
+serials of each row. A batch with new serials reads no row.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from struct import pack
+from typing import NamedTuple
 
 from raftstate.errors import DataLossError
-from raftstate.server.machine.commands.budget import Budget, answer_pairs, contains_key
+from raftstate.server.machine.commands.budget import (
+    PAIR_MEMORY_BYTES,
+    RESPONSE_MEMORY_BYTES,
+    Budget,
+    answer_pairs,
+    contains_key,
+)
 from raftstate.server.machine.rows.hot_rows import (
     ANSWERS_END,
     ANSWERS_START,
@@ -37,8 +47,8 @@ from raftstate.server.machine.rows.layout import CHECKSUM_BYTES
 from raftstate.server.machine.rows.tables import ReadTables, Table, WriteTables
 from raftstate.server.machine.types import Answer, Code, Fault, SessionId
 
-_RESPONSE_MEMORY_BYTES, _PAIR_MEMORY_BYTES = 128, 192
-"""Memory used by a transaction's response, and by each pair in it, beyond their bytes in a row."""
+Results = dict[int, int | Answer]
+"""Answers by serial. A plain number is a revision without further details."""
 
 
 def without_pairs(answer: Answer) -> Answer:
@@ -55,6 +65,30 @@ def without_pairs(answer: Answer) -> Answer:
     return Answer(answer.serial, answer.revision, fault)
 
 
+class AnswerRow(NamedTuple):
+    """Describes a row of answers. Rows sort by their highest serial."""
+
+    highest: int
+    key: bytes
+    lowest: int
+    counted_bytes: int
+    """Its size, plus the memory that its transactions need when they are read."""
+    has_pairs: bool
+
+    @classmethod
+    def of(cls, row_key: bytes, row: bytes, answers: StoredAnswers) -> AnswerRow:
+        """Describe a row that holds these answers."""
+        serials, counted_bytes, has_pairs = answers.serials[:], len(row), False
+        for answer in answers.answers:
+            serials.append(answer.serial)
+            pairs = len(answer_pairs(answer))
+            has_pairs = has_pairs or pairs > 0
+            # Only transactions are counted in memory. All nodes must count alike, so this can't change.
+            if answer.txn is not None:
+                counted_bytes += len(answer.txn.responses) * RESPONSE_MEMORY_BYTES + pairs * PAIR_MEMORY_BYTES
+        return cls(max(serials), row_key, min(serials), counted_bytes, has_pairs)
+
+
 @dataclass(eq=False, repr=False)
 class Session:
     """One client session."""
@@ -67,119 +101,107 @@ class Session:
     floor: int
     owner: str
     """The user that it belongs to; empty: it was opened while there were no users."""
-    results: dict[int, int | Answer] = field(default_factory=dict)
-    """Answers to serials >= floor. A plain number is a revision without further details."""
     stored_bytes: int = 0
-    """The size of its answer rows, including answers below the floor; see `adopt`."""
-    rows: list[tuple[int, bytes, int]] = field(default_factory=list)
-    """A heap of its answer rows: (highest serial, row key, counted bytes)."""
-    rows_with_pairs: set[bytes] = field(default_factory=set)
-    """The keys of answer rows that contain pairs."""
+    """The counted size of its answer rows, including answers below the floor."""
+    rows: list[AnswerRow] = field(default_factory=list)
+    """A heap of its answer rows."""
+    highest: int = 0
+    """No higher serial has an answer."""
 
     @property
     def due_ms(self) -> int:
         """The lease clock at which it expires."""
         return self.last_ms + self.ttl_ms
 
-    def answer(self, serial: int) -> Answer | None:
-        """Return the full answer to a serial, or None."""
-        result = self.results.get(serial)
-        return Answer(serial, result) if isinstance(result, int) else result
+    def rows_for(self, serials: Sequence[int]) -> list[AnswerRow]:
+        """Return the rows that may have an answer to one of these serials."""
+        if not serials or (lowest := min(serials)) > self.highest:
+            return []
+        highest = max(serials)
+        return [row for row in self.rows[:] if row.lowest <= highest and lowest <= row.highest]
 
     def raise_floor(self, floor: int) -> list[bytes]:
         """Forget the answers below `floor`. Return the keys of the rows that contain no others."""
-        if floor <= self.floor:
-            return []
-        # There may be many more serials between the two floors than answers, or the other way round.
-        if floor - self.floor < len(self.results):
-            for serial in range(self.floor, floor):
-                self.results.pop(serial, None)
-        else:
-            self.results = {serial: result for serial, result in self.results.items() if serial >= floor}
-        self.floor = floor
+        self.floor = max(self.floor, floor)
         ended = []
-        while self.rows and self.rows[0][0] < floor:
-            _, row_key, row_bytes = heappop(self.rows)
-            self.stored_bytes -= row_bytes
-            self.rows_with_pairs.discard(row_key)
-            ended.append(row_key)
+        while self.rows and self.rows[0].highest < floor:
+            row = heappop(self.rows)
+            self.stored_bytes -= row.counted_bytes
+            ended.append(row.key)
         return ended
 
-    def adopt(self, row_key: bytes, row: bytes, answers: StoredAnswers) -> None:
-        """Count an answer row for this session: its bytes, and the additional memory of transactions.
+    def add(self, row: AnswerRow) -> None:
+        """Count an answer row for this session."""
+        heappush(self.rows, row)
+        self.stored_bytes += row.counted_bytes
+        self.highest = max(self.highest, row.highest)
 
-        The caller sets the results.
-        """
-        highest, row_bytes, has_pairs = _measure(row, answers)
-        heappush(self.rows, (highest, row_key, row_bytes))
-        self.stored_bytes += row_bytes
-        if has_pairs:
-            self.rows_with_pairs.add(row_key)
-
-    def replace(self, row_key: bytes, row: bytes, answers: StoredAnswers) -> None:
+    def replace(self, old: AnswerRow, new: AnswerRow) -> None:
         """Count an answer row that replaces one with the same serials."""
-        at = next(at for at, (_, key, _) in enumerate(self.rows) if key == row_key)
-        highest, _, before_bytes = self.rows[at]
-        _, row_bytes, has_pairs = _measure(row, answers)
-        self.rows[at] = highest, row_key, row_bytes
-        self.stored_bytes += row_bytes - before_bytes
-        if not has_pairs:
-            self.rows_with_pairs.discard(row_key)
-
-
-def _measure(row: bytes, answers: StoredAnswers) -> tuple[int, int, bool]:
-    """Return the highest serial of an answer row, its counted bytes, and whether it has pairs."""
-    highest, row_bytes, has_pairs = max(answers.serials, default=0), len(row), False
-    for answer in answers.answers:
-        highest, pairs = max(highest, answer.serial), len(answer_pairs(answer))
-        has_pairs = has_pairs or pairs > 0
-        # Only transactions are counted in memory. All nodes must count alike, so this can't change.
-        if answer.txn is not None:
-            row_bytes += len(answer.txn.responses) * _RESPONSE_MEMORY_BYTES + pairs * _PAIR_MEMORY_BYTES
-    return highest, row_bytes, has_pairs
+        self.rows[self.rows.index(old)] = new
+        self.stored_bytes += new.counted_bytes - old.counted_bytes
 
 
 class Sessions:
-    """All sessions, in memory, and the row changes gathered during one call of apply."""
+    """All sessions, in memory, and the row changes gathered during one call of apply.
 
-    def __init__(self, tables: ReadTables) -> None:
-        """Load all sessions. Raises `DataLossError` if a row is damaged or belongs to no session."""
+    Args:
+        tables: the committed state.
+        earlier: the sessions of the same state, whose last call of apply may not have been committed. Only
+            the answer rows that this call changed are read then, because all rows may have gigabytes.
+
+    Raises `DataLossError` if a row is damaged or belongs to no session.
+    """
+
+    def __init__(self, tables: ReadTables, earlier: Sessions | None = None) -> None:
         self._by_index: dict[int, Session] = {}
         self._writes: dict[bytes, bytes | None] = {}
+        self._flushed: list[bytes] = []
+        """The keys of the other rows that this call of apply has changed."""
         self._facts: list[bytes] = []
         self.user = ""
         """The user whose item is being applied; empty: somebody who may use every session."""
         for row_key, row in tables.scan(Table.HOT, SESSIONS_START, SESSIONS_END):
             found = read_session_key(row_key)
             self._by_index[found.index] = Session(found, *read_session(row_key, row))
-        for row_key, row in tables.scan(Table.HOT, ANSWERS_START, ANSWERS_END):
-            self._load_answers(row_key, row)
+        if earlier is None:
+            self._load_answers(tables.scan(Table.HOT, ANSWERS_START, ANSWERS_END))
+            return
+        changed = {key for key in (*earlier._flushed, *earlier._writes) if key.startswith(ANSWERS_START)}
+        for session in earlier._by_index.values():
+            for unchanged in (each for each in session.rows if each.key not in changed):
+                self._owner_of(unchanged.key).add(unchanged)
+        self._load_answers((key, kept) for key in changed if (kept := tables.get(Table.HOT, key)))
 
-    def _load_answers(self, row_key: bytes, row: bytes) -> None:
+    def _load_answers(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
+        for row_key, row in rows:
+            self._owner_of(row_key).add(AnswerRow.of(row_key, row, read_answers(row_key, row)))
+
+    def _owner_of(self, row_key: bytes) -> Session:
         owner = read_answers_key(row_key)
-        session = self.find(owner)
+        session = self.get(owner)
         if session is None:
             raise DataLossError(
                 f"row {row_key.hex()} of table HOT holds answers of {owner}, and there is no such session"
             )
-        answers = read_answers(row_key, row)
-        session.adopt(row_key, row, answers)
-        floor, results = session.floor, session.results
-        revisions = zip(answers.serials, answers.revisions, strict=True)
-        results.update((serial, revision) for serial, revision in revisions if serial >= floor)
-        results.update((answer.serial, answer) for answer in answers.answers if answer.serial >= floor)
+        return session
 
     def __len__(self) -> int:
         return len(self._by_index)
 
+    def get(self, id: SessionId) -> Session | None:
+        """Return the session with this index and this nonce, or None."""
+        session = self._by_index.get(id.index)
+        return session if session is not None and session.id == id else None
+
     def find(self, id: SessionId) -> Session | None:
-        """Return the session with this index and this nonce if it belongs to the current user, or None.
+        """Do the same as `get`, but return None for a session of another user than the current one.
 
         A session that was opened before the cluster had users goes to the first user who uses it. `touch`
         stores that.
         """
-        session = self._by_index.get(id.index)
-        if session is None or session.id != id:
+        session = self.get(id)
+        if session is None:
             return None
         session.owner = session.owner or self.user
         return session if self.user in ("", session.owner) else None
@@ -206,49 +228,57 @@ class Sessions:
         row = session_row(row_key, session.last_ms, session.ttl_ms, session.floor, session.owner)
         self._write(row_key, row)
 
+    def results(
+        self, session: Session, serials: Sequence[int], tables: ReadTables, budget: Budget
+    ) -> Results:
+        """Return a session's stored answers to these serials, from its floor up, and perhaps others.
+
+        Raises `LongApply`, `DataLossError`.
+        """
+        results: Results = {}
+        for row in session.rows_for(serials):
+            budget.add_stored(row.counted_bytes)
+            stored = self._read(row, tables)
+            results.update(zip(stored.serials, stored.revisions, strict=True))
+            results.update((answer.serial, answer) for answer in stored.answers)
+        return results and {serial: result for serial, result in results.items() if serial >= session.floor}
+
+    def _read(self, row: AnswerRow, tables: ReadTables) -> StoredAnswers:
+        found = self._writes.get(row.key) or tables.get(Table.HOT, row.key)
+        if found is None:
+            raise DataLossError(f"row {row.key.hex()} of table HOT is missing: it holds answers")
+        return read_answers(row.key, found)
+
     def store(self, session: Session, entry_index: int, item: int, answers: StoredAnswers) -> None:
-        """Write the answers that item number `item` of an entry added to the session's results."""
-        row_key = answers_key(session.id, entry_index, item)
+        """Write the answers that item number `item` of an entry added to the session."""
+        session.add(self._write_answers(answers_key(session.id, entry_index, item), answers))
+
+    def _write_answers(self, row_key: bytes, answers: StoredAnswers) -> AnswerRow:
         row = answers_row(row_key, answers)
-        session.adopt(row_key, row, answers)
         self._write(row_key, row)
+        return AnswerRow.of(row_key, row, answers)
 
     def erase(self, tables: WriteTables, keys: Collection[bytes] | None, budget: Budget) -> None:
         """Remove the pairs of these keys from all stored answers; None: of all keys.
 
-        This rewrites whole rows, including answers below the floor that are no longer in memory. Raises
-        `LongApply`.
+        This rewrites whole rows, including answers below the floor. Raises `LongApply`.
         """
         for session in list(self._by_index.values()):
-            for row_key in sorted(session.rows_with_pairs):
-                row = self._writes.get(row_key) or tables.get(Table.HOT, row_key)
-                if row is None:
-                    raise DataLossError(f"row {row_key.hex()} of table HOT is missing: it holds answers")
-                budget.spend(0, len(row))
-                stored = read_answers(row_key, row)
+            for row in sorted((each for each in session.rows if each.has_pairs), key=lambda each: each.key):
+                budget.spend(0, row.counted_bytes)
+                stored = self._read(row, tables)
                 if any(contains_key(answer, keys) for answer in stored.answers):
-                    self._erase_from(session, row_key, stored, keys)
-
-    def _erase_from(
-        self, session: Session, row_key: bytes, stored: StoredAnswers, keys: Collection[bytes] | None
-    ) -> None:
-        kept = StoredAnswers(stored.serials, stored.revisions, [])
-        for answer in stored.answers:
-            if not contains_key(answer, keys):
-                kept.answers.append(answer)
-                continue
-            kept.answers.append(without_pairs(answer))
-            if answer.serial >= session.floor:
-                session.results[answer.serial] = kept.answers[-1]
-        row = answers_row(row_key, kept)
-        session.replace(row_key, row, kept)
-        self._write(row_key, row)
+                    kept = [
+                        without_pairs(each) if contains_key(each, keys) else each for each in stored.answers
+                    ]
+                    rest = StoredAnswers(stored.serials, stored.revisions, kept)
+                    session.replace(row, self._write_answers(row.key, rest))
 
     def close(self, session: Session) -> None:
         """Forget a session and its answers."""
         del self._by_index[session.id.index]
-        for _, row_key, _ in sorted(session.rows):
-            self._write(row_key, None)
+        for row in sorted(session.rows):
+            self._write(row.key, None)
         self._write(session_key(session.id), None)
 
     def take_facts(self) -> bytes:
@@ -256,9 +286,14 @@ class Sessions:
         taken, self._facts = self._facts, []
         return b"".join(taken)
 
+    def begin(self) -> None:
+        """Begin a call of apply. The last one was committed."""
+        self._flushed.clear()
+
     def flush(self, tables: WriteTables) -> None:
         """Write the gathered rows."""
         write_rows(tables, self._writes)
+        self._flushed += self._writes
         self._writes.clear()
 
     def _write(self, row_key: bytes, row: bytes | None) -> None:

@@ -372,21 +372,26 @@ ItemResult = BatchResult | Registered | Cancelled | Closed | Refused | Done
 
 
 class EntryResult(msgspec.Struct, frozen=True):
-    """The results of one log entry, item for item, with the revision and digest as of it."""
+    """The results of one log entry, item for item, with the revision and digest as of it.
+
+    `items` lacks the last results if all had more than `ENTRY_ANSWERS_BYTES_MAX`. `made_bytes`: about the
+    memory of all.
+    """
 
     index: int
     term: int
     revision: int
     items: list[ItemResult]
     digest: int
+    made_bytes: int = 0
 
 
 class LongApply(Exception):  # noqa: N818 - not an error: the caller asked to be told
-    """Ranges or revoked leases cover more keys than this call of apply may handle. This is never a result,
+    """Ranges, answers or revoked leases are more work than this call of apply may do. This is never a result,
     nor part of one.
 
-    The caller aborts the transaction, loads the machine again, and applies the same entries without a limit
-    where nobody has to wait.
+    The caller aborts the transaction, rolls the machine back, and applies the same entries without a limit
+    of keys, where nobody has to wait.
     """
 
 

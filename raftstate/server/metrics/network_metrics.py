@@ -95,7 +95,7 @@ def raftstate_server_clients_max(p: Parts) -> Found:
 
 @gauge()
 def raftstate_server_client_memory_used_bytes(p: Parts) -> Found:
-    """Memory that the streams of all clients hold."""
+    """Memory that the streams and the large calls of all clients hold or have reserved."""
     return p.status.client_memory_used_bytes if p.gate is not None else None
 
 

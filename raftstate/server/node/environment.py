@@ -207,6 +207,8 @@ class Applier(Protocol):
     ) -> None:
         """Apply entries. Call `done` with their results once readers can see them. A failure halts the node.
 
+        If answers are large, `done` is called several times, each time with the next results.
+
         `lazily`: nobody is waiting, so the entries may wait a moment to share a transaction with later ones.
         """
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import AsyncIterator, Callable, Hashable
+from collections.abc import AsyncIterator, Callable, Hashable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING
@@ -29,10 +29,12 @@ from raftstate.errors import (
     UnimplementedError,
 )
 from raftstate.pb.v1 import cluster_pb2
+from raftstate.pb.v1.pipeline_pb2 import Command
+from raftstate.server.machine.answer_size import AnswerSizes
 from raftstate.server.machine.counts import KeyCounter
 from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.rows.tables import Table
-from raftstate.server.machine.types import Code, Item, ItemResult, Member
+from raftstate.server.machine.types import Code, Item, ItemResult, Member, SessionId
 from raftstate.server.machine.users import Users
 from raftstate.server.node.clock import resolver
 from raftstate.server.node.consensus.driver import Driver
@@ -52,10 +54,11 @@ from raftstate.server.node.peers.messages import (
 from raftstate.server.node.reader import LocalReader, ShortRanges
 from raftstate.server.node.service import ReadConsistency, member_message
 from raftstate.server.node.watch.hub import WatchHub
+from raftstate.server.node.watch.pending import WatchLimits
 from raftstate.server.node.watch.stream import Watches
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import NONE
-from raftstate.server.storage.waits import WaitBudget
+from raftstate.server.storage.waits import ColdError, WaitBudget
 
 if TYPE_CHECKING:  # so that this module can be imported without lmdb
     from raftstate.server.node.files.applier import StateApplier
@@ -98,6 +101,7 @@ class LocalService(DriverPart):
     name: str
     version: str
     begins_alone: bool = False
+    watch_limits: WatchLimits | None = None
     before_read: Callable[[], None] = lambda: None
     sleep_s: Callable[[float], float] = lambda _: 0.0
     """See `Pacer.sleep_s`."""
@@ -132,6 +136,7 @@ class LocalService(DriverPart):
             clock,
             self._watch_reads.run,
             self.freshness.confirm,
+            self.watch_limits,
             on_damage=self.on_damage,
             on_first=lambda: self.driver.ask_for_commits(),
         )
@@ -215,6 +220,11 @@ class LocalService(DriverPart):
         return self.driver.applied.revision
 
     @property
+    def lease_count(self) -> int:
+        """The number of leases on this node."""
+        return self.driver.applied.leases
+
+    @property
     def is_serving(self) -> bool:
         """Whether the node can answer requests."""
         return self.driver.running
@@ -272,20 +282,47 @@ class LocalService(DriverPart):
         """The size of the batches that clients should send; 0: unknown."""
         return self.driver.requests.batch_operations
 
+    def answer_sizes(self, commands: Sequence[Command]) -> list[int] | None:
+        """Estimate the size of the pairs that each of these checked commands would return.
+
+        None: this node can't look at present. A write must not fail or wait for that. If the reason is
+        damage, applying meets it, too, and reports it.
+        """
+        if self._budget.is_cold():
+            return None
+        try:
+            with self.state.read(self._budget) as rows:
+                return list(map(AnswerSizes(rows).of, commands))
+        except (ColdError, RaftstateError):
+            return None
+
+    def stored_answer_bytes(self, session: SessionId, serials: Sequence[int]) -> int:
+        """See `Machine.stored_answer_bytes`."""
+        return self.driver.machine.stored_answer_bytes(session, serials)
+
     async def write(
-        self, item: Item, *, commands: int, timeout_s: float, client: Hashable = None, txn_operations: int = 0
+        self,
+        item: Item,
+        *,
+        commands: int,
+        timeout_s: float,
+        client: Hashable = None,
+        txn_operations: int = 0,
+        answer_bytes: int = 0,
     ) -> tuple[int, int, ItemResult]:
         """Apply one item. Return (index of its log entry, revision after it, result). A `Refused` result is
         returned, not raised.
 
         `commands`: the number of commands in a batch; 1 for other items. `client`: in overload, clients take
-        turns. These errors mean that the item was not applied: `NoLeaderError` (its detail may have term,
+        turns. `answer_bytes`: see `Request.answer_bytes`.
+
+        These errors mean that the item was not applied: `NoLeaderError` (its detail may have term,
         leader_id, leader_address and leader_silent_ms), `ResourceExhaustedError`, `FailedPreconditionError`
         and `ClosedError`. `IndefiniteError`: the outcome is unknown after `timeout_s`.
         """
         waiting: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         request = self.driver.submit(
-            item, commands, int(timeout_s * 1e9), resolver(waiting), client, txn_operations
+            item, commands, int(timeout_s * 1e9), resolver(waiting), client, txn_operations, answer_bytes
         )
         try:
             outcome = await waiting

@@ -11,6 +11,7 @@ from concurrent.futures import Executor
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from typing import TypeVar
 
 from raftstate.errors import DataLossError
@@ -120,9 +121,11 @@ class LocalReader:
         """
         return await self._short(lambda: self.reader.get(key, revision=revision))
 
-    async def get_many(self, wanted: list[tuple[bytes, int]], bytes_max: int) -> list[Found]:
+    async def get_many(
+        self, wanted: list[tuple[bytes, int]], bytes_max: int, value_bytes_max: float = inf
+    ) -> list[Found]:
         """See `Reader.get_many`. If pages are cold, the gets go to a thread together."""
-        found = await self._short(lambda: self.reader.get_many(wanted, bytes_max))
+        found = await self._short(lambda: self.reader.get_many(wanted, bytes_max, value_bytes_max))
         for each in found:
             if isinstance(each, DataLossError):
                 self.on_damage(each)
@@ -148,15 +151,23 @@ class LocalReader:
         revision: int = 0,
         sort: Sort | None = None,
         skip_count: bool = False,
+        value_bytes_max: float = inf,
     ) -> RangePage:
         """Return the pairs of start <= key < end (None: no end) at a revision (0: the latest), in the order
         of `sort` (None: ascending by key). There are at most `limit` pairs (0: no limit) and `bytes_max`
         bytes, but at least one pair. `skip_count`: leave the count at 0, and don't look beyond the page.
 
-        Raises the errors of `get`, and `ResourceExhaustedError` if a range has too many keys to sort.
+        Raises the errors of `get`, `ResourceExhaustedError` if a range has too many keys to sort, and
+        `LargeValueError` instead of reading a large value over `value_bytes_max`.
         """
         read = partial(
-            self.reader.range, start=start, end=end, keys_only=keys_only, revision=revision, sort=sort
+            self.reader.range,
+            start=start,
+            end=end,
+            keys_only=keys_only,
+            revision=revision,
+            sort=sort,
+            value_bytes_max=value_bytes_max,
         )
         descending = sort == BY_KEY_DESCENDING
         is_plain = (sort is None or descending) and not count_only
@@ -169,6 +180,15 @@ class LocalReader:
                 page = await self._short(lambda: read(skip_count=True))
                 return RangePage(page.kvs, page.more, count)
         return await self._on_thread(lambda: read(count_only=count_only, skip_count=skip_count))
+
+    async def is_long(self, start: bytes, end: bytes | None, limit: int) -> bool:
+        """Return whether a range with this limit (0: none) now has too many keys for the event loop."""
+        if 0 < limit <= SHORT_RANGE_KEYS:
+            return False
+        return (
+            await self._short(lambda: self.reader.count_up_to(start, end, SHORT_RANGE_KEYS + 1))
+            > SHORT_RANGE_KEYS
+        )
 
     async def _page_in_slices(
         self, read: Callable[..., RangePage], limit: int, bytes_max: int, descending: bool

@@ -32,6 +32,7 @@ from raftstate.server.machine.users import OWNER, Need, Rights, Users
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.rpc.budgets.files import ClientFiles
 from raftstate.server.rpc.budgets.memory import Account, ClientMemory
+from raftstate.server.rpc.budgets.reservations import Reservation, Reservations
 from raftstate.server.rpc.budgets.rlimit import files_limit
 from raftstate.server.rpc.required_rights import COMMANDS, METHODS
 
@@ -69,6 +70,10 @@ class Caller:
         """False: the node has no room for its connection (`ClientFiles.admits`)."""
         self._gate = gate
         self._proof = proof
+        self.answer = Reservation(None if gate is None else gate.answers, proof.address, self.memory)
+        """The memory for the answer of a call, or for a stream that makes one answer at a time."""
+        self.upload: Reservation | None = None
+        """The memory for the request that was read last, if that is large."""
         self._token_hash = hash_of(proof.token) if proof.token else b""
         self.recheck: Callable[[], Awaitable[object]] | None = None
         """Called when users or roles have changed. Raises if the caller's stream must end. None stands for
@@ -76,6 +81,31 @@ class Caller:
         """
         self._scope: asyncio.Timeout | None = None
         self._end_error: RaftstateError | None = None
+
+    def new_answer(self) -> Reservation:
+        """Return the memory for one of a stream's many answers."""
+        return Reservation(self.answer.pool, self._proof.address, self.memory)
+
+    def new_upload(self) -> Reservation:
+        """Return the memory for the copies of a large request."""
+        return Reservation(
+            None if self._gate is None else self._gate.uploads, self._proof.address, self.memory
+        )
+
+    def take_upload(self) -> Reservation:
+        """Take over the memory of a stream's last request. It may not be reserved yet."""
+        upload, self.upload = self.upload, None
+        return upload or self.new_upload()
+
+    def end_upload(self) -> None:
+        """Give the memory of a unary call's request back."""
+        if self.upload is not None:
+            self.upload.close()
+
+    def close(self) -> None:
+        """Give all memory of a call back, because it has ended."""
+        self.end_upload()
+        self.answer.close()
 
     @property
     def is_program(self) -> bool:
@@ -213,7 +243,7 @@ class Gate:
         service: the node.
         secret: the node's owner's token; empty: there is none.
         files: the clients' share of the open files.
-        memory_bytes: the memory for all streams.
+        memory_bytes: the memory for all streams and large answers.
     """
 
     def __init__(
@@ -225,6 +255,11 @@ class Gate:
     ) -> None:
         self.files = files or ClientFiles(files_limit())
         self.memory = ClientMemory(memory_bytes)
+        self.answers = Reservations(self.memory, lambda: service.term)
+        self.uploads = Reservations(self.memory, lambda: service.term)
+        """Large requests have their own line, because they keep their memory while their answers wait."""
+        self.is_short_of_memory: Callable[[], bool] = lambda: False
+        """See `Heap.is_short`."""
         self.service = service
         self._secret_hash = hash_of(secret) if secret else b""
         self.refusals = {"unauthenticated": 0, "permission_denied": 0}

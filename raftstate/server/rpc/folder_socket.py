@@ -14,7 +14,6 @@ from raftstate._util.inherited import leave_to_parent
 from raftstate.protocol.framing import HAND_OVER, Frames, Kind, timed_request
 from raftstate.protocol.limits import MESSAGE_BYTES_MAX
 from raftstate.server.rpc.access import Caller
-from raftstate.server.rpc.budgets.memory import Account
 from raftstate.server.rpc.meter import Meter
 from raftstate.server.rpc.methods import Method, UnaryMethod, call
 from raftstate.server.rpc.port.serving import kind_of
@@ -51,6 +50,6 @@ class FolderServer(FrameServer):
             await self._serve_stream(frames, method, Caller())
 
     async def _serve_call(self, frames: Frames, method: UnaryMethod) -> None:
-        stream = ServedStream(frames, self._meter, Account())
+        stream = ServedStream(frames, self._meter, Caller())
         timeout_s, request = timed_request(await stream.read())
         await stream.write(await call(method, request, timeout_s))

@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Hashable
+from functools import partial
+from math import inf
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2, txn_pb2
+from raftstate.server.machine.commands.budget import pair_bytes
+from raftstate.server.machine.limits import VALUE_BYTES_MAX
+from raftstate.server.machine.reader import Found, RangePage
+from raftstate.server.machine.rows.tables import LargeValueError
 from raftstate.server.machine.types import KeyValue, covers
 from raftstate.server.node.local_service import LocalService
+from raftstate.server.node.reader import LocalReader
 from raftstate.server.node.service import STALENESS_MS_DEFAULT
 from raftstate.server.rpc.access import current_caller
+from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX, NoRoomError, Reservation
 from raftstate.server.rpc.call_groups import CallGroups
 from raftstate.server.rpc.conversion import fill_kv, fill_kvs, fill_txn, open_reader, pair_count, read_header
 from raftstate.server.rpc.pace import Pace
@@ -26,12 +35,18 @@ RANGE_PAIRS_MAX = 10_000
 """Converting a pair takes about 1 us on the event loop. A reply of many small pairs must not delay
 heartbeats.
 """
+RANGE_ROOM_BYTES = VALUE_BYTES_MAX + (1 << 10)
+"""The largest Range reply has one pair with the largest value."""
 LARGE_BYTES_MIN = 64 << 10
 """Answers of this size are spread over the turns of the loop. Copying a hundred large values in one turn
 takes longer than followers wait for a heartbeat.
 """
 PAIR_BYTES = 1 << 10
 """This many bytes of a value take about as much time as a small pair."""
+
+_Get = tuple[kv_pb2.GetRequest, Reservation]
+_Got = tuple[common_pb2.ResponseHeader, KeyValue | int | None]
+"""A number is the size of a value for which the call has no memory yet."""
 
 
 def confirm_s(request: kv_pb2.GetRequest | kv_pb2.RangeRequest, timeout_s: float) -> float:
@@ -121,8 +136,10 @@ class KVHandlers:
     async def get(self, request: kv_pb2.GetRequest, timeout_s: float) -> kv_pb2.GetResponse:
         """Return the pair under a key. Gets that want the same state share a read transaction."""
         check_get(request)
-        if current_caller.get().is_program:  # an embedded node answers without any wait
-            [(head, kv)] = await self._get_together(None, [request], timeout_s)
+        caller, began_s = current_caller.get(), time.monotonic()
+        call = request, caller.answer
+        if caller.is_program:  # an embedded node answers without any wait
+            [(head, found)] = await self._get_together(None, [call], timeout_s)
         else:
             state = (
                 request.consistency,
@@ -135,30 +152,47 @@ class KVHandlers:
             # gets whose state may take longer than a round.
             is_usual = not (request.consistency or request.min_applied_index)
             gets = self._usual_gets if is_usual else self._other_gets
-            head, kv = await gets.call(state, request, 0, timeout_s, may_linger=is_usual)
+            head, found = await gets.call(state, call, 0, timeout_s, may_linger=is_usual)
+        while isinstance(found, int):
+            await caller.answer.wait(found, began_s + timeout_s - time.monotonic())
+            [(head, found)] = await self._get_together(None, [call], began_s + timeout_s - time.monotonic())
         response = kv_pb2.GetResponse(header=head)
-        if kv is not None:
-            await self._pace_if_large(len(kv.value))
-            fill_kv(response.kv, kv)
+        if found is not None:
+            await self._pace_if_large(len(found.value))
+            fill_kv(response.kv, found)
         return response
 
-    async def _get_together(
-        self, _state: Hashable, requests: list[kv_pb2.GetRequest], timeout_s: float
-    ) -> list[tuple[common_pb2.ResponseHeader, KeyValue | None]]:
-        revision, keys = requests[0].revision, [request.key for request in requests]
-        wanted = [(key, revision) for key in dict.fromkeys(keys)]
-        pairs: dict[bytes, KeyValue | None] = {}
-        # A get fails only for its revision, which all share, or for damage, which ends all reads.
-        async with open_reader(self._service, requests[0], confirm_s(requests[0], timeout_s)) as reader:
+    async def _get_together(self, _state: Hashable, calls: list[_Get], timeout_s: float) -> list[_Got]:
+        first, keys = calls[0][0], [request.key for request, _ in calls]
+        wanted = [(key, first.revision) for key in dict.fromkeys(keys)]
+        pairs: dict[bytes, KeyValue | int | None] = {}
+        large: dict[bytes, KeyValue | int | None] = {}
+        results = []
+        async with open_reader(self._service, first, confirm_s(first, timeout_s)) as reader:
             while rest := wanted[len(pairs) :]:
                 if pairs:
                     await asyncio.sleep(0)
-                for (key, _), found in zip(rest, await reader.get_many(rest, RANGE_BYTES_MAX), strict=False):
+                some = await reader.get_many(rest, RANGE_BYTES_MAX, SMALL_BYTES_MAX)
+                for (key, _), found in zip(rest, some, strict=False):
                     if isinstance(found, Exception):
-                        raise found
+                        raise found  # for its revision, which all share, or for damage, which ends all reads
                     pairs[key] = found
-            head = read_header(self._service, reader, of_past=revision > 0)
-        return [(head, pairs[key]) for key in keys]
+            for key, (_, answer) in zip(keys, calls, strict=True):
+                pair = pairs[key]
+                if isinstance(pair, int) and answer.take(pair):
+                    if key not in large:
+                        await self._pace_if_large(pair)
+                        large[key] = await reader.get(key, revision=first.revision)
+                    pair = large[key]
+                results.append(pair)
+            head = read_header(self._service, reader, of_past=first.revision > 0)
+        return [(head, pair) for pair in results]
+
+    async def read_large(self, reader: LocalReader, wanted: tuple[bytes, int], size_bytes: int) -> Found:
+        """Get a (key, revision) whose value `get_many` has left out. Its memory must be reserved."""
+        await self._pace_if_large(size_bytes)
+        [found] = await reader.get_many([wanted], 0)
+        return found
 
     async def _pace_if_large(self, size_bytes: int) -> None:
         if size_bytes >= LARGE_BYTES_MIN:
@@ -166,24 +200,50 @@ class KVHandlers:
 
     async def range(self, request: kv_pb2.RangeRequest, timeout_s: float) -> kv_pb2.RangeResponse:
         """Return the pairs of a range, in the requested order."""
+        return await self.range_in(current_caller.get().answer, request, timeout_s, timeout_s)
+
+    async def range_in(
+        self, answer: Reservation, request: kv_pb2.RangeRequest, fresh_s: float, timeout_s: float
+    ) -> kv_pb2.RangeResponse:
+        """Do the same as `range` in this memory. `fresh_s`: how long it may wait for a fresh state."""
         check_range(request)
-        sort = check_sort(request.sort_order, request.sort_target)
-        start, end = covers(request.key, request.range_end)
-        async with open_reader(self._service, request, confirm_s(request, timeout_s)) as reader:
-            found = await reader.range(
-                start,
-                end,
-                limit=min(request.limit or RANGE_PAIRS_MAX, RANGE_PAIRS_MAX),
-                keys_only=request.keys_only,
-                count_only=request.count_only,
-                bytes_max=RANGE_BYTES_MAX,
-                revision=request.revision,
-                sort=sort,
-                skip_count=request.skip_count,
-            )
-            head = read_header(self._service, reader, of_past=request.revision > 0)
+        head, found = await answer.retrying(partial(self._read_page, answer, request, fresh_s), timeout_s)
+        size_bytes = sum(map(pair_bytes, found.kvs))
+        answer.hold(size_bytes)
         response = kv_pb2.RangeResponse(header=head, more=found.more, count=found.count)
-        await self._pace_if_large(sum([len(kv.value) for kv in found.kvs]))
+        await self._pace_if_large(size_bytes)
         await self._pace.spend(len(found.kvs))
         fill_kvs(response.kvs, found.kvs)
         return response
+
+    async def _read_page(
+        self, answer: Reservation, request: kv_pb2.RangeRequest, fresh_s: float, timeout_s: float
+    ) -> tuple[common_pb2.ResponseHeader, RangePage]:
+        """Read a page. If memory is short, try with less, because most pages are small."""
+        sort = check_sort(request.sort_order, request.sort_target)
+        limit = min(request.limit or RANGE_PAIRS_MAX, RANGE_PAIRS_MAX)
+        async with open_reader(self._service, request, confirm_s(request, min(fresh_s, timeout_s))) as reader:
+            room_bytes = answer.take_up_to(RANGE_ROOM_BYTES)
+            is_short = room_bytes < RANGE_ROOM_BYTES
+            start, end = covers(request.key, request.range_end)
+            if is_short and not request.count_only and await reader.is_long(start, end, limit):
+                raise NoRoomError(RANGE_ROOM_BYTES)  # an attempt would take long, and probably be in vain
+            try:
+                found = await reader.range(
+                    start,
+                    end,
+                    limit=limit,
+                    keys_only=request.keys_only,
+                    count_only=request.count_only,
+                    bytes_max=min(room_bytes, RANGE_BYTES_MAX),
+                    revision=request.revision,
+                    sort=sort,
+                    skip_count=request.skip_count,
+                    value_bytes_max=room_bytes if is_short else inf,
+                )
+            except LargeValueError:
+                raise NoRoomError(RANGE_ROOM_BYTES) from None
+            is_cut = found.more and len(found.kvs) < limit
+            if is_short and (is_cut or sum(map(pair_bytes, found.kvs)) > room_bytes):
+                raise NoRoomError(RANGE_ROOM_BYTES)
+            return read_header(self._service, reader, of_past=request.revision > 0), found

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Any
 
 from raftstate.errors import InvalidArgumentError, LeaseNotFoundError, PermissionDeniedError
 from raftstate.pb.v1 import common_pb2, kv_pb2, lease_pb2, pipeline_pb2
+from raftstate.server.machine.limits import KEY_BYTES_MAX
 from raftstate.server.machine.reader import LeaseStatus
 from raftstate.server.machine.types import LeaseDone
 from raftstate.server.machine.users import READ, WRITE, Rights
@@ -21,6 +23,10 @@ KEYS_BYTES_MAX = 3 << 20
 """The maximum size of the keys in a TimeToLive reply, so that it fits into a client's default limit of 4
 MiB.
 """
+KEYS_ROOM_BYTES = 4 << 20
+"""The memory to reserve for that many keys."""
+_LEASE_BYTES = 128
+"""The memory to reserve for each lease in a list."""
 LEASES_PAGE_MAX = 10_000
 """The maximum number of leases in a List reply: a few milliseconds of the event loop, and half a MiB."""
 
@@ -64,8 +70,16 @@ class LeaseHandlers:
         """Return the time left of a lease, and its keys if requested."""
         if request.id == 0:
             raise InvalidArgumentError("id must be that of a lease, 1 or more, got 0", field="id")
+        return await current_caller.get().answer.retrying(partial(self._time_to_live, request), timeout_s)
+
+    async def _time_to_live(
+        self, request: lease_pb2.LeaseTimeToLiveRequest, timeout_s: float
+    ) -> lease_pb2.LeaseTimeToLiveResponse:
         async with open_reader(self._service, request, timeout_s) as reader:
-            found = await reader.lease(request.id, keys_bytes_max=KEYS_BYTES_MAX if request.keys else 0)
+            found = await reader.lease(request.id, keys_bytes_max=0)
+            if found is not None and request.keys:
+                current_caller.get().answer.require(min(found[0].key_count * KEY_BYTES_MAX, KEYS_ROOM_BYTES))
+                found = await reader.lease(request.id, keys_bytes_max=KEYS_BYTES_MAX)
             rights = await current_caller.get().rights()
             lease, keys = found or (None, [])
             if lease is not None and not await _may_see(rights, lease, reader):
@@ -88,8 +102,14 @@ class LeaseHandlers:
         self, request: lease_pb2.LeaseListRequest, timeout_s: float
     ) -> lease_pb2.LeaseListResponse:
         """Return leases in order of id."""
+        return await current_caller.get().answer.retrying(partial(self._list, request), timeout_s)
+
+    async def _list(
+        self, request: lease_pb2.LeaseListRequest, timeout_s: float
+    ) -> lease_pb2.LeaseListResponse:
         async with open_reader(self._service, request, timeout_s) as reader:
             limit = min(request.limit or LEASES_PAGE_MAX, LEASES_PAGE_MAX)
+            current_caller.get().answer.require(min(limit, self._service.lease_count) * _LEASE_BYTES)
             rights = await current_caller.get().rights()
             sees_all = rights is None or rights.has_all_keys or "backup" in rights.operations
             owner = None if rights is None or sees_all else rights.user

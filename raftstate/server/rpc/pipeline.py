@@ -11,6 +11,9 @@ faster than the cluster commits, the stream's flow control slows it down, and th
 refused batch gets an answer for each of its commands. Bytes that are not a batch, or exceed its limits, end
 the stream once everything before them is answered, because answers to all commands in such a message could be
 far larger than the message.
+
+A batch that is expected to have large answers first waits for their memory, and so does a large batch for its
+copies. Later batches pass it.
 """
 
 from __future__ import annotations
@@ -21,18 +24,28 @@ from collections.abc import Iterable, Iterator, Sequence
 import msgspec
 
 from raftstate.pb.v1 import pipeline_pb2
+from raftstate.protocol.framing import LARGE_BYTES
+from raftstate.server.machine.commands.budget import answer_pairs, pair_bytes
 from raftstate.server.machine.commands.checks import check_batch, parse_batch
 from raftstate.server.machine.types import Batch, BatchResult, Fault
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.service import TIMEOUT_S_DEFAULT
 from raftstate.server.rpc.access import current_caller, denied_commands
 from raftstate.server.rpc.audit import note_commands, note_refused
-from raftstate.server.rpc.conversion import answer_message, pair_count, write_header
+from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX, Reservation
+from raftstate.server.rpc.conversion import answer_message, write_header
 from raftstate.server.rpc.pace import Pace
 from raftstate.server.rpc.refusals import RefusedError, refusal_of_error, refusal_of_fault
 from raftstate.server.rpc.stream import Stream
 from raftstate.server.rpc.validation import check_cluster
-from raftstate.server.rpc.writing import Author, apply_as, author_of_call, refuse_too_new
+from raftstate.server.rpc.writing import (
+    Author,
+    apply_as,
+    author_of_call,
+    expected_bytes,
+    refuse_too_new,
+    reserve,
+)
 
 IN_FLIGHT_BATCHES_MAX = 64
 IN_FLIGHT_BYTES_MAX = 64 << 20
@@ -99,6 +112,7 @@ class _Done(msgspec.Struct):
     serials: Sequence[int]
     revisions: Sequence[int]
     answers: Sequence[pipeline_pb2.Answer]
+    memory: Reservation | None = None
 
 
 class _Pipeline:
@@ -111,6 +125,7 @@ class _Pipeline:
         self._window = _Window()
         self._ready: list[_Done] = []
         self._is_writing = False
+        self._reserved: set[Reservation] = set()
 
     async def serve(self) -> None:
         """Read until the client ends the stream. Return when everything is answered."""
@@ -120,6 +135,9 @@ class _Pipeline:
         except ExceptionGroup as group:
             # The first failure cancelled all other tasks. Usually the client has disconnected.
             raise group.exceptions[0] from None
+        finally:
+            for memory in self._reserved:
+                memory.close()
         if parse_fault is not None:
             raise RefusedError(refusal_of_fault(parse_fault))
 
@@ -137,11 +155,16 @@ class _Pipeline:
             if isinstance(batch, Fault):
                 return batch
             self._window.enter(1, len(raw))
-            tasks.create_task(self._run(raw, batch))
+            upload = None
+            if len(raw) > LARGE_BYTES:
+                batch, upload = _outline(batch), current_caller.get().take_upload()
+                self._reserved.add(upload)
+            tasks.create_task(self._run(raw, batch, upload))
+            del raw, batch  # an idle stream must not keep its last request
 
-    async def _run(self, raw: bytes, batch: pipeline_pb2.CommandBatch) -> None:
+    async def _run(self, raw: bytes, batch: pipeline_pb2.CommandBatch, upload: Reservation | None) -> None:
         """Answer a batch. If another task is writing, leave the answers to it: they may share a message."""
-        done = await self._answer(raw, batch)
+        done = await self._answer(raw, batch, upload)
         self._ready.append(done)
         if self._is_writing:
             answers_bytes = sum([answer.ByteSize() for answer in done.answers])
@@ -156,14 +179,28 @@ class _Pipeline:
             for reply in self._replies(ready):
                 await self._stream.write(reply)
             self._window.leave(len(ready), sum([done.size_bytes for done in ready]))
+            if self._reserved:
+                for done in ready:
+                    self._release(done.memory)
+                    done.answers = ()
         self._is_writing = False
 
-    async def _answer(self, raw: bytes, batch: pipeline_pb2.CommandBatch) -> _Done:
-        """Check a batch, apply it, and return its answers, whatever happens."""
+    async def _answer(
+        self, raw: bytes, batch: pipeline_pb2.CommandBatch, upload: Reservation | None
+    ) -> _Done:
+        """Check a batch, apply it, and return its answers, whatever happens.
+
+        `upload`: the memory for a large batch. `batch` is then only its `_outline`.
+        """
         size_bytes = len(raw)
         refused: list[pipeline_pb2.Answer] = []
         checked_key: int | None = None
+        memory: Reservation | None = None
+        timeout_s = _timeout_s(batch)
         try:
+            if upload is not None:
+                timeout_s = await reserve(upload, size_bytes, timeout_s)
+                batch = pipeline_pb2.CommandBatch.FromString(raw)
             check_cluster(batch.cluster_id, self._service.cluster_id)
             check = check_batch(batch, size_bytes=size_bytes)
             if check.fault is not None:
@@ -174,38 +211,73 @@ class _Pipeline:
                 current_caller.get().count_refusals("permission_denied", len(denied))
             author = author_of_call(self._service)
             faults = {
-                **await refuse_too_new(self._service, batch, _timeout_s(batch)),
+                **await refuse_too_new(self._service, batch, timeout_s),
                 **denied,
                 **check.faults,
             }
+            reading = [at for at in check.reading if at not in faults] if faults else check.reading
+            expected, _ = expected_bytes(self._service, batch, check.serials, reading)
+            if expected > SMALL_BYTES_MAX:
+                memory = self._new_memory()
+                timeout_s = await reserve(memory, expected, timeout_s)
             if faults:
                 note_refused(current_caller.get(), faults, batch)
                 refused = _remove_refused(batch, faults)
                 raw = batch.SerializeToString()
             else:
                 checked_key = self._service.checked.add(raw, batch, check)
-            index, revision, result = await self._write(author, Batch(raw), batch, check.operations)
+            index, revision, result = await self._write(
+                author, Batch(raw), batch, check.operations, expected, timeout_s
+            )
         except Exception as error:  # noqa: BLE001 - every command gets an answer, and unexpected errors are logged
+            self._release(memory)
             error_message = refusal_of_error(error, write=True).error
             refused += [
                 pipeline_pb2.Answer(serial=command.serial, error=error_message) for command in batch.commands
             ]
             return _Done(size_bytes, 0, self._service.revision, (), (), refused)
         finally:
+            if upload is not None:
+                self._release(upload)
             if checked_key is not None:
                 self._service.checked.discard(checked_key)
-        answers = refused
+        counts, made_bytes = [], 0
         for answer in result.answers:
-            pairs = len(answer.prev_kvs) + (0 if answer.txn is None else pair_count(answer.txn))
-            if pairs > _FEW_PAIRS:
-                await self._pace.spend(pairs)
+            pairs = answer_pairs(answer)
+            counts.append(len(pairs))
+            made_bytes += sum(map(pair_bytes, pairs))
+        if memory is not None or made_bytes > SMALL_BYTES_MAX:
+            memory = memory or self._new_memory()
+            memory.hold(made_bytes)
+        answers = refused
+        for answer, count in zip(result.answers, counts, strict=True):
+            if count > _FEW_PAIRS:
+                await self._pace.spend(count)
             answers.append(answer_message(answer))
         if answers:
             note_commands(current_caller.get(), answers, batch)
-        return _Done(size_bytes, index, revision, result.serials, result.revisions, answers)
+        if memory is not None:
+            memory.begin_transfer()
+        return _Done(size_bytes, index, revision, result.serials, result.revisions, answers, memory)
+
+    def _new_memory(self) -> Reservation:
+        memory = current_caller.get().new_answer()
+        self._reserved.add(memory)
+        return memory
+
+    def _release(self, memory: Reservation | None) -> None:
+        if memory is not None:
+            self._reserved.remove(memory)
+            memory.close()
 
     async def _write(
-        self, author: Author, item: Batch, batch: pipeline_pb2.CommandBatch, txn_operations: int
+        self,
+        author: Author,
+        item: Batch,
+        batch: pipeline_pb2.CommandBatch,
+        txn_operations: int,
+        expected: int,
+        timeout_s: float,
     ) -> tuple[int, int, BatchResult]:
         """Apply a checked batch. Return (index of its log entry, revision, result)."""
         if not batch.commands and not batch.HasField("session"):
@@ -218,7 +290,8 @@ class _Pipeline:
             client=self,
             commands=len(batch.commands),
             txn_operations=txn_operations,
-            timeout_s=_timeout_s(batch),
+            answer_bytes=expected,
+            timeout_s=timeout_s,
         )
 
     def _replies(self, ready: Iterable[_Done]) -> Iterator[pipeline_pb2.BatchReply]:
@@ -246,6 +319,12 @@ class _Pipeline:
         reply.header.CopyFrom(write_header(self._service, index=index, revision=revision))
         reply.batch_operations = self._service.batch_operations
         return reply
+
+
+def _outline(batch: pipeline_pb2.CommandBatch) -> pipeline_pb2.CommandBatch:
+    """Return enough of a large batch to refuse it. It is parsed again when its copies have memory."""
+    serials = [pipeline_pb2.Command(serial=command.serial) for command in batch.commands]
+    return pipeline_pb2.CommandBatch(timeout_ms=batch.timeout_ms, commands=serials)
 
 
 def _timeout_s(batch: pipeline_pb2.CommandBatch) -> float:

@@ -9,8 +9,9 @@ Calls that arrive together share a log entry. They also share a batch, if they c
 
 Each command gets its own answer, and an invalid one never reaches the log.
 
-A single large pair can fill a batch's answers. The machine then says that it has not run the later commands,
-so each of them gets a batch of its own. No other command is ever sent twice.
+A command that is expected to return large pairs gets a batch of its own, once it has the memory for them. A
+pair that has just become large can still fill a shared batch's answers. The machine then says that it has not
+run the later commands, so each of them gets a batch of its own, too. No other command is ever sent twice.
 """
 
 from __future__ import annotations
@@ -26,15 +27,23 @@ from raftstate.pb.v1.txn_pb2 import RequestOp
 from raftstate.protocol.wrapped_keys import REQUIRED
 from raftstate.server.machine.commands.batch import is_not_run
 from raftstate.server.machine.commands.checks import BatchCheck, check_batch, parse_batch
-from raftstate.server.machine.types import MACHINE_VERSION, Answer, Batch, BatchResult, Fault
+from raftstate.server.machine.types import MACHINE_VERSION, Answer, Batch, BatchResult, Fault, exhausted
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.rpc.access import current_caller
+from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX, Reservation
 from raftstate.server.rpc.call_groups import GROUP_BYTES_MAX, CallGroups
 from raftstate.server.rpc.conversion import write_header
 from raftstate.server.rpc.port.turns import FEW_CALLS_MAX
 from raftstate.server.rpc.refusals import RefusedError, raise_if_fault, refusal_of_error, refusal_of_fault
 from raftstate.server.rpc.validation import check_cluster
-from raftstate.server.rpc.writing import Author, apply_as, author_of_call, refuse_too_new
+from raftstate.server.rpc.writing import (
+    Author,
+    apply_as,
+    author_of_call,
+    expected_bytes,
+    refuse_too_new,
+    reserve,
+)
 
 SHARED_BYTES_MAX = GROUP_BYTES_MAX // 4
 """A larger command gains nothing by sharing, and waits in the backlog under its own client."""
@@ -55,7 +64,10 @@ _Call = tuple[Command, str]
 
 
 class _NotRunError(RefusedError):
-    """A command was left out of its batch. That never happens to the first one."""
+    """A command was left out of a shared batch."""
+
+
+_LEFT_OUT = refusal_of_fault(exhausted("a command with a large answer needs a batch of its own"))
 
 
 class PlainWrites:
@@ -103,7 +115,8 @@ class PlainWrites:
                 timeout_s = deadline_s - now()
             if timeout_s <= 0:
                 raise DeadlineError("the write's turn did not come in time; nothing was written")
-        results = await self._write(author, _batch_of_one(command, context), address, timeout_s)
+        answer = current_caller.get().answer
+        results = await self._write(author, _batch_of_one(command, context), address, timeout_s, answer)
         written = results[command.serial]
         if isinstance(written, Exception):
             raise written
@@ -142,23 +155,41 @@ class PlainWrites:
         for serial, (command, _) in enumerate(calls, 1):
             command.serial = serial
             batch.commands.append(command)
-        results = await self._write(author, batch, client, timeout_s)
+        results = await self._write(author, batch, client, timeout_s, None)
         return [results[serial] for serial in range(1, len(calls) + 1)]
 
     async def _write(
-        self, author: Author, batch: CommandBatch, client: Hashable, timeout_s: float
+        self,
+        author: Author,
+        batch: CommandBatch,
+        client: Hashable,
+        timeout_s: float,
+        memory: Reservation | None,
     ) -> dict[int, Written | Exception]:
-        """Check a batch and apply its valid commands. Return each command's outcome, by serial."""
+        """Check a batch and apply its valid commands. Return each command's outcome, by serial.
+
+        `memory`: for the answer of a lone command. None: the batch is shared.
+        """
         results: dict[int, Written | Exception] = {}
         service = self._service
         try:
             raw, check = _checked(batch)
-            if check.faults:
-                for position, fault in sorted(check.faults.items(), reverse=True):
-                    results[batch.commands.pop(position).serial] = RefusedError(refusal_of_fault(fault))
+            left_out = {at: RefusedError(refusal_of_fault(fault)) for at, fault in check.faults.items()}
+            answer_bytes, sizes = expected_bytes(
+                service, batch, check.serials, [] if left_out else check.reading
+            )
+            if memory is None and answer_bytes > SMALL_BYTES_MAX:
+                left_out = {
+                    at: _NotRunError(_LEFT_OUT) for at, size in sizes.items() if size > SMALL_BYTES_MAX
+                }
+            if left_out:
+                for position in sorted(left_out, reverse=True):
+                    results[batch.commands.pop(position).serial] = left_out[position]
                 return results | (
-                    await self._write(author, batch, client, timeout_s) if batch.commands else {}
+                    await self._write(author, batch, client, timeout_s, memory) if batch.commands else {}
                 )
+            if memory is not None and answer_bytes > SMALL_BYTES_MAX:
+                timeout_s = await reserve(memory, answer_bytes, timeout_s)
             checked_key = service.checked.add(raw, batch, check)
             try:
                 index, _, result = await apply_as(
@@ -169,6 +200,7 @@ class PlainWrites:
                     client=client,
                     commands=len(check.serials),
                     txn_operations=check.operations,
+                    answer_bytes=answer_bytes,
                     timeout_s=timeout_s,
                 )
             finally:

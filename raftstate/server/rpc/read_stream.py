@@ -7,9 +7,12 @@ that is not a batch ends the stream.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import closing
 from functools import partial
+from typing import NamedTuple
 
 from raftstate.errors import InvalidArgumentError, NoLeaderError
 from raftstate.pb.v1 import kv_pb2
@@ -21,6 +24,7 @@ from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.reader import LocalReader
 from raftstate.server.node.service import STALENESS_MS_DEFAULT, TIMEOUT_S_DEFAULT, ReadConsistency
 from raftstate.server.rpc.access import current_caller, missing_right
+from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX, Reservation
 from raftstate.server.rpc.conversion import fill_kv, read_header
 from raftstate.server.rpc.kv import KVHandlers, confirm_s
 from raftstate.server.rpc.pace import Pace
@@ -49,6 +53,16 @@ _Get = tuple[int, kv_pb2.GetRequest]
 """A get with its serial. Both are kept, because each access to a protobuf field makes a new object."""
 _Send = Callable[[kv_pb2.ReadReply], Awaitable[bool]]
 """Returns whether the reply was sent."""
+
+
+class _Times(NamedTuple):
+    """How long a batch may wait for a fresh state, and when its client gives up (monotonic)."""
+
+    fresh_s: float
+    deadline_s: float
+
+    def left_s(self) -> float:
+        return self.deadline_s - time.monotonic()
 
 
 class ReadHandlers:
@@ -92,73 +106,96 @@ class ReadHandlers:
                 memory.add(len(raw))
                 answering = tasks.create_task(self._answer(batch, replies))
                 answering.add_done_callback(partial(release, len(raw)))
+                del raw, batch, answering  # an idle stream must not keep its last request
 
     async def _answer(self, batch: kv_pb2.ReadBatch, replies: _Replies) -> None:
         timeout_s = batch.timeout_ms / 1_000 if batch.timeout_ms else TIMEOUT_S_DEFAULT
         send = replies.within(timeout_s)
-        if batch.confirm_ms:
-            timeout_s = min(timeout_s, batch.confirm_ms / 1_000)
+        fresh_s = min(timeout_s, batch.confirm_ms / 1_000) if batch.confirm_ms else timeout_s
+        times = _Times(fresh_s, time.monotonic() + timeout_s)
         refused = await _take_refused(batch)
         send = _while_allowed(send)
         if refused:
             await send(kv_pb2.ReadReply(answers=refused))
         groups, others = _group_reads(batch.reads)
         if len(groups) == 1 and not others:  # the usual case needs no further task
-            await self._get(groups[0], timeout_s, send)
+            await self._get(groups[0], times, send)
             return
         async with asyncio.TaskGroup() as tasks:
             for gets in groups:
-                tasks.create_task(self._get(gets, timeout_s, send))
+                tasks.create_task(self._get(gets, times, send))
             for read in others:
-                tasks.create_task(self._range(read, timeout_s, replies, send))
+                tasks.create_task(self._range(read, times, replies, send))
 
-    async def _range(
-        self, read: kv_pb2.ReadCommand, timeout_s: float, replies: _Replies, send: _Send
-    ) -> None:
+    async def _range(self, read: kv_pb2.ReadCommand, times: _Times, replies: _Replies, send: _Send) -> None:
         async with replies.ranges:
             reply = kv_pb2.ReadReply()
             answer = reply.answers.add(serial=read.serial)  # in place, because each copy of a page takes time
-            try:
-                if not read.HasField("range"):
-                    raise InvalidArgumentError("a read needs `get` or `range`", field="reads.op")
-                answer.range.CopyFrom(await self._kv.range(read.range, timeout_s))
-            except Exception as error:  # noqa: BLE001 - becomes the answer, and unexpected errors are logged
-                answer.error.CopyFrom(refusal_of_error(error, write=False).error)
-            await send(reply)
-
-    async def _get(self, gets: list[_Get], timeout_s: float, send: _Send) -> None:
-        """Answer gets that have the same freshness requirements."""
-        _, first = gets[0]
-        waiting = deque(gets)
-        while waiting:
-            reply, unanswered = kv_pb2.ReadReply(), list(waiting)
-            try:
-                consistency = check_consistency(first.consistency)
-                is_bounded = consistency is ReadConsistency.BOUNDED
-                if is_bounded:  # the data must not grow old while it waits for its turn
-                    await self._pace.spend(GET_PAIRS * len(waiting))
-                async with self._service.reader(
-                    consistency,
-                    max_staleness_ms=first.max_staleness_ms or STALENESS_MS_DEFAULT,
-                    timeout_s=confirm_s(first, timeout_s),
-                    min_applied_index=max([get.min_applied_index for _, get in waiting]),
-                ) as reader:
-                    if not is_bounded:
-                        await self._pace.spend(GET_PAIRS * len(waiting))
-                    await self._fill(reply, waiting, reader)
-            except Exception as error:  # noqa: BLE001 - becomes the answer to each, and unexpected errors are logged
-                error_message = refusal_of_error(error, write=False).error
-                reply = kv_pb2.ReadReply(
-                    answers=(
-                        kv_pb2.ReadAnswer(serial=serial, error=error_message) for serial, _ in unanswered
+            with closing(current_caller.get().new_answer()) as memory:
+                try:
+                    if not read.HasField("range"):
+                        raise InvalidArgumentError("a read needs `get` or `range`", field="reads.op")
+                    answer.range.CopyFrom(
+                        await self._kv.range_in(memory, read.range, times.fresh_s, times.left_s())
                     )
-                )
-                waiting.clear()
-            if not await send(reply):
-                return
+                except Exception as error:  # noqa: BLE001 - becomes the answer, and unexpected errors are logged
+                    memory.release()
+                    answer.error.CopyFrom(refusal_of_error(error, write=False).error)
+                memory.begin_transfer()
+                await send(reply)
 
-    async def _fill(self, reply: kv_pb2.ReadReply, waiting: deque[_Get], reader: LocalReader) -> None:
-        """Answer as many gets as fit into a reply, within this reply."""
+    async def _get(self, gets: list[_Get], times: _Times, send: _Send) -> None:
+        """Answer gets that have the same freshness requirements."""
+        waiting, memory = deque(gets), current_caller.get().new_answer()
+        try:
+            while waiting:
+                reply, unanswered = kv_pb2.ReadReply(), list(waiting)
+                try:
+                    while size_bytes := await self._read(reply, waiting, times.fresh_s, memory):
+                        await memory.wait(size_bytes, times.left_s())
+                except Exception as error:  # noqa: BLE001 - becomes the answer to each, and unexpected errors are logged
+                    memory.release()
+                    error_message = refusal_of_error(error, write=False).error
+                    reply = kv_pb2.ReadReply(
+                        answers=(
+                            kv_pb2.ReadAnswer(serial=serial, error=error_message) for serial, _ in unanswered
+                        )
+                    )
+                    waiting.clear()
+                memory.begin_transfer()
+                if not await send(reply):
+                    return
+                if waiting:
+                    memory.release()
+        finally:
+            memory.close()
+
+    async def _read(
+        self, reply: kv_pb2.ReadReply, waiting: deque[_Get], fresh_s: float, memory: Reservation
+    ) -> int:
+        """Do the same as `_fill`, when the state is fresh enough."""
+        _, first = waiting[0]
+        consistency = check_consistency(first.consistency)
+        is_bounded = consistency is ReadConsistency.BOUNDED
+        if is_bounded:  # the data must not grow old while it waits for its turn
+            await self._pace.spend(GET_PAIRS * len(waiting))
+        async with self._service.reader(
+            consistency,
+            max_staleness_ms=first.max_staleness_ms or STALENESS_MS_DEFAULT,
+            timeout_s=confirm_s(first, fresh_s),
+            min_applied_index=max([get.min_applied_index for _, get in waiting]),
+        ) as reader:
+            if not is_bounded:
+                await self._pace.spend(GET_PAIRS * len(waiting))
+            return await self._fill(reply, waiting, reader, memory)
+
+    async def _fill(
+        self, reply: kv_pb2.ReadReply, waiting: deque[_Get], reader: LocalReader, memory: Reservation
+    ) -> int:
+        """Answer as many gets as fit into a reply and its memory, within this reply.
+
+        Return 0, or the memory that the next answer needs if there is room for none.
+        """
         _, first = waiting[0]
         size_bytes, of_past = 0, first.revision > 0
         answers = reply.answers
@@ -173,24 +210,36 @@ class ReadHandlers:
                 waiting.remove((serial, get))
             else:
                 wanted.append((key, get.revision if of_past else 0))
-        for found in await reader.get_many(wanted, REPLY_BYTES_MAX):
+        some = await reader.get_many(wanted, REPLY_BYTES_MAX, SMALL_BYTES_MAX)
+        postponed, missing_bytes = [], 0
+        for each, found in zip(wanted, some, strict=False):
+            more_bytes = (
+                len(found.value) if isinstance(found, KeyValue) else found if isinstance(found, int) else 0
+            )
+            if size_bytes and size_bytes + more_bytes > REPLY_BYTES_MAX:
+                break
+            if size_bytes + more_bytes > SMALL_BYTES_MAX and not memory.take(size_bytes + more_bytes):
+                postponed.append(waiting.popleft())
+                missing_bytes = missing_bytes or more_bytes
+                continue
+            size_bytes += more_bytes
+            if isinstance(found, int):
+                found = await self._kv.read_large(reader, each, found)
             answer = answers.add()
             if isinstance(found, KeyValue):
-                size_bytes += len(found.value)
-                if size_bytes > REPLY_BYTES_MAX and len(answers) > 1:
-                    del answers[-1]
-                    break
                 response = answer.get
                 responses.append(response)
                 fill_kv(response.kv, found)
-            elif found is None:
-                responses.append(answer.get)
-            else:
+            elif isinstance(found, Exception):
                 answer.error.CopyFrom(refusal_of_error(found, write=False).error)
+            else:
+                responses.append(answer.get)
             answer.serial, _ = waiting.popleft()
+        waiting += postponed
         header = read_header(self._service, reader, of_past=of_past)
         for response in responses:
             response.header.CopyFrom(header)
+        return 0 if answers else missing_bytes
 
 
 class _Replies:

@@ -7,10 +7,12 @@ from raftstate.pb.v1 import common_pb2, session_pb2
 from raftstate.server.machine.commands.checks import check_ttl
 from raftstate.server.machine.types import Cancel, Cancelled, Close, Closed, Register, Registered
 from raftstate.server.node.local_service import LocalService
+from raftstate.server.node.peers.messages import UNKNOWN_BYTES
+from raftstate.server.rpc.access import current_caller
 from raftstate.server.rpc.conversion import answer_message, session_id, write_header
 from raftstate.server.rpc.refusals import raise_if_fault
 from raftstate.server.rpc.validation import check_cluster
-from raftstate.server.rpc.writing import apply_item
+from raftstate.server.rpc.writing import apply_item, reserve
 
 
 class SessionHandlers:
@@ -42,7 +44,13 @@ class SessionHandlers:
             raise InvalidArgumentError("serial must be 1 or more, got 0", field="serial")
         check_cluster(request.cluster_id, self._service.cluster_id)
         item = Cancel(session_id(request.session), request.serial, request.cluster_id)
-        index, revision, cancelled = await apply_item(self._service, item, Cancelled, timeout_s=timeout_s)
+        size_bytes = self._service.stored_answer_bytes(item.session, [item.serial])
+        if size_bytes:
+            timeout_s = await reserve(current_caller.get().answer, size_bytes, timeout_s)
+        # The command may be in the log, and not have run yet. So any cancel may return pairs.
+        index, revision, cancelled = await apply_item(
+            self._service, item, Cancelled, timeout_s=timeout_s, answer_bytes=size_bytes or UNKNOWN_BYTES
+        )
         head = write_header(self._service, index=index, revision=revision)
         answer = None if cancelled.answer is None else answer_message(cancelled.answer)
         return session_pb2.CancelResponse(header=head, answer=answer)

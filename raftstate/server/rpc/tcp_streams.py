@@ -86,9 +86,10 @@ class FrameServer(ABC):
         """Serve a connection, which has named a method. Returning without an answer refuses it."""
 
     async def _serve_stream(self, frames: Frames, method: StreamMethod, caller: Caller) -> None:
-        await self._answer(
-            frames, method, serve(method, ServedStream(frames, self._meter, caller.memory), caller)
-        )
+        with contextlib.closing(caller):
+            await self._answer(
+                frames, method, serve(method, ServedStream(frames, self._meter, caller), caller)
+            )
 
     async def _answer(self, frames: Frames, method: Method, serving: Awaitable[None]) -> None:
         frames.send(Kind.OPENED)
@@ -180,9 +181,10 @@ def _encode_refusal(refusal: Refusal) -> bytes:
 class ServedStream:
     """Implements `stream.Stream`."""
 
-    def __init__(self, frames: Frames, meter: Meter, memory: Account) -> None:
+    def __init__(self, frames: Frames, meter: Meter, caller: Caller) -> None:
         self._frames = frames
-        self._memory = memory
+        self._caller = caller
+        self._memory = caller.memory
         self._meter = meter
 
     async def read(self) -> bytes:
@@ -190,13 +192,23 @@ class ServedStream:
         if self._frames.on_received is None:
             self._memory.add(self._frames.buffered_bytes)
             self._frames.on_received = self._memory.add
+            self._frames.before_large = self._reserve
             self._frames.admit()  # a handler runs only after its caller has shown a valid token
+        if self._caller.upload is not None:  # the handler has not taken it over
+            self._caller.upload.release()
         frame = await self._frames.receive()
         if frame is None or frame.kind != Kind.MESSAGE:
             raise ConnectionResetError("the client has gone")
         self._meter.received_bytes += len(frame.body)
         self._memory.add(-HEAD_BYTES - len(frame.body))
+        if self._caller.upload is not None:
+            self._caller.upload.end_transfer()
         return frame.body
+
+    async def _reserve(self, size_bytes: int) -> None:
+        upload = self._caller.upload = self._caller.upload or self._caller.new_upload()
+        await upload.wait(size_bytes, None)
+        upload.begin_transfer()
 
     async def write(self, message: Message) -> None:
         """See `Stream.write`."""

@@ -199,23 +199,26 @@ class _WatchStream:
 
     async def _read_requests(self) -> None:
         while (raw := await self._stream.read()) is not None:
-            request = decode(watch_pb2.WatchRequest, raw)
-            kind = request.WhichOneof("request")
-            if kind == "create":
-                await self._create(request)
-                continue
-            check_known(request)
-            if kind == "cancel":
-                self._watches.cancel(request.cancel.watch_id)
-            elif kind == "progress" and request.progress.repeat:
-                self._wants_heartbeats = True
-                self._watches.heartbeat()
-            elif kind == "progress":
-                self._watches.request_progress()
-            else:
-                raise InvalidArgumentError(
-                    "a request must hold create, cancel or progress, got none of them", field="request"
-                )
+            await self._handle(decode(watch_pb2.WatchRequest, raw))
+            del raw  # an idle stream must not keep its last request
+
+    async def _handle(self, request: watch_pb2.WatchRequest) -> None:
+        kind = request.WhichOneof("request")
+        if kind == "create":
+            await self._create(request)
+            return
+        check_known(request)
+        if kind == "cancel":
+            self._watches.cancel(request.cancel.watch_id)
+        elif kind == "progress" and request.progress.repeat:
+            self._wants_heartbeats = True
+            self._watches.heartbeat()
+        elif kind == "progress":
+            self._watches.request_progress()
+        else:
+            raise InvalidArgumentError(
+                "a request must hold create, cancel or progress, got none of them", field="request"
+            )
 
     async def _create(self, request: watch_pb2.WatchRequest) -> None:
         """Add a watch, or answer why that is refused."""

@@ -9,6 +9,7 @@ from typing import TypeVar
 from raftstate.errors import InvariantError
 from raftstate.pb.v1 import pipeline_pb2
 from raftstate.server.machine.commands.version_gate import too_new
+from raftstate.server.machine.limits import BATCH_ANSWERS_BYTES_MAX, PAIR_OVERHEAD_BYTES_MAX
 from raftstate.server.machine.types import (
     MACHINE_VERSION,
     BatchResult,
@@ -22,11 +23,14 @@ from raftstate.server.machine.types import (
     PlainItem,
     Refused,
     Registered,
+    SessionId,
     TxnDone,
 )
 from raftstate.server.machine.types import Done as DoneItem
 from raftstate.server.node.local_service import LocalService
+from raftstate.server.node.peers.messages import UNKNOWN_BYTES
 from raftstate.server.rpc.access import current_caller
+from raftstate.server.rpc.budgets.reservations import Reservation
 from raftstate.server.rpc.refusals import RefusedError, refusal_of_fault
 
 MOVE_WAIT_S = 3.0
@@ -53,11 +57,13 @@ def author_of_call(service: LocalService) -> Author:
 
 
 async def apply_item(
-    service: LocalService, item: PlainItem, expected: type[Result], *, timeout_s: float
+    service: LocalService, item: PlainItem, expected: type[Result], *, timeout_s: float, answer_bytes: int = 0
 ) -> tuple[int, int, Result]:
     """Apply an item for the call that is being served. See `apply_as`."""
     author, client = author_of_call(service), current_caller.get().address
-    return await apply_as(service, author, item, expected, client=client, timeout_s=timeout_s)
+    return await apply_as(
+        service, author, item, expected, client=client, timeout_s=timeout_s, answer_bytes=answer_bytes
+    )
 
 
 async def apply_as(
@@ -69,6 +75,7 @@ async def apply_as(
     client: Hashable,
     commands: int = 1,
     txn_operations: int = 0,
+    answer_bytes: int = 0,
     timeout_s: float,
 ) -> tuple[int, int, Result]:
     """Apply an item.
@@ -81,6 +88,7 @@ async def apply_as(
         client: in overload, clients take turns.
         commands: the number of commands in a batch; 1 for other items.
         txn_operations: the number of compares and operations in its transactions.
+        answer_bytes: the expected size of the pairs in its answer; 0: it can return none.
         timeout_s: how long the node may take, in seconds.
 
     Returns:
@@ -94,7 +102,12 @@ async def apply_as(
     if isinstance(item, ClientItem) and author is not None:
         to_write = ByUser(*author, item)
     index, revision, result = await service.write(
-        to_write, commands=commands, timeout_s=timeout_s, client=client, txn_operations=txn_operations
+        to_write,
+        commands=commands,
+        timeout_s=timeout_s,
+        client=client,
+        txn_operations=txn_operations,
+        answer_bytes=answer_bytes,
     )
     if isinstance(result, Refused):
         raise RefusedError(refusal_of_fault(result.fault))
@@ -103,6 +116,35 @@ async def apply_as(
             f"{type(item).__name__} was answered with {type(result).__name__}, expected {expected.__name__}"
         )
     return index, revision, result
+
+
+def expected_bytes(
+    service: LocalService, batch: pipeline_pb2.CommandBatch, serials: list[int], reading: list[int]
+) -> tuple[int, dict[int, int]]:
+    """Estimate the pairs in the answers of a checked batch.
+
+    `reading`: the positions of the commands that may return pairs. Returns `Request.answer_bytes`, and the
+    size for each of those positions, if it is known.
+    """
+    size_bytes, sizes = 0, None
+    if reading:
+        commands = batch.commands
+        sizes = service.answer_sizes([commands[position] for position in reading])
+        size_bytes = UNKNOWN_BYTES
+        if sizes is not None:
+            size_bytes = PAIR_OVERHEAD_BYTES_MAX + min(sum(sizes), BATCH_ANSWERS_BYTES_MAX + max(sizes))
+    if batch.HasField("session"):
+        session = SessionId(batch.session.index, batch.session.nonce)
+        size_bytes = max(size_bytes, service.stored_answer_bytes(session, serials))
+    return size_bytes, dict(zip(reading, sizes, strict=True)) if sizes else {}
+
+
+async def reserve(answer: Reservation, size_bytes: int, timeout_s: float) -> float:
+    """Wait for the memory of a write's answer, and return the time that is left. See `Reservation.wait`."""
+    now = asyncio.get_running_loop().time
+    deadline_s = now() + timeout_s
+    await answer.wait(size_bytes, timeout_s)
+    return deadline_s - now()
 
 
 async def refuse_too_new(

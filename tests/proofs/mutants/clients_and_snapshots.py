@@ -7,20 +7,11 @@ from tests.proofs.mutants.mutant import Edit, Mutant
 MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         36,
-        "the answers of a session are kept only in memory, so a retry after a restart runs again",
+        "a start doesn't load the answers of sessions, so a retry after a restart runs again",
         Edit(
             "raftstate/server/machine/sessions.py",
-            """\
-        session.adopt(row_key, row, answers)
-        self._write(row_key, row)
-
-    def erase(\
-""",
-            """\
-        session.adopt(row_key, row, answers)
-
-    def erase(\
-""",
+            "self._load_answers(tables.scan(Table.HOT, ANSWERS_START, ANSWERS_END))",
+            "pass",
         ),
         caught_by="test_a_retried_write_is_applied_once_and_gets_the_first_answer",
     ),
@@ -54,7 +45,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "raftstate/server/machine/commands/items.py",
             """\
         if not batch.HasField("session"):
-            result, _ = run_batch(keyspace, at, batch, checked, None)
+            result, _ = run_batch(keyspace, at, batch, checked, None, {})
             self._erase(keyspace, index)
             return result
         session = self._find(SessionId(batch.session.index, batch.session.nonce))
@@ -64,7 +55,7 @@ MUTANTS: tuple[Mutant, ...] = (
             """\
         session = self._sessions.find(SessionId(batch.session.index, batch.session.nonce))
         if session is None:
-            result, _ = run_batch(keyspace, at, batch, checked, None)
+            result, _ = run_batch(keyspace, at, batch, checked, None, {})
             self._erase(keyspace, index)
             return result
 """,
@@ -185,13 +176,11 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit(
             "raftstate/server/machine/machine.py",
             """\
-        self._sum_changes: SumChanges | None = None
-        self.load(tables)
+        self.checked = CheckedBatches()
 """,
             """\
-        self._sum_changes: SumChanges | None = None
+        self.checked = CheckedBatches()
         self.applied_index = 0
-        self.load(tables)
 """,
         ),
         Edit(

@@ -8,7 +8,11 @@ MUTANTS = (
     Mutant(
         153,
         "reads have no budget",
-        Edit("raftstate/server/node/local_service.py", "self.state.read(self._budget)", "self.state.read()"),
+        Edit(
+            "raftstate/server/node/local_service.py",
+            "self.state.read(self._budget) as tables",
+            "self.state.read() as tables",
+        ),
         caught_by="test_cold_gets_go_to_threads_and_come_back_when_pages_are_warm",
     ),
     Mutant(

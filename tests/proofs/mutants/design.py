@@ -53,14 +53,20 @@ MUTANTS: tuple[Mutant, ...] = (
         "answers are sent before their transaction has committed",
         Edit(
             "raftstate/server/node/files/applier.py",
-            "keys_at_once_max=KEYS_ON_LOOP_MAX\n                )\n",
-            "keys_at_once_max=KEYS_ON_LOOP_MAX\n                )\n"
-            "                start = len(results) - len(transaction.entries)\n"
-            "                for batch in transaction.batches:\n"
-            "                    end = start + len(batch.entries)\n"
-            "                    batch.done(results[max(0, start) : max(0, end)])\n"
-            "                    start = end\n"
-            "                transaction.batches = []\n",
+            "            return self._machine.apply(\n",
+            "            results = self._machine.apply(\n",
+        ),
+        Edit(
+            "raftstate/server/node/files/applier.py",
+            "answers_bytes_max=self.answers_bytes_max,\n            )\n",
+            "answers_bytes_max=self.answers_bytes_max,\n            )\n"
+            "            start = len(results) - len(transaction.entries)\n"
+            "            for batch in transaction.batches:\n"
+            "                end = start + len(batch.entries)\n"
+            "                batch.done(results[max(0, start) : max(0, end)])\n"
+            "                start = end\n"
+            "            transaction.batches = []\n"
+            "            return results\n",
         ),
         caught_by="test_no_answer_is_sent_before_its_transaction_has_committed",
     ),
@@ -126,8 +132,8 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         Edit(
             "raftstate/server/machine/commands/items.py",
-            "cancelled = give_up(session, batch.given_up, keyspace.revision)",
-            "give_up(session, batch.given_up, keyspace.revision)",
+            "cancelled = give_up(session, results, given_up, keyspace.revision)",
+            "give_up(session, results, given_up, keyspace.revision)",
         ),
         caught_by="test_given_up_serials_are_cancelled_before_the_batch_runs_unless_they_have_an_answer",
     ),
@@ -208,8 +214,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "a session is identified by its index alone; after a reset of the data it may be another client's",
         Edit(
             "raftstate/server/machine/sessions.py",
-            "if session is None or session.id != id:",
-            "if session is None:",
+            "session is not None and session.id == id else None",
+            "session is not None else None",
         ),
         caught_by="test_both_parts_of_a_session_id_and_the_cluster_id_are_checked",
     ),

@@ -138,7 +138,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit(
             "raftstate/server/node/consensus/requests.py",
             "            elif term == entry.term:\n"
-            "                for request, result in zip(requests, entry.items, strict=True):\n",
+            "                for request, result in zip(requests, entry.items, strict=False):\n",
             "            elif entry.items:\n"
             "                for request, result in zip(requests, entry.items, strict=False):\n",
         ),

@@ -216,10 +216,10 @@ def test_a_session_counts_its_answers_the_same_after_a_restart() -> None:
     assert counted[0] < 1_000
 
 
-def held(rig: Rig, id: SessionId) -> tuple[int, list[tuple[int, bytes, int]], set[bytes]]:
+def held(rig: Rig, id: SessionId) -> tuple[int, list[tuple]]:
     session = rig.machine._sessions.find(id)
     assert session is not None
-    return session.stored_bytes, sorted(session.rows), session.rows_with_pairs
+    return session.stored_bytes, sorted(session.rows)
 
 
 def test_a_cancel_of_a_command_whose_answer_is_forgotten_returns_stale() -> None:

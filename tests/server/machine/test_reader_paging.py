@@ -115,6 +115,9 @@ class Touched(Scanned):
         self.rows += 1
         return self._tables.get(table, key)
 
+    def limit_values(self, bytes_max: float) -> float:
+        return self._tables.limit_values(bytes_max)
+
     def count_between(self, table: Table, start: bytes, end: bytes | None) -> int:
         count = self._tables.count_between(table, start, end)
         self.counted += count

@@ -220,6 +220,7 @@ class Scanned:
 
     def __init__(self, tables: MemoryTables) -> None:
         self.get, self.count, self.count_between = tables.get, tables.count, tables.count_between
+        self.limit_values = tables.limit_values
         self._tables = tables
         self.rows = 0
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from math import inf
 from types import SimpleNamespace
 
 import msgspec
 
 from chaos.sim.world.memory_tables import MemoryTables
 from raftstate.pb.v1 import cluster_pb2
+from raftstate.server.machine.answer_size import AnswerSizes
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.reader import Found, LeaseStatus, RangePage, Reader, Sort
 from raftstate.server.machine.times import TimeFound
@@ -100,6 +102,10 @@ class FakeNode:
         return self._machine.revision
 
     @property
+    def lease_count(self) -> int:
+        return self._machine.lease_count
+
+    @property
     def compacted_revision(self) -> int:
         return self._machine.compacted_revision
 
@@ -116,7 +122,14 @@ class FakeNode:
     batch_operations = members_checksum = 0
 
     async def write(
-        self, item: Item, *, commands: int, timeout_s: float, client: object = None, txn_operations: int = 0
+        self,
+        item: Item,
+        *,
+        commands: int,
+        timeout_s: float,
+        client: object = None,
+        txn_operations: int = 0,
+        answer_bytes: int = 0,
     ) -> tuple[int, int, ItemResult]:
         self.items.append(item)
         self.clients.append(client)
@@ -130,6 +143,12 @@ class FakeNode:
         for watches in self.streams:
             watches.wake()
         return index, result.revision, result.items[0]
+
+    def answer_sizes(self, commands) -> list[int]:
+        return list(map(AnswerSizes(self.tables).of, commands))
+
+    def stored_answer_bytes(self, session, serials) -> int:
+        return self._machine.stored_answer_bytes(session, serials)
 
     def reader(
         self,
@@ -238,8 +257,10 @@ class FakeReader:
         self.applied_index = reader.applied_index
         self.staleness_bound_us = staleness_bound_us
 
-    async def get_many(self, wanted: list[tuple[bytes, int]], bytes_max: int) -> list[Found]:
-        return self._reader.get_many(wanted, bytes_max)
+    async def get_many(
+        self, wanted: list[tuple[bytes, int]], bytes_max: int, value_bytes_max: float = inf
+    ) -> list[Found]:
+        return self._reader.get_many(wanted, bytes_max, value_bytes_max)
 
     async def get(self, key: bytes, *, revision: int = 0) -> KeyValue | None:
         return self._reader.get(key, revision=revision)
@@ -256,6 +277,7 @@ class FakeReader:
         revision: int = 0,
         sort: Sort | None = None,
         skip_count: bool = False,
+        value_bytes_max: float = inf,
     ) -> RangePage:
         return self._reader.range(
             start,
@@ -267,7 +289,11 @@ class FakeReader:
             revision=revision,
             sort=sort,
             skip_count=skip_count,
+            value_bytes_max=value_bytes_max,
         )
+
+    async def is_long(self, start: bytes, end: bytes | None, limit: int) -> bool:
+        return False
 
     async def revision_at(self, time_ms: int) -> TimeFound:
         return self._reader.revision_at(time_ms)

@@ -1,7 +1,11 @@
 """All streams share one budget of memory, over gRPC and over plain TCP."""
 
 import asyncio
+import gc
+import inspect
+import os
 
+import grpc
 import pytest
 
 import raftstate
@@ -9,8 +13,9 @@ from raftstate.client.connection.channels import Channels
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.methods import READ, WATCH, WRITE
 from raftstate.client.connection.tcp_streams import FramedStream, open_stream
-from raftstate.pb.v1 import cluster_pb2, kv_pb2, pipeline_pb2, watch_pb2
+from raftstate.pb.v1 import cluster_pb2, kv_pb2, kv_pb2_grpc, pipeline_pb2, watch_pb2
 from raftstate.protocol.framing import Kind, opening
+from raftstate.server.rpc.budgets import reservations
 from raftstate.server.rpc.budgets.memory import STREAM_BYTES
 from tests.support.waiting import until_async
 
@@ -24,6 +29,11 @@ REQUESTS = {
     ),
     WATCH: watch_pb2.WatchRequest(create={"watch_id": 1, "key": b"large"}),
 }
+
+MANY_READS = kv_pb2.ReadBatch(
+    reads=[{"serial": n, "range": {"key": b"large"}} for n in range(8)], timeout_ms=60_000
+)
+OWN_CONNECTION = [("grpc.use_local_subchannel_pool", 1), ("grpc.max_receive_message_length", -1)]
 
 
 @pytest.fixture(params=["grpc", "tcp"])
@@ -56,25 +66,46 @@ async def test_a_stream_gives_back_all_that_it_has_held(served, open_to, method)
     await until_async(lambda: memory.used_bytes == 0)
 
 
+async def stall(open_to, method):
+    """Open a stream that asks for more large answers than its connection takes, and reads none."""
+    stream = await open_to(method)
+    if isinstance(stream, FramedStream):
+        stream._frames._transport.pause_reading()
+    for _ in range(32):
+        await stream.write(MANY_READS if method is READ else REQUESTS[method])
+    return stream
+
+
+@pytest.mark.gate
 @pytest.mark.parametrize("method", [READ, WRITE], ids=lambda method: method.name)
-async def test_a_client_that_reads_nothing_loses_its_stream_and_others_keep_theirs(served, open_to, method):
-    memory = served.server.gate.memory
-    memory.limit_bytes = 4 * len(LARGE)
-    good, stalled = await open_to(method), await open_to(method)
-    await until_async(lambda: memory.used_bytes == 2 * STREAM_BYTES)
+async def test_a_client_that_reads_nothing_gets_only_its_share(served, open_to, method, monkeypatch):
+    monkeypatch.setattr(reservations, "TRANSFER_S_MAX", 600)
+    gate = served.server.gate
+    gate.memory.limit_bytes = 128 << 20
+    stalled = await stall(open_to, method)
+    await until_async(lambda: gate.answers._line and gate.memory.used_bytes > 3 * len(LARGE))
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{served.server.port}", OWN_CONNECTION) as channel:
+        found = await kv_pb2_grpc.KVStub(channel).Get(kv_pb2.GetRequest(key=b"large"), timeout=60)
+    assert (found.kv.value, gate.memory.refused) == (LARGE, 0)
+    assert gate.memory.used_bytes < gate.memory.limit_bytes / 2
+    stalled.cancel()
+    await until_async(lambda: gate.memory.used_bytes == 0)
+    assert not gate.answers._line
 
-    async def ask_for_ever():
-        while True:
-            await stalled.write(REQUESTS[method])
-            await asyncio.sleep(0.001)
 
-    asking = asyncio.create_task(ask_for_ever())
-    await until_async(lambda: memory.refused)
-    asking.cancel()
-    await asyncio.gather(asking, return_exceptions=True)
-    assert (memory.refused, memory.used_bytes) == (1, STREAM_BYTES)
-    await good.write(REQUESTS[method])
-    assert (await good.read()).ByteSize() > len(LARGE)
+async def test_idle_streams_keep_no_request(served, open_to):
+    stream, value = await open_to(WRITE), os.urandom(len(LARGE))
+    await stream.write(
+        pipeline_pb2.CommandBatch(commands=[{"serial": 1, "put": {"key": b"k", "value": value}}])
+    )
+    await stream.read()
+    await until_async(lambda: served.server.gate.memory.used_bytes == STREAM_BYTES)
+
+    def held():
+        referents = gc.get_referents(*filter(inspect.iscoroutine, gc.get_objects()))
+        return [each for each in referents if isinstance(each, bytes) and each.endswith(value[-20:])]
+
+    await until_async(lambda: all(each is value for each in held()))
 
 
 async def test_a_read_counts_until_it_is_answered(served, open_to):
@@ -94,8 +125,31 @@ async def test_half_of_a_request_counts(served):
     frames = await open_stream(opening(served.server.streams.token, WRITE.name), host="127.0.0.1", port=port)
     part = bytes((Kind.MESSAGE, 0, 255, 0, 0)) + LARGE
     frames._transport.write(part)
-    await until_async(lambda: memory.used_bytes == STREAM_BYTES + len(part))
+    await until_async(
+        lambda: memory.used_bytes == STREAM_BYTES + len(part) + reservations.COPIES * (255 << 16)
+    )
     frames.abort()
+    await until_async(lambda: memory.used_bytes == 0)
+
+
+async def test_a_large_request_is_not_read_before_it_has_its_memory(served, monkeypatch):
+    monkeypatch.setattr(reservations, "TRANSFER_S_MAX", 600)
+    gate, port = served.server.gate, await served.server.streams.start(["127.0.0.1"], 0)
+    gate.memory.limit_bytes = 8 * len(LARGE)  # room for one
+    request = opening(served.server.streams.token, WRITE.name)
+    first, second = [await open_stream(request, host="127.0.0.1", port=port) for _ in range(2)]
+    raw = pipeline_pb2.CommandBatch(
+        commands=[{"serial": 1, "put": {"key": b"k", "value": LARGE}}]
+    ).SerializeToString()
+    first._transport.write(bytes((Kind.MESSAGE,)) + len(raw).to_bytes(4, "big") + raw[:100])
+    await until_async(lambda: gate.memory.used_bytes > len(LARGE))
+    second.send(Kind.MESSAGE, raw)
+    await until_async(lambda: gate.uploads._line)
+    assert served.node.items == []
+    first._transport.write(raw[100:])
+    for revision, frames in enumerate((first, second), 2):
+        assert pipeline_pb2.BatchReply.FromString((await frames.receive()).body).revisions == [revision]
+        frames.abort()
 
 
 @pytest.mark.parametrize("has_port", [False, True])

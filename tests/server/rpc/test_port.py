@@ -134,7 +134,7 @@ async def test_a_large_request_does_not_wait_for_the_whole_burst_of_another_conn
 
 @pytest.mark.parametrize("is_late", [False, True])
 async def test_a_cancelled_wait_is_not_taken_for_a_timeout(is_late):
-    timeouts = Timeouts()
+    timeouts = Timeouts(lambda: False)
     waiting = asyncio.create_task(timeouts.wait_for(asyncio.Event().wait(), 0 if is_late else 60))
     await asyncio.sleep(0)
     timeouts._check()

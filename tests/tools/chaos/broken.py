@@ -28,10 +28,8 @@ def forgets_answers() -> None:
     """Forget the answers of sessions, so that a write that is sent again is applied again."""
     run_batch = items.run_batch
 
-    def forget(keyspace: Any, place: Any, batch: Any, checked: Any, session: Any) -> Any:
-        if session is not None:
-            session.results.clear()
-        return run_batch(keyspace, place, batch, checked, session)
+    def forget(keyspace: Any, place: Any, batch: Any, checked: Any, session: Any, _results: Any) -> Any:
+        return run_batch(keyspace, place, batch, checked, session, {})
 
     items.run_batch = forget
 

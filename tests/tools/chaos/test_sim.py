@@ -29,7 +29,6 @@ from chaos.sim.world.scrubbing import Scrubbing
 from raftstate.client.watch.stream import _Progress
 from raftstate.errors import InvariantError
 from raftstate.server.machine.sessions import Session
-from raftstate.server.machine.types import Answer
 from raftstate.server.node.consensus.flow.holds import Hold
 from raftstate.server.node.consensus.pace import Pace
 from raftstate.server.node.consensus.requests import Requests
@@ -400,15 +399,5 @@ def test_a_lost_row_is_found_if_the_scrub_does_not_repair_it(monkeypatch: pytest
 def test_repeated_writes_that_are_applied_twice_are_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    made = Session.__init__
-
-    class Forgetful(dict[int, int | Answer]):
-        def __contains__(self, serial: object) -> bool:
-            return False
-
-    def make(self: Session, *fields: Any) -> None:
-        made(self, *fields)
-        self.results = Forgetful(self.results)
-
-    monkeypatch.setattr(Session, "__init__", make)
+    monkeypatch.setattr(Session, "rows_for", lambda *_: [])
     assert found(range(1, 6)).partition(":")[0] in ("exactly_once", "serials", "state_machine_safety")

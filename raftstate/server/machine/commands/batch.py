@@ -37,7 +37,7 @@ from raftstate.server.machine.limits import (
     SESSION_WINDOW,
 )
 from raftstate.server.machine.rows.hot_rows import StoredAnswers
-from raftstate.server.machine.sessions import Session, without_pairs
+from raftstate.server.machine.sessions import Results, Session, without_pairs
 from raftstate.server.machine.types import Answer, BatchResult, Code, Fault, LeaseDone
 
 CANCELLED = Fault(
@@ -64,6 +64,7 @@ def run_batch(
     batch: CommandBatch,
     checked: BatchCheck,
     session: Session | None,
+    results: Results,
 ) -> tuple[BatchResult, StoredAnswers]:
     """Run the commands of a batch in their order.
 
@@ -72,16 +73,16 @@ def run_batch(
         at: the batch's position in the log.
         batch: as parsed.
         checked: the result of its checks.
-        session: with the batch's floor and given-up serials applied. Its results are extended here.
+        session: with the batch's floor applied.
+        results: the session's answers to the batch's serials, also to those that it has just given up.
 
     Returns:
         The result of the batch, and the answers that are new in the session.
     """
     if session is None:
-        results: dict[int, int | Answer] = {}
         floor, ceiling, room_bytes = 0, _SERIAL_END, BATCH_ANSWERS_BYTES_MAX
     else:
-        results, floor, ceiling = session.results, session.floor, session.floor + SESSION_WINDOW
+        floor, ceiling = session.floor, session.floor + SESSION_WINDOW
         room_bytes = SESSION_BYTES_MAX - session.stored_bytes
     # The commands that run now. A put without a previous pair needs only its serial and its revision.
     serials: list[int] = []
@@ -100,7 +101,7 @@ def run_batch(
         and floor <= min(checked.serials) <= max(checked.serials) < ceiling
         and results.keys().isdisjoint(checked.serials)
     ):
-        return _put_all(keyspace, checked, results)
+        return _put_all(keyspace, checked)
 
     for position, command in enumerate(batch.commands[:]):  # a loop over the field itself is slower
         serial = command.serial
@@ -127,9 +128,8 @@ def run_batch(
             refusal = keyspace.check_needs(key, needs) if needs or keyspace.requires_needs else None
             previous = refusal or keyspace.put(key, put.value, put.prev_kv, put.lease)
             if previous is None:
-                revision = results[serial] = keyspace.revision
                 serials.append(serial)
-                revisions.append(revision)
+                revisions.append(keyspace.revision)
                 continue
             if isinstance(previous, Fault):
                 answer = Answer(serial, keyspace.revision, previous)
@@ -144,35 +144,30 @@ def run_batch(
                 for key in erase_deleted(keyspace):
                     replacements |= _answers_without_key(key, (*answers, answer))
         has_many_pairs = budget.has_many_pairs(repeated_pairs)
-        results[serial] = answer
         answers.append(answer)
 
-    results |= replacements
     stored = StoredAnswers(serials, revisions, [replacements.get(each.serial, each) for each in answers])
     result = BatchResult(serials + not_run.serials, revisions + not_run.revisions, answers + not_run.answers)
     return result, stored
 
 
-def _put_all(
-    keyspace: Keyspace, checked: BatchCheck, results: dict[int, int | Answer]
-) -> tuple[BatchResult, StoredAnswers]:
+def _put_all(keyspace: Keyspace, checked: BatchCheck) -> tuple[BatchResult, StoredAnswers]:
     serials, first, put = checked.serials, keyspace.revision + 1, keyspace.put
     for key, value in checked.pairs:
         put(key, value, False, 0)
     revisions = list(range(first, keyspace.revision + 1))
-    results.update(zip(serials, revisions, strict=True))
     return BatchResult(serials, revisions, []), StoredAnswers(serials, revisions, [])
 
 
-def give_up(session: Session, serials: Iterable[int], revision: int) -> list[Answer]:
+def give_up(session: Session, results: Results, serials: Iterable[int], revision: int) -> list[Answer]:
     """Make sure that serials that have not run never will. Those below the floor are stale anyway.
 
-    Returns the answers added to the session.
+    `results`: the session's answers to these serials. Returns the answers that were added there.
     """
     added = []
     for serial in serials:
-        if serial >= session.floor and serial not in session.results:
-            answer = session.results[serial] = Answer(serial, revision, CANCELLED)
+        if serial >= session.floor and serial not in results:
+            answer = results[serial] = Answer(serial, revision, CANCELLED)
             added.append(answer)
     return added
 

@@ -28,6 +28,10 @@ from raftstate.server.machine.types import (
 
 RESPONSE_OVERHEAD_BYTES_MAX = 32
 """The maximum overhead of a transaction's operation in an answer, besides its pairs, in any encoding."""
+RESPONSE_MEMORY_BYTES, PAIR_MEMORY_BYTES = 128, 192
+"""The memory of a transaction's response and of a pair, beyond their bytes. Sessions count by these, so they
+are rules of the machine.
+"""
 PAST_RANGE_KEYS = 1_000
 """The fixed cost of reading a range of the past, besides the rows that it reads. It accounts for compacted
 rows that are not swept yet, which differ from node to node.
@@ -55,10 +59,12 @@ class Budget:
 
     def __init__(self, keys_at_once_max: int | None = None) -> None:
         self._work_left = None if keys_at_once_max is None else keys_at_once_max * _KEY_WORK
+        self._earlier_bytes = self.answer_bytes = self.pairs = 0
         self.begin_batch()
 
     def begin_batch(self) -> None:
         """Reset the limits for the next batch."""
+        self._earlier_bytes = self.made_bytes
         self.answer_bytes = 0
         """The size of the pairs read for this batch's answers, as counted by `pair_bytes`."""
         self.pairs = 0
@@ -75,9 +81,10 @@ class Budget:
     # -- pairs
 
     def add_previous(self, pair: KeyValue) -> None:
-        """Count a previous pair."""
+        """Count a previous pair. Raises `LongApply`."""
         self.answer_bytes += pair_bytes(pair)
         self.pairs += 1
+        self._spend(len(pair.value))
 
     def has_many_pairs(self, repeated: int) -> bool:
         """Return whether no further command of the batch may run, given the pairs read and this many
@@ -213,6 +220,16 @@ class Budget:
             )
 
     # -- the call of apply
+
+    @property
+    def made_bytes(self) -> int:
+        """About the memory of all answers that the call has made, or has read from sessions."""
+        return self._earlier_bytes + self.answer_bytes + self.pairs * PAIR_MEMORY_BYTES
+
+    def add_stored(self, size_bytes: int) -> None:
+        """Count a session's answers that are about to be read. Raises `LongApply`."""
+        self._earlier_bytes += size_bytes
+        self._spend(size_bytes)
 
     def spend(self, keys: int, value_bytes: int = 0) -> None:
         """Count keys, and bytes of values that are read but not returned, for the call. Raises

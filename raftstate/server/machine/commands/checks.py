@@ -61,7 +61,8 @@ class BatchCheck(msgspec.Struct, frozen=True):
     """The result of the checks. `fault` refuses the whole batch; `faults` refuses single commands, by
     position. `simple` has the simple transactions, by position, ready to run. `operations` counts the
     compares and operations of all transactions. `serials`: of all commands. `pairs` has the key and the value
-    of each valid put that sets nothing else.
+    of each valid put that sets nothing else. `reading`: the positions of the valid commands that may return
+    pairs.
     """
 
     fault: Fault | None
@@ -70,6 +71,7 @@ class BatchCheck(msgspec.Struct, frozen=True):
     operations: int = 0
     serials: list[int] = []
     pairs: list[tuple[bytes, bytes]] = []
+    reading: list[int] = []
 
 
 def parse_batch(raw: bytes) -> CommandBatch | Fault:
@@ -127,6 +129,7 @@ def check_batch(
         return BatchCheck(fault)
     operations = 0
     others: list[int] = []
+    reading: list[int] = []
     pairs: list[tuple[bytes, bytes]] = []
     for position, command in enumerate(commands):
         # Nearly all commands are well-formed puts, so they are checked inline. Others have an empty `put`.
@@ -137,6 +140,8 @@ def check_batch(
             if len(key) <= KEY_BYTES_MAX and len(needs) <= KEY_BYTES_MAX and len(value) <= VALUE_BYTES_MAX:
                 if not (needs or put.lease or put.prev_kv):
                     pairs.append((key, value))
+                elif put.prev_kv:
+                    reading.append(position)
                 continue
         elif command.HasField("txn"):
             txn = command.txn
@@ -157,9 +162,13 @@ def check_batch(
         command = commands[position]
         if command.HasField("txn") and (checked := as_simple(command.txn)) is not None:
             simple[position] = checked
+            if checked.returns_pairs:
+                reading.append(position)
         elif (operation_fault := _check_operation(command)) is not None:
             faults.setdefault(position, operation_fault)
-    return BatchCheck(None, faults, simple, operations, serials, pairs)
+        elif command.HasField("txn") or command.delete.prev_kv:
+            reading.append(position)
+    return BatchCheck(None, faults, simple, operations, serials, pairs, reading)
 
 
 def check_ttl(ttl_ms: int) -> Fault | None:

@@ -29,6 +29,7 @@ from raftstate.server.machine.rows.hot_rows import StoredAnswers
 from raftstate.server.machine.sessions import Session, Sessions
 from raftstate.server.machine.types import (
     MACHINE_VERSION,
+    Answer,
     Batch,
     BatchResult,
     Birth,
@@ -157,20 +158,23 @@ class Items:
         keyspace.begin_batch(self.machine_version)
         at = LogPosition(self.cluster_id, index, position, self.lease_clock_ms)
         if not batch.HasField("session"):
-            result, _ = run_batch(keyspace, at, batch, checked, None)
+            result, _ = run_batch(keyspace, at, batch, checked, None, {})
             self._erase(keyspace, index)
             return result
         session = self._find(SessionId(batch.session.index, batch.session.nonce))
         if isinstance(session, Fault):
             return session
         self._sessions.touch(session, self.lease_clock_ms, batch.floor)
-        cancelled = []
-        if batch.given_up:
-            fault = window_refusal(session, batch.given_up)
+        given_up, cancelled = batch.given_up[:], []
+        results = self._sessions.results(
+            session, checked.serials + given_up, keyspace.tables, keyspace.budget
+        )
+        if given_up:
+            fault = window_refusal(session, given_up)
             if fault is not None:
                 return fault
-            cancelled = give_up(session, batch.given_up, keyspace.revision)
-        result, stored = run_batch(keyspace, at, batch, checked, session)
+            cancelled = give_up(session, results, given_up, keyspace.revision)
+        result, stored = run_batch(keyspace, at, batch, checked, session, results)
         self._erase(keyspace, index)  # from the answers before this batch
         if cancelled:
             stored = StoredAnswers(stored.serials, stored.revisions, cancelled + stored.answers)
@@ -212,12 +216,14 @@ class Items:
         fault = window_refusal(session, (item.serial,))
         if fault is not None:
             return fault
-        cancelled = give_up(session, (item.serial,), keyspace.revision)
+        results = self._sessions.results(session, (item.serial,), keyspace.tables, keyspace.budget)
+        cancelled = give_up(session, results, (item.serial,), keyspace.revision)
         if cancelled:
             stored = StoredAnswers([], [], cancelled)
             self._sessions.store(session, index, position, stored)
-        answer = session.answer(item.serial)
-        return Cancelled(None if answer is None or answer.fault == CANCELLED else answer)
+        result = results[item.serial]
+        answer = Answer(item.serial, result) if isinstance(result, int) else result
+        return Cancelled(None if answer.fault == CANCELLED else answer)
 
     def _close(self, item: Close) -> Closed:
         session = self._sessions.find(item.session)

@@ -61,6 +61,12 @@ class SimpleTxn(msgspec.Struct, frozen=True, gc=False):
     success: _Branch
     failure: _Branch
 
+    @property
+    def returns_pairs(self) -> bool:
+        """Whether its answer may have pairs."""
+        success, failure = self.success, self.failure
+        return success.reads or failure.reads or bool(success.previous_of or failure.previous_of)
+
 
 _EMPTY = _Branch([], reads=False)
 

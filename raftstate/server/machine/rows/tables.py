@@ -27,6 +27,13 @@ class Table(IntEnum):
     """
 
 
+class LargeValueError(Exception):
+    """A change was not read, because it is larger than `CommittedTables.limit_values` allows."""
+
+    def __init__(self, size_bytes: int) -> None:
+        self.size_bytes = size_bytes
+
+
 class ReadTables(Protocol):
     """A view of all tables at one committed transaction.
 
@@ -57,6 +64,11 @@ class CommittedTables(TwoWayTables, Protocol):
 
     def count_between(self, table: Table, start: bytes, end: bytes | None) -> int:
         """Return how many rows have start <= key < end (None: no end), without reading them."""
+
+    def limit_values(self, bytes_max: float) -> float:
+        """From now on, reading a larger change may raise `LargeValueError` instead of copying it. Return the
+        limit before.
+        """
 
 
 class WriteTables(ReadTables, Protocol):

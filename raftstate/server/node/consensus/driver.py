@@ -236,13 +236,20 @@ class Driver:
         reply: Reply,
         client: Hashable = None,
         txn_operations: int = 0,
+        answer_bytes: int = 0,
     ) -> Request | None:
         """Apply an item, and call `reply` once with the outcome. See `Requests.submit`."""
         if not self.running or self._retire_reason:
             reply(self._refusal())
             return None
         request = self.requests.submit(
-            item, commands, timeout_ns, reply, client, txn_operations=txn_operations
+            item,
+            commands,
+            timeout_ns,
+            reply,
+            client,
+            txn_operations=txn_operations,
+            answer_bytes=answer_bytes,
         )
         if self.requests.needs_flush:
             self.schedule_turn()

@@ -29,6 +29,7 @@ from raftstate.server.node.consensus.replication import Appends
 from raftstate.server.raft.conf_change import decode_conf_change
 from raftstate.server.raft.errors import Damaged, StepPeerNotFound
 from raftstate.server.raft.membership import ConfChangeError
+from raftstate.server.raft.ready import storage_apply
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import (
     LOCAL_APPEND_THREAD,
@@ -213,12 +214,13 @@ class ReadyWork:
         self._unapplied[last] = message
 
         def done(results: list[EntryResult]) -> None:
-            del self._unapplied[last]
-            driver.note_applied(last)
-            if conf_states:
+            applied = self._take_applied(last, results[-1].index if results else last)
+            driver.note_applied(applied.entries[-1].index)
+            has_change = conf_states and any(entry.index in conf_states for entry in applied.entries)
+            if has_change:
                 driver.guard(self._membership_changed)
-            driver.guard(self._applied, message.responses, results)
-            if conf_states:
+            driver.guard(self._applied, applied.responses, results)
+            if has_change:
                 self.appends.send_all()  # after the answers, because this node may have been removed
             if driver.has_work:
                 driver.schedule_turn()
@@ -234,6 +236,17 @@ class ReadyWork:
         )
         driver.lag.note_due(lazily=not is_awaited)
         self._world.applier.apply(entries, conf_states, done, lazily=not is_awaited)
+
+    def _take_applied(self, last: int, index: int) -> Message:
+        """Remove the entries up to `index` from the unapplied message that ends at `last`. Return a message
+        with only these.
+        """
+        if index == last:
+            return self._unapplied.pop(last)
+        entries = self._unapplied[last].entries
+        count = index + 1 - entries[0].index
+        self._unapplied[last] = storage_apply(self._raw.raft, entries[count:])
+        return storage_apply(self._raw.raft, entries[:count])
 
     def _applied(self, responses: Sequence[Message], results: Sequence[EntryResult]) -> None:
         driver = self._driver

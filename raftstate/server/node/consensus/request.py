@@ -55,6 +55,8 @@ class Request:
     """Identifies the sender, so that clients can take turns in the backlog."""
     txn_operations: int = 0
     """The number of compares and operations in its transactions."""
+    answer_bytes: int = 0
+    """The expected size of the pairs in its answer; 0: it can return none. It may be `UNKNOWN_BYTES`."""
     work_ahead: int = 0
     """The work that was under way when its turn came."""
     only_renews: bool = False
@@ -68,7 +70,7 @@ class Request:
     @property
     def work(self) -> int:
         """About how many small puts take as long to apply as this request."""
-        return self.commands + self.txn_operations + self.size_bytes // COMMAND_BYTES
+        return self.commands + self.txn_operations + (self.size_bytes + self.answer_bytes) // COMMAND_BYTES
 
     @property
     def is_open(self) -> bool:

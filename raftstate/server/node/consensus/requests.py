@@ -57,7 +57,8 @@ log = get_logger("raftstate.node.consensus.requests")
 PROPOSED_BYTES_MAX = 16 << 20
 """The maximum size of a leader's entries that are not applied yet. This is as much as a leader sends ahead of
 its followers' answers. More would fill memory, disks and network, but finish no write sooner. A follower
-forwards as much at most, so that its clients take turns, too.
+forwards as much at most, so that its clients take turns, too. It counts their expected answers as well,
+because those come back over its link.
 """
 PROPOSED_BYTES_WITH_LEASES_MAX = 4 << 20
 """The same limit while leases exist. A renewal can't pass what is in the log, and a slow disk takes a second
@@ -82,6 +83,10 @@ appear soon, so the client is told at once instead of at its deadline.
 REPLACED_NS_MAX = 200_000_000
 """How long a replaced leader may take to answer forwarded requests. If it handed leadership over, it has
 applied them by then.
+"""
+LARGE_WRITE_BYTES, ESTIMATE_AGE_NS = 64 << 10, 5_000_000_000
+"""The estimate of an answer may come from a state that is this much older than its entry. So after larger
+writes, it is not trusted for that long. Distrusting all would make small transactions a sixth slower.
 """
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -115,6 +120,8 @@ class Requests:
         self._sequence = count()
         self._took_ns = 0
         """How long the last finished request was on its way to the present leader and through its log."""
+        self._large_write_ns = 0
+        """When a large write was last proposed here, or may have been by another leader."""
         self.tally = Tally()
 
     @property
@@ -146,6 +153,7 @@ class Requests:
         client: Hashable,
         *,
         txn_operations: int = 0,
+        answer_bytes: int = 0,
         forwarded: bool = False,
     ) -> Request | None:
         """Take a request. `reply` is called exactly once, at the latest soon after the deadline.
@@ -182,6 +190,7 @@ class Requests:
             arrived_ns=now_ns,
             client=client,
             txn_operations=txn_operations,
+            answer_bytes=0 if leases else answer_bytes,
             only_renews=bool(leases),
         )
         self.admission.note_client(queue, now_ns)
@@ -232,6 +241,7 @@ class Requests:
             reply,
             ("node", sender, forward.client),
             txn_operations=forward.txn_operations,
+            answer_bytes=forward.answer_bytes,
             forwarded=True,
         )
 
@@ -244,7 +254,7 @@ class Requests:
             self.holds.note(Hold.NO_LEADER)
         else:
             sent = [request for request in self._forwarded.values() if request.sent_to == raft.lead]
-            size_bytes = sum([request.size_bytes for request in sent])
+            size_bytes = sum([request.size_bytes + request.answer_bytes for request in sent])
             for request in self._take_due(size_bytes, sent):
                 if request.forwarded:
                     request.answer(self._not_leading())
@@ -312,7 +322,8 @@ class Requests:
             if request.deadline_ns - now_ns < min(2 * self._took_ns, now_ns - request.arrived_ns):
                 self._refuse_late(request)
                 continue
-            has_many_bytes = size_bytes > max(bytes_max - request.size_bytes, bytes_max * TRICKLE_FRACTION)
+            more_bytes = request.size_bytes + (0 if hold else request.answer_bytes)
+            has_many_bytes = size_bytes > max(bytes_max - more_bytes, bytes_max * TRICKLE_FRACTION)
             has_many_commands = commands and commands + request.commands > commands_max
             # Renewals may exceed the limits, but only twofold, so that reads don't fall behind.
             may_exceed = request.only_renews and commands < 2 * self.proposed_commands_max
@@ -326,7 +337,7 @@ class Requests:
             request.work_ahead = work
             work += 0 if request.only_renews else request.work
             commands += request.commands
-            size_bytes += request.size_bytes
+            size_bytes += more_bytes
         self.holds.note(reason)
         return taken
 
@@ -343,20 +354,28 @@ class Requests:
         now_ns = self._now_ns()
         if not self.gate.is_open:
             requests = [request for request in requests if self._admit(request)]
-        for group in fill_entries(requests):
-            items = [request.item for request in group if request.item is not None]
-            data = _encode(Envelope(lease_ms, wall_ms, items))
-            try:
-                self._raw.propose(data)
-            except ProposalDropped:
-                message = "too many bytes wait to be committed at the leader; try again later"
-                for request in group:
-                    request.answer(refused(Code.RESOURCE_EXHAUSTED, message))
-                continue
-            for request in group:
-                self._note_sent(request, raft.id, now_ns)
-            self.gate.left_bytes -= len(data)
-            self._proposed[raft.raft_log.last_index()] = (raft.term, group)
+        if sum([request.size_bytes for request in requests]) > LARGE_WRITE_BYTES:
+            self._large_write_ns = now_ns
+        groups = fill_entries(requests, values_grow=now_ns < self._large_write_ns + ESTIMATE_AGE_NS)
+        datas = [
+            _encode(Envelope(lease_ms, wall_ms, [each.item for each in group if each.item is not None]))
+            for group in groups
+        ]
+        if not datas:
+            return
+        first_index = raft.raft_log.last_index() + 1
+        try:
+            self._raw.propose_entries(datas)  # together, so that they share their messages to the followers
+        except ProposalDropped:
+            message = "too many bytes wait to be committed at the leader; try again later"
+            for request in requests:
+                request.answer(refused(Code.RESOURCE_EXHAUSTED, message))
+            return
+        for request in requests:
+            self._note_sent(request, raft.id, now_ns)
+        self.gate.left_bytes -= sum(map(len, datas))
+        for index, group in enumerate(groups, first_index):
+            self._proposed[index] = (raft.term, group)
 
     def _note_sent(self, request: Request, to: int, now_ns: int) -> None:
         request.item = None
@@ -397,6 +416,7 @@ class Requests:
             request.item,
             request.txn_operations,
             hash(request.client),
+            request.answer_bytes,
         )
         if not self._network.send(leader, forward):
             self.held.append(request)
@@ -417,8 +437,10 @@ class Requests:
                 for request in requests:
                     request.answer(unknown(f"the write was applied, but its result is not shown: {withheld}"))
             elif term == entry.term:
-                for request, result in zip(requests, entry.items, strict=True):
+                for request, result in zip(requests, entry.items, strict=False):
                     request.answer(Executed(entry.index, entry.revision, result))
+                for request in requests[len(entry.items) :]:
+                    request.answer(unknown("the write was applied, but this node had no room for its answer"))
             elif requests:
                 # Another entry was committed at this index, so the one proposed here never will be (log
                 # matching).
@@ -480,6 +502,7 @@ class Requests:
         connections are still open.
         """
         self._took_ns = 0
+        self._large_write_ns = self._now_ns()
         self._gathering.end()
         soon_ns = self._now_ns() + int(REPLACED_NS_MAX * self._driver.timing.stretch)
         for request in self._forwarded.values():

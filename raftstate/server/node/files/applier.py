@@ -5,6 +5,9 @@ slower, because it would compete with the loop for the interpreter at each call 
 a transaction is long, if pages are cold (`storage.waits`), or if the disk is slow. All other users of the
 state take turns with these transactions: see `state_queue`.
 
+**A transaction ends early if its answers get large**, so a node never holds more than those of one entry and
+`ANSWERS_BYTES_MAX`. The next one begins when these answers are dropped, or counted by their callers.
+
 **Applying never waits for somebody to free disk space**, because linearizable reads wait for applying. If a
 transaction finds no room, a checkpoint may free pages for it. If none can, entries are applied in memory,
 until a checkpoint has succeeded. A leader takes no new writes meanwhile (`disk_space`).
@@ -20,6 +23,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
+from msgspec.structs import replace
 
 from raftstate._util.histogram import Histogram
 from raftstate._util.logs import get_logger
@@ -48,6 +52,13 @@ turns, and would otherwise wait for a transaction in each of them."""
 KEYS_ON_LOOP_MAX = 2_000
 """The most keys that ranges and revoked leases may cover in a transaction on the event loop. Four operations
 of client transactions count as one key. This takes about 20 ms. A longer transaction runs on a thread."""
+ANSWERS_BYTES_MAX = 4 << 20
+"""A transaction ends after the entry with which its answers reach this size."""
+COUNTING_TURNS = 4
+"""An answer needs up to this many turns of the event loop to reach its caller, who then counts its memory."""
+ROOM_WAIT_NS, ROOM_POLL_S = 500_000_000, 0.005
+"""How long the next transaction waits if unexpectedly large answers have not left. If they don't leave in
+that time, applying goes on without such waits, so that a client that reads nothing can't stop all others."""
 IN_MEMORY_BYTES_MAX = WAIT_BYTES
 """The limit for applying in memory, in dirtied bytes. A start may have to replay this much. A follower whose
 log still has room would otherwise fill its memory; beyond the limit, it sends its clients away (`pace`)."""
@@ -67,6 +78,18 @@ class _Transaction:
         self.waited_ns = 0
         self.entries = [entry for batch in batches for entry in batch.entries]
         self.conf_states = {index: state for batch in batches for index, state in batch.conf_states.items()}
+
+    def cut(self, index: int) -> list[_Batch]:
+        """Remove the entries after `index`, and return them in their batches."""
+        kept, rest = [], []
+        for batch in self.batches:
+            count = max(0, index + 1 - batch.entries[0].index)
+            if count:
+                kept.append(replace(batch, entries=batch.entries[:count]))
+            if count < len(batch.entries):
+                rest.append(replace(batch, entries=batch.entries[count:]))
+        self.batches, self.entries = kept, [entry for entry in self.entries if entry.index <= index]
+        return rest
 
 
 @dataclass(slots=True)
@@ -91,6 +114,8 @@ class ApplierEvents:
     """Returns whether the log may be cut now. Not asked while disk space is short."""
     sleep_s: Callable[[float], float] = lambda _: 0.0
     """See `Pacer.sleep_s`."""
+    has_room: Callable[[], bool] = lambda: True
+    """Returns whether the node has memory for more large answers, to its clients and to its peers."""
 
 
 class StateApplier:
@@ -169,6 +194,10 @@ class StateApplier:
         self._is_yielding = False
         self._is_wanted = False
         """Whether a transaction was put off, because the applier yields."""
+        self.answers_bytes_max = ANSWERS_BYTES_MAX
+        self._waits_for_answers = False
+        self._are_answers_stuck = False
+        """Whether the last wait for answers to leave was in vain."""
         self.commands_applied = 0
         """Number of commands applied since the start."""
         self._notified = (machine.revision, machine.compacted_revision)
@@ -231,7 +260,7 @@ class StateApplier:
         if self._lazy_timer is not None:
             self._lazy_timer.cancel()
             self._lazy_timer = None
-        if not self._waiting or not self._may_write():
+        if not self._waiting or self._waits_for_answers or not self._may_write():
             return
         if self._is_yielding:
             self._is_wanted = True
@@ -243,11 +272,7 @@ class StateApplier:
             self._apply_on_thread(transaction, began_ns, was_tried=False)
             return
         try:
-            with self._state.write(self._budget) as tables:
-                tables.in_memory = self._memory_limit_bytes is not None
-                results = self._machine.apply(
-                    tables, transaction.entries, transaction.conf_states, keys_at_once_max=KEYS_ON_LOOP_MAX
-                )
+            results = self._write(transaction, keys_at_once_max=KEYS_ON_LOOP_MAX)
         except (LongApply, ColdError):
             # This could block the event loop for so long that followers miss heartbeats.
             self._apply_on_thread(transaction, began_ns, was_tried=True)
@@ -262,16 +287,29 @@ class StateApplier:
             if was_tried:
                 # This undoes the attempt on the loop. With many leases, that takes long, too.
                 self._reload_machine()
-            with self._state.write(self._budget) as tables:
-                tables.in_memory = self._memory_limit_bytes is not None
-                return self._machine.apply(tables, transaction.entries, transaction.conf_states)
+            try:
+                return self._write(transaction)
+            except LongApply:  # an entry needs a second pass
+                self._reload_machine()
+                return self._write(transaction)
 
         self._queue.end_on_thread(apply, lambda result: self._finish(transaction, began_ns, result))
+
+    def _write(self, transaction: _Transaction, keys_at_once_max: int | None = None) -> list[EntryResult]:
+        with self._state.write(self._budget) as tables:
+            tables.in_memory = self._memory_limit_bytes is not None
+            return self._machine.apply(
+                tables,
+                transaction.entries,
+                transaction.conf_states,
+                keys_at_once_max=keys_at_once_max,
+                answers_bytes_max=self.answers_bytes_max,
+            )
 
     def _reload_machine(self) -> None:
         """Undo the effects of an aborted transaction on the machine's memory."""
         with self._state.read() as tables:
-            self._machine.load(tables)
+            self._machine.roll_back(tables)
 
     def _may_write(self) -> bool:
         """Return whether a transaction may begin now. If not, `_resume` is called when that changes."""
@@ -301,6 +339,9 @@ class StateApplier:
         self.apply_seconds.observe_ns(took_ns)
         if took_ns >= LONG_NS:
             self._yield(YIELDED_TURNS, began_ns + took_ns + YIELDED_NS_MAX)
+        if sum([each.made_bytes for each in result]) >= self.answers_bytes_max:
+            self._waiting[:0] = transaction.cut(result[-1].index)
+            self._let_answers_leave(COUNTING_TURNS, began_ns + took_ns + ROOM_WAIT_NS)
         self._clear_full()
         commands = sum(map(_count_commands, result))
         self.commands_applied += commands
@@ -327,6 +368,19 @@ class StateApplier:
         elif self._is_wanted:
             self._is_wanted = False
             self.apply_now()
+
+    def _let_answers_leave(self, turns: int, until_ns: int) -> None:
+        """Hold the next transaction back: see `COUNTING_TURNS` and `ROOM_WAIT_NS`."""
+        self._waits_for_answers = True
+        if turns:
+            self._clock.call_soon(lambda: self._let_answers_leave(turns - 1, until_ns))
+            return
+        has_room = self._events.has_room()
+        if not (has_room or self._are_answers_stuck) and self._clock.monotonic_ns() < until_ns:
+            self._clock.call_later(ROOM_POLL_S, lambda: self._let_answers_leave(0, until_ns))
+            return
+        self._waits_for_answers, self._are_answers_stuck = False, not has_room
+        self.apply_now()
 
     def _notify(self) -> None:
         revisions = (self._machine.revision, self._machine.compacted_revision)

@@ -24,8 +24,9 @@ from typing import TypeVar
 from raftstate._util.threads import Workers
 from raftstate.errors import ClosedError, DataLossError, FailedPreconditionError
 from raftstate.server.machine.machine import Machine
+from raftstate.server.machine.types import LongApply
 from raftstate.server.node.consensus.driver import Driver
-from raftstate.server.node.files.applier import StateApplier
+from raftstate.server.node.files.applier import ANSWERS_BYTES_MAX, StateApplier
 from raftstate.server.node.files.checkpoints import log_behind_error
 from raftstate.server.node.snapshots.build import ADOPT_S, adopt
 from raftstate.server.raft.conf_change import decode_conf_change
@@ -129,8 +130,17 @@ class Replay:
                 with contextlib.suppress(ConfChangeError):  # no node could apply this change
                     state = next_conf_state(state, decode_conf_change(entry))
                 conf_states[entry.index] = state
+        try:
+            self._write(entries, conf_states)
+        except LongApply:  # an entry needs a second pass
+            with self._opened.read() as tables:
+                self._machine.roll_back(tables)
+            self._write(entries, conf_states)
+
+    def _write(self, entries: list[Entry], conf_states: dict[int, ConfState]) -> None:
+        """Apply entries in one transaction. It ends early if their answers get large."""
         with self._opened.write() as tables:
-            self._machine.apply(tables, entries, conf_states)
+            self._machine.apply(tables, entries, conf_states, answers_bytes_max=ANSWERS_BYTES_MAX)
 
 
 @dataclass(eq=False, repr=False)

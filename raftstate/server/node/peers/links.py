@@ -81,6 +81,8 @@ WRITE_BUFFER_BYTES_MAX = 64 << 20
 """Four times what the core sends ahead of a peer's answers (`node.startup.INFLIGHT_BYTES_MAX`). If more
 is waiting, the peer is too slow, and messages to it are dropped rather than kept in memory.
 """
+ROOM_BYTES = WRITE_BUFFER_BYTES_MAX // 2
+"""With up to this much waiting, a connection has room for the answers of one more entry."""
 _BULK = frozenset({MessageType.APP, MessageType.SNAP})
 _URGENT = (
     LeaseStamp,
@@ -274,6 +276,13 @@ class PeerLinks:
         transport.write(frame)
         traffic.sent_bytes += len(frame)
         return True
+
+    def has_room(self) -> bool:
+        """Return whether all connections can take more large answers: see `ROOM_BYTES`."""
+        return all(
+            transport.is_closing() or transport.get_write_buffer_size() <= ROOM_BYTES
+            for transport in self._outbound.values()
+        )
 
     def count_connections(self) -> int:
         """Return the number of open connections with all peers."""

@@ -49,6 +49,10 @@ Outcome = Executed | Rejected
 Reply = Callable[[Outcome], None]
 
 
+UNKNOWN_BYTES = 1
+"""Stands for the size of an answer that may have pairs, and was not estimated."""
+
+
 class Forward(msgspec.Struct, array_like=True, frozen=True, tag=1):
     """A follower forwards an item to the leader. It is sent only once."""
 
@@ -62,6 +66,8 @@ class Forward(msgspec.Struct, array_like=True, frozen=True, tag=1):
     """The number of compares and operations in the item's transactions."""
     client: int = 0
     """Tells the sender's clients apart, so that they take turns at the leader."""
+    answer_bytes: Uint = UNKNOWN_BYTES
+    """See `Request.answer_bytes`. Releases up to 0.6.0 don't say it."""
 
 
 class ForwardReply(msgspec.Struct, array_like=True, frozen=True, tag=2):

@@ -53,6 +53,15 @@ class WatchLimits:
     """The most that the thread for reads reads at a time. It can't serve other reads for these few
     milliseconds."""
 
+    @classmethod
+    def within(cls, memory_bytes: int) -> WatchLimits:
+        """Return the limits for a node with this setting `client_memory_bytes`."""
+        usual = cls()
+        return cls(
+            total_bytes=min(usual.total_bytes, memory_bytes // 4),
+            large_bytes=min(usual.large_bytes, memory_bytes // 8),
+        )
+
 
 @dataclass(slots=True, eq=False)
 class Group:

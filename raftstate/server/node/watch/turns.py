@@ -73,6 +73,22 @@ class Turns:
             self._small_waiting.pop(stream, None)
             self._large_waiting.pop(stream, None)
 
+    def recount(self, stream: Stream) -> bool:
+        """Count a stream's news again after `wait`, because events may have arrived since its turn came.
+
+        Return whether there is still room. If not, it must `leave`, and wait again.
+        """
+        size = stream.waiting_bytes
+        counted, _ = self._large.get(stream, (0, 0))
+        if size <= max(counted, self._limits.small_bytes):
+            return True
+        if self._large_bytes > counted and self._large_bytes - counted + size > self._limits.large_bytes:
+            return False
+        self._large.pop(stream, None)
+        self._large_bytes -= counted
+        self._enter(stream, size)
+        return True
+
     def leave(self, stream: Stream) -> None:
         """Take note that a stream's news is written, or that the stream is closed. A call that waits for its
         turn returns."""

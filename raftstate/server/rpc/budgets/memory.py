@@ -1,11 +1,11 @@
-"""One budget of memory for the streams of all clients.
+"""One budget of memory for the streams and the large messages of all clients.
 
 Each stream has an account. It holds a fixed amount for the stream itself, the requests that the node has not
 answered, and the answers that the client has not read. Idle streams may take half of the budget; further
 streams are refused. If all accounts together exceed the budget, the node breaks the streams that hold most.
 Their clients send the requests again, as after any broken connection.
 
-Waiting for room would be kinder, but clients that read nothing could then stop all others.
+Large requests and answers wait for their share of this budget (`reservations`). Each has an account, too.
 """
 
 from __future__ import annotations
@@ -19,6 +19,10 @@ from raftstate.protocol.limits import MEMORY_FIELD
 
 STREAM_BYTES = 16 << 10
 """About the memory of an idle stream, without TLS."""
+OVERDRAFT_BYTES_MAX = 96 << 20
+"""Overdrawn reservations may exceed the budget by this much. A log entry's answers come together."""
+WAITING_FILL = 1 / 2
+"""How far unary requests that wait for their turn may fill the budget."""
 
 log = get_logger("raftstate.server.rpc")
 
@@ -52,8 +56,10 @@ class ClientMemory:
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
         self.used_bytes = 0
+        self.overdrawn_bytes = 0
+        """The size of the reservations that had no room. See `OVERDRAFT_BYTES_MAX`."""
         self.refused = 0
-        """The streams that were refused or broken."""
+        """The calls and streams that were refused or broken."""
         self._accounts: dict[Account, str] = {}
         """The open accounts, each with its client's address."""
 
@@ -69,19 +75,23 @@ class ClientMemory:
             raise ResourceExhaustedError(message, field=MEMORY_FIELD)
         return self.holding(account, address)
 
+    def has_room(self, size_bytes: int) -> bool:
+        """Return whether a request of this size may wait. It leaves room for the calls that are served."""
+        return self.used_bytes + size_bytes <= self.limit_bytes * WAITING_FILL
+
     @contextmanager
-    def holding(self, account: Account, address: str) -> Iterator[None]:
+    def holding(self, account: Account, address: str, size_bytes: int = STREAM_BYTES) -> Iterator[None]:
         """Count an account for a short time, without the limit of streams."""
-        self._accounts[account], account.memory, account.held_bytes = address, self, 0
+        self.open(account, address)
         try:
-            account.add(STREAM_BYTES)
+            account.add(size_bytes)
             yield
         finally:
-            self._close(account)
+            self.close(account)
 
     def make_room(self) -> None:
         """Break the streams that hold most, until the others fit."""
-        while self.used_bytes > self.limit_bytes:
+        while self.used_bytes > self.limit_bytes + min(self.overdrawn_bytes, OVERDRAFT_BYTES_MAX):
             largest = max(self._accounts, key=lambda account: account.held_bytes)
             log.warning(
                 f"clients hold more memory than {MEMORY_FIELD} allows, so the largest stream is closed",
@@ -89,10 +99,15 @@ class ClientMemory:
                 held_bytes=largest.held_bytes,
             )
             self.refused += 1
-            self._close(largest)
+            self.close(largest)
             largest.break_stream()
 
-    def _close(self, account: Account) -> None:
+    def open(self, account: Account, address: str) -> None:
+        """Begin to count an account."""
+        self._accounts[account], account.memory, account.held_bytes = address, self, 0
+
+    def close(self, account: Account) -> None:
+        """Stop counting an account, unless that has happened."""
         if account.memory is self:
             del self._accounts[account]
             self.used_bytes -= account.held_bytes

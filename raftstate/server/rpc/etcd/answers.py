@@ -4,35 +4,33 @@ etcd answers a range in one message, and so does a watch with a revision. Such a
 thousands of pairs. Serialized protobuf messages can be appended to each other, so it grows over many turns of
 the loop.
 
-A node builds one large answer at a time, and begins it only while few others are on their way to clients.
+Its size is unknown at first. So it begins in little memory, and begins again if that is not enough. A node
+builds one large answer at a time, in memory that is reserved for the largest.
 """
 
 from __future__ import annotations
 
 import asyncio
 import io
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager
 
 from google.protobuf.message import Message
 
-from raftstate._util.logs import get_logger
 from raftstate.errors import ResourceExhaustedError
-from raftstate.server.node.watch.turns import WAIT_NS_MAX
-from raftstate.server.rpc.access import Caller
+from raftstate.server.machine.rows.tables import LargeValueError
+from raftstate.server.rpc.access import current_caller
 from raftstate.server.rpc.etcd.wire import LENGTH_DELIMITED
 
 SMALL_BYTES_MAX = 1 << 20
+"""A larger answer waits for its turn to be built."""
 ANSWER_BYTES_MAX = 128 << 20
 """gRPC copies a message in one turn of the loop. A larger one could delay heartbeats for too long."""
 MEMORY_SHARE = 8
-"""An answer may have this part of `client_memory_bytes`. Two such answers may be on their way, and each has
-two copies. So large answers take at most half of that memory.
+"""An answer may have this part of `client_memory_bytes`. With its copies, that fits into the share that large
+answers may reserve (`budgets.reservations`).
 """
 _LENGTH_BYTES = 4
-
-log = get_logger("raftstate.server.rpc")
 
 
 class TooLargeError(ResourceExhaustedError):
@@ -88,53 +86,37 @@ class LargeAnswers:
     def __init__(self, memory_bytes: int) -> None:
         self.bytes_max = min(ANSWER_BYTES_MAX, memory_bytes // MEMORY_SHARE)
         self._building = asyncio.Lock()
-        self._sending: dict[Caller, tuple[int, float]] = {}
-        """The size of each answer that is on its way, and since when. The oldest comes first."""
-        self._sent = asyncio.Event()
 
     async def build(self, fill: Callable[[Buffer], Awaitable[None]]) -> bytes:
-        """Return the answer that `fill` writes. If it turns out large, `fill` begins again in its turn."""
-        with suppress(TooLargeError):
-            buffer = Buffer(SMALL_BYTES_MAX)
-            await fill(buffer)
-            return buffer.value()
-        del buffer  # any number of calls may wait
-        async with self.turn() as buffer:
-            await fill(buffer)
-            return buffer.value()
+        """Return the answer that `fill` writes. If it turns out large, `fill` begins again in its turn.
+
+        The answer counts as the current caller's.
+        """
+        answer = current_caller.get().answer
+        raw = await _fill_if_fits(fill, answer.take_up_to(SMALL_BYTES_MAX))
+        if raw is None:
+            async with self.turn() as buffer:
+                await fill(buffer)
+                raw = buffer.value()
+        answer.hold(len(raw))
+        return raw
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[Buffer]:
-        """Wait for the turn to build a large answer. Don't wait for a client within this context."""
+        """Wait for the turn and the memory to build a large answer for the current caller. Don't wait for a
+        client within this context.
+        """
+        answer = current_caller.get().answer
+        answer.release()
         async with self._building:
-            while sum(size for size, _ in self._sending.values()) > self.bytes_max:
-                await self._wait_for_room()
+            await answer.wait(self.bytes_max, None)
             yield Buffer(self.bytes_max)
 
-    async def _wait_for_room(self) -> None:
-        oldest, (size, since_s) = next(iter(self._sending.items()))
-        left_s = since_s + WAIT_NS_MAX / 1e9 - time.monotonic()
-        if left_s > 0:
-            self._sent.clear()
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._sent.wait(), left_s)
-            return
-        log.warning(
-            "a client reads a large answer too slowly while others wait, so its call is ended",
-            client=oldest.address,
-            held_bytes=size,
-        )
-        del self._sending[oldest]
-        oldest.memory.break_stream()
 
-    @contextmanager
-    def sending(self, caller: Caller, size_bytes: int) -> Iterator[None]:
-        """Count a large answer while it is on its way."""
-        self._sending[caller] = size_bytes, time.monotonic()
-        caller.memory.add(size_bytes)  # gRPC's copy; the stream counts ours
-        try:
-            yield
-        finally:
-            caller.memory.add(-size_bytes)
-            self._sending.pop(caller, None)
-            self._sent.set()
+async def _fill_if_fits(fill: Callable[[Buffer], Awaitable[None]], bytes_max: int) -> bytes | None:
+    buffer = Buffer(bytes_max)
+    try:
+        await fill(buffer)
+    except (TooLargeError, LargeValueError):
+        return None
+    return buffer.value()

@@ -23,6 +23,8 @@ from raftstate.server.rpc.etcd.wire import ELEMENTS_MAX, read_varint
 
 DEPTH_MAX = 100
 """The same as for protobuf."""
+_PIECE_BYTES = 192 << 10
+"""A long value is converted in pieces. This is a multiple of three, so base64 pads only the last one."""
 _SPACE = re.compile(r"\s*")
 _DECODER = json.JSONDecoder()
 
@@ -150,19 +152,18 @@ def _encode(descriptor: Any, raw: bytes, at: int, end: int) -> Iterator[str]:
             yield text
             yield from _encode(field.message, raw, at, at + number)
             text = ""
+        elif has_length and field.kind == FieldDescriptor.TYPE_STRING:
+            text += json.dumps(raw[at : at + number].decode())
         elif has_length:
-            yield text + _encode_bytes(field, raw[at : at + number])
-            text = ""
+            text += '"'
+            for start in range(at, at + number, _PIECE_BYTES):
+                yield text + base64.b64encode(raw[start : min(start + _PIECE_BYTES, at + number)]).decode()
+                text = ""
+            text += '"'
         else:
             text += _encode_number(field, number)
         at += number if has_length else 0
     yield text + ("]}" if last is not None and last.is_repeated else "}")
-
-
-def _encode_bytes(field: _Field, value: bytes) -> str:
-    if field.kind == FieldDescriptor.TYPE_STRING:
-        return json.dumps(value.decode())
-    return f'"{base64.b64encode(value).decode()}"'
 
 
 def _encode_number(field: _Field, number: int) -> str:

@@ -13,7 +13,7 @@ from raftstate.errors import RaftstateError
 from raftstate.pb.etcd import rpc_pb2 as pb
 from raftstate.server.rpc import methods as our_methods
 from raftstate.server.rpc.access import Caller, Gate, current_caller
-from raftstate.server.rpc.etcd.answers import SMALL_BYTES_MAX, serialized
+from raftstate.server.rpc.etcd.answers import serialized
 from raftstate.server.rpc.etcd.cluster import use_https
 from raftstate.server.rpc.etcd.errors import NO_LEADER, TIMED_OUT, TOO_LARGE, Status, translate
 from raftstate.server.rpc.etcd.methods import Form, Method, methods_of, refused_methods
@@ -73,21 +73,24 @@ class EtcdHandlers:
                 # Our methods have judged each write's outcome. Only an unexpected error leaves it open.
                 refusal = refusal_of_error(error, write=not isinstance(error, RaftstateError))
                 raise _translate(method, call, refusal).error() from error
+            finally:
+                caller.close()
 
     async def _answer(self, method: Method, call: PortCall, caller: Caller) -> None:
         if _requires_leader(call):
             await self._require_leader(waits_for_election=False)
         if method.form is Form.LOGIN:
-            request = parse_request(method.request, await self._login_request(call))
+            request = parse_request(method.request, await self._login_request(call, caller))
         else:
             await caller.rights(max_age_ms=None)  # read nothing from a caller who is no user
-            request = parse_request(method.request, await self._port.request_of(call))
+            request = parse_request(method.request, await self._port.request_of(call, caller))
         remaining_s, timeout_s = call.remaining_s(), self.node.timeout_s
         if remaining_s is not None:
             timeout_s = min(timeout_s, time_to_answer_s(remaining_s))
         if method.form is Form.WAITING:
             async with self._streaming(call, caller):
                 caller.memory.add(request.ByteSize())
+                caller.end_upload()  # it may wait for ever, and others need their turn
                 response = await method.handler(request, timeout_s)
         else:
             response = await method.handler(request, timeout_s)
@@ -95,13 +98,7 @@ class EtcdHandlers:
             use_https(response)
         raw = serialized(response)
         del request, response  # a client may take long to read a large answer
-        if len(raw) <= SMALL_BYTES_MAX:
-            self._meter.sent_bytes += len(raw)
-            call.finish(message=raw)
-            return
-        with self._gate.memory.holding(caller.memory, caller.address):
-            await self._stream_of(call, caller).write(raw)
-        call.finish()
+        await self._port.finish(call, caller, raw)
 
     async def _require_leader(self, *, waits_for_election: bool) -> None:
         """Raise if there is no leader. Wait while that is in doubt, or a write's outcome would be unknown."""
@@ -112,9 +109,9 @@ class EtcdHandlers:
                 raise NO_LEADER.error()
             await asyncio.sleep(RETRY_S)
 
-    async def _login_request(self, call: PortCall) -> bytes:
+    async def _login_request(self, call: PortCall, caller: Caller) -> bytes:
         if not isinstance(call, Call):  # the gateway limits the size and the time by itself
-            return await self._port.request_of(call)
+            return await self._port.request_of(call, caller)
         line = self._login_lines.setdefault(call.peer, asyncio.Lock())
         try:
             async with asyncio.timeout(LOGIN_S_MAX), line, self._login_reads:
@@ -133,7 +130,7 @@ class EtcdHandlers:
         call.finish()
 
     def _stream_of(self, call: PortCall, caller: Caller) -> EtcdStream:
-        return EtcdStream(CallStream(call, self._meter, caller.memory), caller, self.node.large_answers)
+        return EtcdStream(CallStream(call, self._meter, caller.memory), caller)
 
     @asynccontextmanager
     async def _streaming(self, call: PortCall, caller: Caller) -> AsyncIterator[None]:

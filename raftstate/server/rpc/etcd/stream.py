@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError, Message
 from raftstate.errors import InvalidArgumentError
 from raftstate.server.machine.limits import VALUE_BYTES_MAX
 from raftstate.server.rpc.access import Caller
-from raftstate.server.rpc.etcd.answers import SMALL_BYTES_MAX, LargeAnswers, serialized
+from raftstate.server.rpc.etcd.answers import serialized
 from raftstate.server.rpc.etcd.errors import TOO_LARGE, TOO_MANY
 from raftstate.server.rpc.etcd.wire import has_too_many_fields
 from raftstate.server.rpc.port.serving import CallStream
@@ -41,10 +41,9 @@ def parse_request(kind: type[M], raw: bytes, bytes_max: int = REQUEST_BYTES_MAX)
 class EtcdStream:
     """Only one task may read, and one may write at a time."""
 
-    def __init__(self, stream: CallStream, caller: Caller, large_answers: LargeAnswers) -> None:
+    def __init__(self, stream: CallStream, caller: Caller) -> None:
         self._stream = stream
         self._caller = caller
-        self._large_answers = large_answers
 
     async def read(self, kind: type[M]) -> M | None:
         """Return the client's next request; None: it sends no more."""
@@ -52,13 +51,11 @@ class EtcdStream:
         return None if raw is None else parse_request(kind, raw, STREAM_REQUEST_BYTES_MAX)
 
     async def write(self, message: Message | bytes) -> None:
-        """Send a message, and wait until the client takes another."""
-        raw = serialized(message)
-        if len(raw) <= SMALL_BYTES_MAX:
-            await self._stream.write_serialized(raw)
-            return
-        with self._large_answers.sending(self._caller, len(raw)):
-            await self._stream.write_serialized(raw)
+        """Send a message, and wait until the client takes another. The caller's reservation stays."""
+        raw, answer = serialized(message), self._caller.answer
+        answer.begin_transfer()
+        await self._stream.write_serialized(raw)
+        answer.end_transfer()
 
 
 @asynccontextmanager

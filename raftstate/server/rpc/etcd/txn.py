@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from weakref import WeakValueDictionary
 
 from raftstate.pb.etcd import rpc_pb2 as pb
 from raftstate.pb.v1 import kv_pb2, txn_pb2
-from raftstate.server.machine.limits import TXN_OPERATIONS_MAX
+from raftstate.server.machine.limits import TXN_OPERATIONS_MAX, VALUE_BYTES_MAX
+from raftstate.server.machine.rows.tables import LargeValueError
 from raftstate.server.machine.types import Code
+from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX
 from raftstate.server.rpc.etcd.answers import Buffer
 from raftstate.server.rpc.etcd.conversion import Operation, fill_pair, interval, our_compare, our_operation
 from raftstate.server.rpc.etcd.errors import COMPACTED, TIMED_OUT, TOO_MANY, code_of
@@ -32,6 +34,7 @@ class Transactions:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._planning: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
+        self._large_plan = asyncio.Lock()
 
     async def txn(self, request: pb.TxnRequest, timeout_s: float) -> bytes:
         """Compare, and run a branch. Return the serialized response."""
@@ -56,12 +59,21 @@ class Transactions:
     ) -> None:
         node = self._node
         async with node.reader("KV/Txn", _with_same_rights(parts), timeout_s) as reader:
-            ranges = Ranges(reader, node)
+            ranges = Ranges(reader, node, buffer.bytes_max)
             await _answer_reads(
                 await Planner(ranges).plan(request), node.header(reader.revision), ranges, buffer
             )
 
     async def _plan_and_commit(self, request: pb.TxnRequest, parts: list[Part], deadline_s: float) -> bytes:
+        """Run a transaction by a plan. A plan may hold the values that it reads, so large ones take turns."""
+        with suppress(LargeValueError):
+            return await self._plan_within(SMALL_BYTES_MAX, request, parts, deadline_s)
+        async with self._large_plan:
+            return await self._plan_within(VALUE_BYTES_MAX, request, parts, deadline_s)
+
+    async def _plan_within(
+        self, room_bytes: int, request: pb.TxnRequest, parts: list[Part], deadline_s: float
+    ) -> bytes:
         node, rights = self._node, _with_same_rights(parts)
         read_keys = [compare.key for compare in rights.txn.compares]
         # Plans about the same keys would only spoil each other.
@@ -70,7 +82,7 @@ class Transactions:
             while time.monotonic() < deadline_s:
                 await node.confirm(deadline_s - time.monotonic())
                 async with node.reader("KV/Txn", rights, deadline_s - time.monotonic()) as reader:
-                    ranges = Ranges(reader, node)
+                    ranges = Ranges(reader, node, room_bytes)
                     planner = Planner(ranges)
                     plan = await planner.plan(request)
                 steps = list(plan.operations())

@@ -31,6 +31,8 @@ except ImportError as error:
 
 EVENTS_A_TURN = 384
 """A call has four events. This many take some 20 ms; then heartbeats get their turn."""
+TURN_S_MAX = 0.025
+"""Fewer may take that long, because the event of a large request copies it."""
 ACCEPTS_AHEAD = 32
 """How many calls the core may hand over before the loop has seen any of them."""
 _NO_DEADLINE_S = 1e9
@@ -97,8 +99,9 @@ class Call:
 
     async def read(self) -> bytes | None:
         """See `PortCall`."""
-        event = await self._complete((cygrpc.ReceiveMessageOperation(_NO_FLAGS),))
-        message: bytes | None = event.batch_operations[0].message()
+        receiving = cygrpc.ReceiveMessageOperation(_NO_FLAGS)
+        await self._complete((receiving,))
+        message: bytes | None = receiving.message()
         return message
 
     async def send_headers(self) -> None:
@@ -152,15 +155,16 @@ class Call:
         self._has_sent_headers = True
         return (cygrpc.SendInitialMetadataOperation(None, _NO_FLAGS),)
 
-    async def _complete(self, operations: Sequence[object]) -> Any:
+    async def _complete(self, operations: Sequence[object]) -> None:
         if self._core is None:
             raise ConnectionResetError("the client has gone")
-        completed: asyncio.Future[Any] = self._server.loop.create_future()
-        self._start(operations, lambda event: None if completed.done() else completed.set_result(event))
-        event = await completed
-        if not event.success:
+        # The event refers to this future. As its result, it would keep its message in a cycle.
+        completed: asyncio.Future[bool] = self._server.loop.create_future()
+        self._start(
+            operations, lambda event: None if completed.done() else completed.set_result(event.success)
+        )
+        if not await completed:
             raise ConnectionResetError("the client has gone")
-        return event
 
     def _start(self, operations: Sequence[object], completed: _Completed) -> None:
         self._server.expect(self._core.start_server_batch(operations, completed))
@@ -260,13 +264,13 @@ class CoreServer:
 
     def _take_events(self, event: Any = None) -> None:
         """Handle this event, and those in the queue. If there were any, look again in the next turn."""
-        taken = 0
+        taken, until_s = 0, time.monotonic() + TURN_S_MAX
         if event is None:
             event = self._queue.poll(0)
         while event.tag is not None:
             self._handle(event)
             taken += 1
-            if taken == EVENTS_A_TURN:
+            if taken == EVENTS_A_TURN or time.monotonic() > until_s:
                 break
             event = self._queue.poll(0)
         if taken:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import NamedTuple
 from weakref import WeakValueDictionary
@@ -19,10 +19,12 @@ from google.protobuf.message import Message
 from raftstate._util.logs import get_logger
 from raftstate.errors import InvalidArgumentError, RaftstateError, ResourceExhaustedError
 from raftstate.protocol.limits import FILES_FIELD, MEMORY_FIELD
+from raftstate.server.machine.limits import VALUE_BYTES_MAX
 from raftstate.server.node.service import TIMEOUT_S_DEFAULT
 from raftstate.server.rpc import methods
 from raftstate.server.rpc.access import Caller, Gate, Proof
 from raftstate.server.rpc.budgets.memory import Account
+from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX
 from raftstate.server.rpc.meter import CallKind, Meter
 from raftstate.server.rpc.methods import PACKAGE, Method, StreamMethod, UnaryMethod
 from raftstate.server.rpc.pace import Pace
@@ -47,6 +49,11 @@ LARGE_IN_LINE_MAX = LARGE_BYTES_A_TURN // LARGE_BYTES
 """Only this many large requests of a connection are in line at once, so that other connections get in
 between. Fewer might not fill a turn.
 """
+UPLOAD_BYTES = 1 << 20
+UPLOAD_FACTOR = 2
+"""A larger unary request reserves its memory. On its way to the log, it has twice the copies of an answer."""
+UPLOAD_METHODS = ("KV/Put", "KV/Txn")
+"""Their requests may be large, so none is begun while others crowd the memory."""
 URGENT_PATHS = (
     "/grpc.health.v1.Health/",
     f"/{PACKAGE}.Cluster/",
@@ -97,7 +104,7 @@ class Handlers:
         self._turns = Turns(self._start, self._refuse_overload)
         self._large_requests = Pace(LARGE_BYTES_A_TURN)
         self._large_lines: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
-        self._timeouts = Timeouts()
+        self._timeouts = Timeouts(lambda: gate.is_short_of_memory())
         self._tasks: dict[PortCall, asyncio.Task[None]] = {}
         self._routes: dict[str, Route] = {}
         for path, handler in public.items():
@@ -145,6 +152,17 @@ class Handlers:
         """Wait for the tasks of calls that are closed."""
         if self._tasks:
             await asyncio.wait(self._tasks.values())
+
+    def end_write_streams(self) -> None:
+        """End all streams of writes, because gRPC doesn't tell which of them are receiving large requests."""
+        streams = [call for call in self._tasks if call.path == f"/{PACKAGE}.Pipeline/Write"]
+        if streams:
+            log.warning(
+                f"the node is far beyond its {MEMORY_FIELD}, so streams are closed", count=len(streams)
+            )
+            self._gate.memory.refused += len(streams)
+        for call in streams:
+            call.cancel()
 
     def _start(self, call: PortCall) -> None:
         handler = self._routes[call.path].handler
@@ -195,32 +213,74 @@ class Handlers:
         with self._meter.counting(kind):
             caller = self.caller_of(call, token_in(call.metadata))
             try:
-                # Read nothing from a caller who is no user, because gRPC would keep up to 20 MiB of it.
-                await caller.rights(max_age_ms=None)  # `methods.call` checks the rights themselves
-                raw = await self.request_of(call)
-            except RaftstateError as error:
-                raise RefusedError(refusal_of_error(error, write=False)) from error
-            response = await methods.call(method, raw, time_to_answer_s(call.remaining_s()), caller)
+                try:
+                    # Read nothing from a caller who is no user, because gRPC would keep up to 20 MiB of it.
+                    await caller.rights(max_age_ms=None)  # `methods.call` checks the rights themselves
+                    raw = await self.request_of(call, caller)
+                except RaftstateError as error:
+                    raise RefusedError(refusal_of_error(error, write=False)) from error
+                response = await methods.call(method, raw, time_to_answer_s(call.remaining_s()), caller)
+            except BaseException:
+                caller.close()
+                raise
         raw = response.SerializeToString()
-        self._meter.sent_bytes += len(raw)
-        call.finish(message=raw)
+        del response  # a client may take long to read a large answer
+        await self.finish(call, caller, raw)
 
-    async def request_of(self, call: PortCall) -> bytes:
-        """Read the request of a unary call. If it is large, wait for its turn. Raises `RaftstateError`."""
+    async def finish(self, call: PortCall, caller: Caller, raw: bytes) -> None:
+        """End a unary call with its answer. A large one counts until it has left."""
+        self._meter.sent_bytes += len(raw)
+        if len(raw) <= SMALL_BYTES_MAX:
+            caller.close()
+            call.finish(message=raw)
+            return
+        with closing(caller):
+            caller.end_upload()
+            caller.answer.hold(len(raw))
+            caller.answer.begin_transfer()
+            await call.write(raw)
+        call.finish()
+
+    async def request_of(self, call: PortCall, caller: Caller) -> bytes:
+        """Read the request of a unary call. If it is large, wait for its turn and its memory: the caller's
+        `upload`. Raises `RaftstateError`.
+        """
+        if self._timeouts.is_crowded and call.path.endswith(UPLOAD_METHODS):
+            raise self._gate.uploads.refuse("the request was not read")
         try:
-            return await self._timeouts.wait_for(self._request(call), call.until_spent_s(START_WAIT_FRACTION))
+            raw = await self._timeouts.wait_for(self._request(call), call.until_spent_s(START_WAIT_FRACTION))
         except TimeoutError:
+            if call.until_spent_s(START_WAIT_FRACTION) > 0:
+                raise self._gate.uploads.refuse("the request was not read") from None
             raise self._overload("the request took most of its time to arrive and get its turn") from None
+        if len(raw) > UPLOAD_BYTES:
+            try:
+                await self._reserve(call, caller, len(raw))
+            except BaseException:
+                del raw  # the traceback would keep it
+                raise
+        return raw
 
     async def _request(self, call: PortCall) -> bytes:
         raw = await call.read()
         if raw is None:
             raise InvalidArgumentError("the call has no request")
         self._meter.received_bytes += len(raw)
-        if len(raw) > LARGE_BYTES:
+        if LARGE_BYTES < len(raw) <= UPLOAD_BYTES:
             async with self._large_lines.setdefault(call.peer, asyncio.Semaphore(LARGE_IN_LINE_MAX)):
                 await self._large_requests.spend(len(raw))
         return raw
+
+    async def _reserve(self, call: PortCall, caller: Caller, size_bytes: int) -> None:
+        memory, upload = self._gate.memory, caller.new_upload()
+        caller.upload = upload
+        copies_bytes = UPLOAD_FACTOR * min(size_bytes, VALUE_BYTES_MAX)  # a much larger one is invalid
+        if not upload.take(copies_bytes):
+            if not memory.has_room(size_bytes):
+                raise self._gate.uploads.refuse(f"a request of {size_bytes:,} bytes has no room to wait")
+            with memory.holding(Account(caller.memory.break_stream), caller.address, size_bytes):
+                await upload.wait(copies_bytes, call.remaining_s())
+        await self._large_requests.spend(size_bytes)
 
     async def _stream(self, method: StreamMethod, kind: CallKind, call: PortCall) -> None:
         with self._meter.counting(kind):

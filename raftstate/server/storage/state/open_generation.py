@@ -83,7 +83,7 @@ class ReadTransaction(BufferedReads[_CommittedRows]):
     the transaction has ended.
     """
 
-    __slots__ = ("_source", "_transaction")
+    __slots__ = ("_source",)
 
     def __init__(
         self,
@@ -94,7 +94,6 @@ class ReadTransaction(BufferedReads[_CommittedRows]):
     ) -> None:
         stored = _CommittedRows(transaction, source.handles, source.path, budget, source._value_offset)
         super().__init__(stored, buffers)
-        self._transaction = transaction
         self._source: OpenGeneration | None = source
 
     def __enter__(self) -> ReadTransaction:
@@ -109,13 +108,13 @@ class ReadTransaction(BufferedReads[_CommittedRows]):
         """End the transaction, unless it has ended."""
         source, self._source, self._buffers = self._source, None, {}
         if source is not None:
-            self._transaction.abort()
+            self._stored.end()
             source._reader_left()
 
     @property
     def transaction_id(self) -> int:
         """The id of the commit being read."""
-        return self._transaction.id()
+        return self._stored.transaction_id
 
     def count_between(self, table: Table, start: bytes, end: bytes | None) -> int:
         """Return how many rows have start <= key < end (None: no end), from the headers of the pages. This
@@ -126,6 +125,11 @@ class ReadTransaction(BufferedReads[_CommittedRows]):
             raise StorageError("rows of the state are counted after the transaction has ended")
         stored = self._stored.count_between(self._source, table, start, end)
         return stored + self._more_between(table, start, end)
+
+    def limit_values(self, bytes_max: float) -> float:
+        """See `CommittedTables.limit_values`."""
+        before, self._stored.value_bytes_max = self._stored.value_bytes_max, bytes_max
+        return before
 
     def stored_bytes(self, table: Table) -> int:
         """Return the size of a table's pages. Buffered rows have none yet."""

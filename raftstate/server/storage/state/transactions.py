@@ -13,8 +13,10 @@ import errno
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain
+from math import inf
 from pathlib import Path
 from time import monotonic
+from typing import Any, NoReturn
 
 import lmdb
 
@@ -26,7 +28,7 @@ from raftstate.errors import (
     StorageError,
 )
 from raftstate.server.machine.rows.hot_rows import META_KEY
-from raftstate.server.machine.rows.tables import Table
+from raftstate.server.machine.rows.tables import LargeValueError, Table
 from raftstate.server.storage.files import disk_failure
 from raftstate.server.storage.space import pages_bytes
 from raftstate.server.storage.state.large_values import LARGE_BYTES, SEVERAL_PAGES_BYTES, FoundValue
@@ -104,6 +106,18 @@ def lmdb_errors(doing: str, path: Path) -> Iterator[None]:
         raise lmdb_failure(doing, path, error) from error
 
 
+class _Ended:
+    """Stands for a read transaction that has ended: see `Rows.end`."""
+
+    def _refuse(self, *_: object) -> NoReturn:
+        raise lmdb.Error("the transaction has ended")
+
+    get = cursor = stat = id = _refuse
+
+
+_ENDED: Any = _Ended()
+
+
 class Rows:
     """The common part of read and write transactions (`ReadTables`). It ends with its transaction.
 
@@ -124,6 +138,7 @@ class Rows:
         "_skip",
         "_transaction",
         "_value_offset",
+        "value_bytes_max",
     )
 
     def __init__(
@@ -142,7 +157,21 @@ class Rows:
         self._due_s = monotonic() + STEP_S
         self._looks = self._skip = 0
         self._value_offset = value_offset
+        self.value_bytes_max = inf
+        """See `CommittedTables.limit_values`."""
         self._changes: tuple[lmdb.Cursor[bytes], FoundValue] | None = None
+
+    def end(self) -> None:
+        """End a read transaction, and drop it. py-lmdb keeps its reader slot for as long as the object lives,
+        and the traceback of an error may keep these rows until the next garbage collection.
+        """
+        self._transaction.abort()
+        self._transaction, self._get, self._changes = _ENDED, _ENDED.get, None
+
+    @property
+    def transaction_id(self) -> int:
+        """The id of the transaction."""
+        return self._transaction.id()
 
     def _look(self) -> int:
         """Charge the budget if that is due. Return how many rows to skip before the next look."""
@@ -158,6 +187,8 @@ class Rows:
         return cursor, FoundValue.from_address(id(cursor) + self._value_offset)
 
     def _fetch(self, value: FoundValue) -> None:
+        if value.size_bytes > self.value_bytes_max:
+            raise LargeValueError(value.size_bytes)
         if value.is_cold():
             if self._budget is not None and value.size_bytes > LARGE_BYTES:
                 self._budget.exhaust()

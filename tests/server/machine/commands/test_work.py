@@ -291,8 +291,8 @@ def test_an_apply_within_its_limit_gives_the_same_result_as_one_without_a_limit(
         entry(3 + number, batch(*commands, session=sid))
         for number, commands in enumerate(long_program(rig, sid))
     ]
-    # The entries read ten keys in all. The limit holds for the whole call.
+    # The entries read ten keys in all, and some previous values. The limit holds for the whole call.
     with rig.tables.write() as tables:
-        results = rig.machine.apply(tables, entries, keys_at_once_max=10)
+        results = rig.machine.apply(tables, entries, keys_at_once_max=11)
     assert results == other.apply(*entries)
     assert rig.tables.dump() == other.tables.dump()

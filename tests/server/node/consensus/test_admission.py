@@ -42,9 +42,9 @@ class Bulk:
     def _slow_down_applying(self):
         leader, apply, work = self.leader, self.leader.machine.apply, 0
 
-        def on_thread(tables, entries, conf_states, **on_loop):
+        def on_thread(tables, entries, conf_states, **options):
             nonlocal work
-            if not on_loop:
+            if options["keys_at_once_max"] is None:
                 return apply(tables, entries, conf_states)
             proposed = leader.driver.requests._proposed
             work = sum(request.work for entry in entries for request in proposed.get(entry.index, (0, []))[1])

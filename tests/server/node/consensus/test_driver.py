@@ -259,13 +259,13 @@ def test_an_error_during_a_proposal_makes_its_outcome_unknown_and_stops_all_send
     cluster = SimCluster(3, 2)
     leader = cluster.elect()
     cluster.run_for(0.2)
-    raw, propose, sent = leader.driver.raw, leader.driver.raw.propose, []
+    raw, propose, sent = leader.driver.raw, leader.driver.raw.propose_entries, []
 
-    def broken(data: bytes) -> None:
-        propose(data)
+    def broken(datas: list[bytes]) -> None:
+        propose(datas)
         raise InvariantError("something contradicts itself")
 
-    monkeypatch.setattr(raw, "propose", broken)
+    monkeypatch.setattr(raw, "propose_entries", broken)
     cluster.on_send = lambda node, _to, body: sent.append(body) if node is leader else None
     outcomes = cluster.put(leader.id, "a", "1")
     while not leader.failures:

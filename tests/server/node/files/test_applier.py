@@ -85,13 +85,13 @@ async def test_a_long_portion_that_began_on_the_loop_is_undone_on_a_thread(rig: 
     for at in range(0, len(keys), 500):
         await rig.apply(rig.entry(rig.puts(keys[at : at + 500], b"v")))
     loaded: list[bool] = []
-    load = rig.machine.load
+    load = rig.machine.roll_back
 
     def watched(tables: ReadTables) -> None:
         loaded.append(threading.current_thread() is threading.main_thread())
         load(tables)
 
-    rig.machine.load = watched  # type: ignore[method-assign]
+    rig.machine.roll_back = watched  # type: ignore[method-assign]
     delete = CommandBatch()
     operation = delete.commands.add(serial=1).delete
     operation.key, operation.range_end = b"k/", b"k0"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
@@ -68,6 +69,26 @@ async def test_a_copy_of_a_large_value_is_handed_out_once_another_one_was_writte
     for stream in streams:
         stream.close()
     assert rig.hub.memory.pending_bytes == 0
+
+
+@pytest.mark.case(185)
+async def test_news_that_grow_after_their_turn_has_come_wait_again() -> None:
+    rig = WatchRig(replace(ROOM_FOR_TWO, turn_streams=4))
+    streams = await streams_of(rig, 4)
+    await turns(rig)
+    streams += await streams_of(rig, 4)
+    await turns(rig)
+    for stream in streams:
+        stream.wake()
+    tasks = read_all(streams)
+    await asyncio.sleep(0)
+    assert done(tasks) == [0, 1, 2, 3]
+    rig.clock.turn()  # the others get their turn, without news so far
+    rig.put(b"k", LARGE)
+    rig.settle()
+    await turns(rig)
+    assert done(tasks) == [0, 1, 2, 3, 4, 5]
+    await end(tasks)
 
 
 async def test_small_news_do_not_wait_for_large_ones() -> None:

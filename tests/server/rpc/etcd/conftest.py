@@ -1,14 +1,15 @@
 import pytest
 import pytest_asyncio
 
-from raftstate.server.rpc.etcd import answers, gateway, http, node, serving
+from raftstate.server.rpc.budgets import reservations
+from raftstate.server.rpc.etcd import gateway, http, node, serving
 from tests.server.rpc.etcd.doors import TIMEOUT_S, running
 
 
 @pytest.fixture(autouse=True)
 def long_time_limits(monkeypatch):
     """A busy machine may stall for seconds. A test of one of these limits sets its own."""
-    monkeypatch.setattr(answers, "WAIT_NS_MAX", TIMEOUT_S * 10**9)
+    monkeypatch.setattr(reservations, "TRANSFER_S_MAX", TIMEOUT_S)
     monkeypatch.setattr(gateway, "HEALTH_S", TIMEOUT_S)
     monkeypatch.setattr(http, "LINGER_S", TIMEOUT_S)
     monkeypatch.setattr(http, "SILENT_S", TIMEOUT_S)

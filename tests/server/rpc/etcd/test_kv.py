@@ -85,22 +85,23 @@ async def test_slow_readers_of_one_large_value_all_get_it(rig):
         request, before = pb.RangeRequest(key=b"k").SerializeToString(), rig.server.meter.received_bytes
         calls = [channel.unary_stream("/etcdserverpb.KV/Range")(request) for _ in range(8)]
         await until_async(lambda: rig.server.meter.received_bytes == before + len(calls) * len(request))
-        await rig.own.range(key=b"k")  # it is answered after the others were read
+        await rig.own.range(key=b"other")  # it is answered after the others have begun
         found = await asyncio.gather(*(call.read() for call in calls), return_exceptions=True)
     assert list(map(type, found)) == [bytes] * len(calls)
 
 
 async def test_clients_that_read_nothing_dont_keep_large_answers_from_others(rig, monkeypatch):
-    monkeypatch.setattr(answers, "WAIT_NS_MAX", 50_000_000)
+    monkeypatch.setattr("raftstate.server.rpc.budgets.reservations.TRANSFER_S_MAX", 0.05)
     await rig.fill(b"a", 15, bytes(100_000))
     rig.large_answers.bytes_max = 2 << 20
+    rig.server.gate.memory.limit_bytes = answers.MEMORY_SHARE * rig.large_answers.bytes_max
     tiny_window = [*OPTIONS, ("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 1_024)]
     async with grpc.aio.insecure_channel(f"127.0.0.1:{rig.server.port}", tiny_window) as channel:
         request = pb.RangeRequest(**under(b"a")).SerializeToString()
-        stalled = [channel.unary_stream("/etcdserverpb.KV/Range")(request) for _ in range(2)]
-        await until_async(lambda: rig.server.gate.memory.used_bytes > 6_000_000)
+        stalled = channel.unary_stream("/etcdserverpb.KV/Range")(request)
+        await until_async(lambda: 4_500_000 < rig.server.gate.memory.used_bytes < 4_600_000)
         assert (await rig.grpc.range(**under(b"a"))).count == 15
-        await until_async(lambda: 3_000_000 < rig.server.gate.memory.used_bytes < 3_100_000)
+        await until_async(lambda: not rig.server.gate.memory.used_bytes)
         del stalled
 
 

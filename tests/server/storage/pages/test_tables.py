@@ -24,7 +24,7 @@ def test_a_count_between_two_keys_equals_that_of_a_scan(tmp_path: Path, rows: in
             tables.put(Table.INDEX, key, b"v" * random.randrange(80))
     store.checkpoint(1)
     with store.read() as tables:
-        tree = tables._transaction.stat(store._opened.handles[Table.INDEX])
+        tree = tables._stored._transaction.stat(store._opened.handles[Table.INDEX])
         assert tree["depth"] == depth
         bounds = [b"", b"\xff" * 500, *map(random.randbytes, range(1, 5))]
         bounds += random.sample(keys, min(10, len(keys)))

@@ -138,6 +138,16 @@ def test_estimate_of_dirtied_bytes_is_never_below_what_a_commit_writes(state: St
     assert estimated < 3 * written
 
 
+def test_a_read_that_has_ended_keeps_no_reader_slot(state: StateStore) -> None:
+    """The traceback of an error may keep its objects."""
+    kept = []
+    for _ in range(600):
+        with state.read() as tables:
+            kept.append(tables)
+    with pytest.raises(StorageError, match="has ended"):
+        kept[0].get(Table.HOT, b"missing")
+
+
 @pytest.mark.case(58)
 def test_running_out_of_reader_slots_fails_that_read_alone(state: StateStore) -> None:
     readers = [state.read() for _ in range(MAX_READERS - 1)]  # one slot is the checkpoint's

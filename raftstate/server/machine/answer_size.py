@@ -1,0 +1,113 @@
+"""Estimates the size of a write's answer before it is proposed, from the pairs that it would return now.
+
+No result depends on this. The estimate is too low if a value grows before the write is applied.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from raftstate.errors import OutOfRangeError
+from raftstate.pb.v1.pipeline_pb2 import Command
+from raftstate.pb.v1.txn_pb2 import RangeOp, RequestOp
+from raftstate.server.machine.commands.txn import sort_of
+from raftstate.server.machine.limits import ANSWERS_BYTES_MAX, KEY_BYTES_MAX, PAIR_OVERHEAD_BYTES_MAX
+from raftstate.server.machine.reader import BY_KEY_DESCENDING, LongReadError, Reader
+from raftstate.server.machine.rows.layout import change_key, read_index
+from raftstate.server.machine.rows.tables import CommittedTables, LargeValueError, Table
+from raftstate.server.machine.types import covers
+
+RANGE_KEYS_MAX, BATCH_KEYS_MAX = 256, 2_048
+"""How many keys are looked at, because that happens on the event loop. Beyond them, the worst is assumed."""
+_INDEX, _CHANGES = Table.INDEX, Table.CHANGES  # looking up a member of an enum is slow
+
+
+class AnswerSizes:
+    """Estimates the answers of one batch. `tables`: a read transaction of its own."""
+
+    def __init__(self, tables: CommittedTables) -> None:
+        tables.limit_values(0)
+        self._tables = tables
+        self._keys_left = BATCH_KEYS_MAX
+
+    def of(self, command: Command) -> int:
+        """Return about the size of the pairs that a checked put, delete or transaction would return.
+
+        Raises the errors of the tables.
+        """
+        try:
+            if command.HasField("txn"):
+                txn = command.txn
+                return min(max(self._of_branch(txn.success), self._of_branch(txn.failure)), ANSWERS_BYTES_MAX)
+            return min(self._of_branch([command]), ANSWERS_BYTES_MAX)
+        except (LongReadError, LargeValueError):
+            return ANSWERS_BYTES_MAX
+        except OutOfRangeError:
+            return 0  # the machine will refuse that revision
+
+    def _of_branch(self, operations: Sequence[RequestOp | Command]) -> int:
+        size_bytes = 0
+        for each in operations[:]:
+            if each.HasField("put"):
+                size_bytes += self._of_key(each.put.key) if each.put.prev_kv else 0
+            elif each.HasField("delete"):
+                delete = each.delete
+                if delete.prev_kv:
+                    size_bytes += self._of_range(RangeOp(key=delete.key, range_end=delete.range_end))
+            elif isinstance(each, RequestOp):
+                size_bytes += self._of_range(each.range)
+        return size_bytes
+
+    def _of_key(self, key: bytes) -> int:
+        """Nearly all estimates need only this, so it neither verifies nor decodes the value's row."""
+        self._keys_left -= 1
+        if self._keys_left < 0:
+            raise LongReadError
+        row = self._tables.get(_INDEX, key)
+        if row is None:
+            return 0
+        revision, sub, *_ = read_index(key, row)
+        try:
+            return len(self._tables.get(_CHANGES, change_key(revision, sub)) or b"") + PAIR_OVERHEAD_BYTES_MAX
+        except LargeValueError as error:
+            return error.size_bytes + PAIR_OVERHEAD_BYTES_MAX
+
+    def _of_range(self, read: RangeOp) -> int:
+        if read.count_only:
+            return 0
+        if read.keys_only and (count := read.limit if read.range_end else 1):
+            return count * (KEY_BYTES_MAX + PAIR_OVERHEAD_BYTES_MAX)
+        if not (read.range_end or read.revision):
+            return self._of_key(read.key)
+        if self._keys_left <= 0:
+            raise LongReadError
+        reader = Reader(self._tables)
+        keys = self._keys_of(reader, read) if read.range_end else [read.key]
+        self._keys_left -= max(1, len(keys))
+        size_bytes = sum(map(len, keys)) + len(keys) * PAIR_OVERHEAD_BYTES_MAX
+        if not read.keys_only:
+            for found in reader.get_many([(key, read.revision) for key in keys], 0, value_bytes_max=0):
+                size_bytes += found if isinstance(found, int) else 0
+        return size_bytes
+
+    def _keys_of(self, reader: Reader, read: RangeOp) -> list[bytes]:
+        """Return the keys of a range. If it is sorted by something else, any of them may come first."""
+        sort = sort_of(read.sort_order, read.sort_target)
+        is_by_key = sort in (None, BY_KEY_DESCENDING)
+        has_limit = is_by_key and 0 < read.limit <= RANGE_KEYS_MAX
+        start, end = covers(read.key, read.range_end)
+        if not has_limit and reader.count_up_to(start, end, RANGE_KEYS_MAX + 1) > RANGE_KEYS_MAX:
+            self._keys_left -= RANGE_KEYS_MAX
+            raise LongReadError
+        page = reader.range(
+            start,
+            end,
+            limit=read.limit if has_limit else 0,
+            keys_only=True,
+            revision=read.revision,
+            sort=sort if is_by_key else None,
+            skip_count=True,
+            rows_max=4 * RANGE_KEYS_MAX,
+            value_bytes_max=0,
+        )
+        return [pair.key for pair in page.kvs]

@@ -1,0 +1,169 @@
+"""The machine holds few answers at a time, and gives the same results and digests as if it held all."""
+
+import tracemalloc
+
+import pytest
+
+from chaos.sim.world.memory_tables import MemoryTables
+from raftstate.errors import DataLossError
+from raftstate.server.machine import machine as machine_module
+from raftstate.server.machine.answer_size import RANGE_KEYS_MAX, AnswerSizes
+from raftstate.server.machine.commands.budget import answer_pairs, pair_bytes
+from raftstate.server.machine.commands.checks import check_batch, parse_batch
+from raftstate.server.machine.limits import ANSWERS_BYTES_MAX
+from raftstate.server.machine.machine import Machine
+from raftstate.server.machine.rows.tables import Table
+from raftstate.server.machine.types import Cancel, Close, LongApply
+from tests.server.machine.rig import (
+    Rig,
+    answers,
+    batch,
+    compare,
+    delete,
+    entry,
+    erase,
+    op_delete,
+    op_put,
+    op_range,
+    put,
+    txn,
+)
+
+VALUE = bytes(range(250)) * 400
+READ = txn(1, (), [op_range(b"large")])
+RELEASED_DIGEST = 0x96211B089F10DAEE
+"""What 0.6.0 computes for `crowded_entry`."""
+
+
+def rig_with_sessions(count):
+    rig = Rig()
+    rig.write(put(1, b"large", VALUE), put(2, b"other", VALUE))
+    return rig, [rig.register(nonce) for nonce in range(count)]
+
+
+def crowded_entry(rig, sessions):
+    """Return an entry that reads, repeats, cancels and erases large answers."""
+    first, second, *_ = sessions
+    return entry(
+        rig.machine.applied_index + 1,
+        *[batch(READ)] * 20,
+        *(batch(READ, session=session) for session in sessions),
+        batch(put(1, b"never"), put(2, b"other", b"small", prev_kv=True), session=first),
+        Cancel(second, 1),
+        batch(erase(1, b"other")),
+        batch(put(2, b"never"), session=first, given_up=[1, 3]),
+        Close(second),
+    )
+
+
+@pytest.mark.case(183)
+def test_an_entry_whose_answers_dont_fit_gets_the_released_digest_in_a_second_pass(monkeypatch):
+    monkeypatch.setattr(machine_module, "ENTRY_ANSWERS_BYTES_MAX", 350_000)
+    (rig, sessions), (unlimited, _) = rig_with_sessions(5), rig_with_sessions(5)
+    crowded = crowded_entry(rig, sessions)
+    with pytest.raises(LongApply), rig.tables.write() as tables:
+        rig.machine.apply(tables, [crowded], answers_bytes_max=1)
+    rig.machine.roll_back(rig.tables)
+    [result], [whole] = (
+        rig.machine.apply(rig.tables, [crowded], answers_bytes_max=1),
+        unlimited.apply(crowded),
+    )
+    assert result.digest == whole.digest == RELEASED_DIGEST
+    assert result.items == whole.items[:3]
+    assert rig.tables.dump() == unlimited.tables.dump()
+
+
+@pytest.mark.case(182)
+def test_a_call_ends_after_the_entry_that_reaches_its_size_of_answers():
+    rig, _ = rig_with_sessions(0)
+    entries = [entry(2, batch(put(1, b"k"))), *(entry(index, batch(READ)) for index in (3, 4, 5))]
+    for applied in [2, 3, 4], [5]:
+        results = rig.machine.apply(rig.tables, entries, answers_bytes_max=150_000)
+        assert [result.index for result in results] == applied
+        assert Machine(rig.tables).applied_index == applied[-1]
+
+
+def test_sessions_keep_their_answers_only_in_their_rows():
+    rig, sessions = rig_with_sessions(20)
+    first = [rig.write(READ, session=session)[1] for session in sessions]
+    tracemalloc.start()
+    try:
+        rig.machine = Machine(rig.tables)
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert kept_bytes < len(VALUE)
+    rig.write(delete(1, b"large"))
+    assert [rig.write(READ, session=session)[1] for session in sessions] == first
+
+
+def test_a_repeat_whose_row_has_vanished_is_not_run_again():
+    rig, [session] = rig_with_sessions(1)
+    rig.write(put(1, b"k"), session=session)
+    rig.tables.delete_many(Table.HOT, rig.hot_keys(b"A"))
+    with pytest.raises(DataLossError, match="holds answers"):
+        rig.write(put(1, b"k"), session=session)
+
+
+@pytest.mark.case(184)
+def test_a_roll_back_reads_only_the_answers_that_its_transaction_has_changed(monkeypatch):
+    rig, sessions = rig_with_sessions(4)
+    for session in sessions:
+        rig.write(READ, session=session)
+    raised, closed, added, _ = sessions
+    items = batch(put(2, b"k"), session=raised, floor=2), Close(closed), batch(put(2, b"k"), session=added)
+    with pytest.raises(ZeroDivisionError), rig.tables.write() as tables:  # noqa: PT012 - it aborts
+        rig.machine.apply(tables, [entry(rig.machine.applied_index + 1, *items)])
+        raise ZeroDivisionError
+    read, get, scan = [], MemoryTables.get, MemoryTables.scan
+    with monkeypatch.context() as patch:
+        patch.setattr(MemoryTables, "get", lambda *where: read.append(get(*where)) or read[-1])
+        patch.setattr(
+            MemoryTables, "scan", lambda *where: (read.append(row[1]) or row for row in scan(*where))
+        )
+        rig.machine.roll_back(rig.tables)
+    assert sum(len(row or b"") > len(VALUE) for row in read) == 2
+    loaded = Machine(rig.tables)
+    for session in sessions:
+        ours, theirs = (vars(machine._sessions.get(session)) for machine in (rig.machine, loaded))
+        assert ours == theirs
+
+
+COMMANDS = {
+    "put": put(1, b"large", prev_kv=True),
+    "put in a transaction": txn(1, (), [op_put(b"large", prev_kv=True)]),
+    "delete": delete(1, b"large", prev_kv=True),
+    "delete of a range": delete(1, b"l", b"p", prev_kv=True),
+    "delete in a transaction": txn(1, (), [op_delete(b"l", b"p", prev_kv=True)]),
+    "get": READ,
+    "get if it fails": txn(1, [compare(b"large", version=0)], [op_put(b"large")], [op_range(b"large")]),
+    "get twice": txn(1, (), [op_range(b"large")] * 2),
+    "get of the past": txn(1, (), [op_range(b"gone", revision=4)]),
+    "range": txn(1, (), [op_range(b"a", b"z")]),
+    "first of a range": txn(1, (), [op_range(b"a", b"z", limit=1)]),
+    "last of a range": txn(1, (), [op_range(b"a", b"p", limit=1, sort_order=2)]),
+    "keys": txn(1, (), [op_range(b"a", b"z", keys_only=True)]),
+    "count": txn(1, (), [op_range(b"a", b"z", count_only=True)]),
+    "missing key": txn(1, (), [op_range(b"none")]),
+}
+
+
+@pytest.mark.parametrize("command", COMMANDS.values(), ids=COMMANDS)
+def test_the_size_of_an_answer_is_known_before_the_command_runs(command):
+    rig, _ = rig_with_sessions(0)
+    rig.write(put(1, b"gone", VALUE), delete(2, b"gone"), put(3, b"small"))
+    assert check_batch(parse_batch(batch(command).raw)).reading == [0]
+    expected = AnswerSizes(rig.tables).of(command)
+    [result] = rig.run(batch(command))
+    assert 0 <= expected - sum(map(pair_bytes, answer_pairs(answers(result)[1]))) < 200
+
+
+def test_the_worst_is_expected_of_a_range_with_many_keys():
+    rig = Rig()
+    rig.write(*(put(number, b"k%03d" % number) for number in range(RANGE_KEYS_MAX + 1)))
+    assert AnswerSizes(rig.tables).of(txn(1, (), [op_range(b"k", b"l")])) == ANSWERS_BYTES_MAX
+
+
+def test_commands_that_return_no_pairs_need_no_estimate():
+    commands = put(1, b"k"), put(2, b"k", lease=1), delete(3, b"a", b"z"), txn(4, (), [op_put(b"k")])
+    assert check_batch(parse_batch(batch(*commands).raw)).reading == []

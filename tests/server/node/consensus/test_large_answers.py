@@ -1,0 +1,91 @@
+"""Writes with large answers take small steps through the log, and each gets its answer."""
+
+import msgspec
+import pytest
+
+from chaos.sim.world.clock import MS
+from chaos.sim.world.cluster import SimCluster
+from raftstate.server.machine import machine
+from raftstate.server.machine.types import Code, Envelope
+from raftstate.server.node.consensus.entries import READING_MAX
+from raftstate.server.node.consensus.requests import ESTIMATE_AGE_NS
+from raftstate.server.node.files.applier import ROOM_WAIT_NS
+from raftstate.server.node.peers.messages import UNKNOWN_BYTES, Executed, Forward
+from tests.server.machine.rig import batch, op_range, txn
+
+READ = batch(txn(1, (), [op_range(b"large")]))
+VALUE = "x" * 10_000
+
+
+def cluster_with_value():
+    cluster = SimCluster(3, 1)
+    leader = cluster.elect()
+    cluster.put(leader.id, "large", VALUE)
+    cluster.run_for(1)
+    return cluster, leader
+
+
+def submit(node, count, answer_bytes):
+    outcomes = []
+    for client in range(count):
+        node.driver.submit(READ, 1, 60_000 * MS, outcomes.append, client, 1, answer_bytes)
+    return outcomes
+
+
+def values_in(outcomes):
+    assert all(isinstance(each, Executed) for each in outcomes)
+    return [each.result.answers[0].txn.responses[0].kvs[0].value.decode() for each in outcomes]
+
+
+@pytest.mark.parametrize(
+    ("answer_bytes", "written_bytes", "counts"),
+    [(UNKNOWN_BYTES, 1, [3, 3, 3, 1]), (100, 100_000, [3, 3, 3, 1]), (100, 1, [10]), (0, 100_000, [10])],
+)
+def test_an_entry_has_few_requests_whose_answers_may_be_larger_than_expected(
+    answer_bytes, written_bytes, counts
+):
+    cluster, leader = cluster_with_value()
+    cluster.run_for(ESTIMATE_AGE_NS / 1e9)
+    cluster.put(leader.id, "other", "x" * written_bytes)
+    cluster.run_for(0.2)
+    first = leader.storage.last_index() + 1
+    outcomes = submit(leader, 10, answer_bytes)
+    cluster.run_for(0.2)
+    entries = leader.storage.entries(first, first + len(counts), 1 << 30)
+    assert [len(msgspec.msgpack.decode(each.data, type=Envelope).items) for each in entries] == counts
+    assert values_in(outcomes) == [VALUE] * 10
+
+
+def test_a_follower_forwards_only_as_much_as_its_link_can_bring_back():
+    cluster, leader = cluster_with_value()
+    follower, sent = next(node for node in cluster.nodes.values() if node is not leader), []
+    cluster.on_send = lambda _node, _to, body: isinstance(body, Forward) and sent.append(len(outcomes))
+    outcomes = submit(follower, 6, answer_bytes=8_000_000)
+    cluster.run_for(2)
+    assert values_in(outcomes) == [VALUE] * 6
+    assert max(forwarded - answered for forwarded, answered in enumerate(sent, 1)) == 2
+
+
+def test_applying_waits_once_for_answers_that_do_not_leave():
+    cluster, leader = cluster_with_value()
+    leader.applier.answers_bytes_max, leader.events.has_room = 1, lambda: False
+    outcomes = submit(leader, 4 * READING_MAX, UNKNOWN_BYTES)
+    cluster.run_for(0.8 * ROOM_WAIT_NS / 1e9)
+    assert values_in(outcomes) == [VALUE] * READING_MAX
+    assert leader.driver.applied_index == leader.driver.raw.raft.raft_log.applied == outcomes[0].index
+    cluster.run_for(0.4 * ROOM_WAIT_NS / 1e9)
+    assert values_in(outcomes) == [VALUE] * 4 * READING_MAX
+
+
+@pytest.mark.parametrize("is_cold", [False, True])
+def test_a_write_whose_answer_is_not_kept_is_unknown_and_all_nodes_agree(monkeypatch, is_cold):
+    monkeypatch.setattr(machine, "ENTRY_ANSWERS_BYTES_MAX", 25_000)
+    cluster, leader = cluster_with_value()
+    monkeypatch.setattr(leader.applier._budget, "is_cold", lambda: is_cold)
+    outcomes = submit(leader, 4, answer_bytes=0)
+    cluster.run_for(0.5)
+    assert values_in(outcomes[:2]) == [VALUE] * 2
+    assert [(each.fault.code, each.applied_never) for each in outcomes[2:]] == [
+        (Code.UNKNOWN_OUTCOME, False)
+    ] * 2
+    assert len({node.machine.digest for node in cluster.nodes.values()}) == 1
