@@ -176,7 +176,8 @@ class Frames(asyncio.Protocol):
                 return None
             if self._large_bytes and self.before_large is not None:
                 await self.before_large(self._large_bytes)
-                self._large_bytes, self._takes_large = 0, True
+                # The frame may have become whole meanwhile. Then the next one must ask again.
+                self._large_bytes, self._takes_large = 0, self._large_bytes > 0
                 self._resume_reading()
                 continue
             self._reader = self._loop.create_future()

@@ -247,6 +247,10 @@ class FakeNode:
     # ---- the part of `LocalService` that reads need
 
     @property
+    def lease_count(self) -> int:
+        return self.cluster.rig.machine.lease_count
+
+    @property
     def cluster_id(self) -> int:
         return self.cluster.cluster_id
 

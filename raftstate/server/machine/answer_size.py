@@ -42,8 +42,6 @@ class AnswerSizes:
             return min(self._of_branch([command]), ANSWERS_BYTES_MAX)
         except (LongReadError, LargeValueError):
             return ANSWERS_BYTES_MAX
-        except OutOfRangeError:
-            return 0  # the machine will refuse that revision
 
     def _of_branch(self, operations: Sequence[RequestOp | Command]) -> int:
         size_bytes = 0
@@ -55,7 +53,10 @@ class AnswerSizes:
                 if delete.prev_kv:
                     size_bytes += self._of_range(RangeOp(key=delete.key, range_end=delete.range_end))
             elif isinstance(each, RequestOp):
-                size_bytes += self._of_range(each.range)
+                try:
+                    size_bytes += self._of_range(each.range)
+                except OutOfRangeError:
+                    return 0  # the machine will refuse that revision, if it takes this branch
         return size_bytes
 
     def _of_key(self, key: bytes) -> int:

@@ -167,3 +167,9 @@ def test_the_worst_is_expected_of_a_range_with_many_keys():
 def test_commands_that_return_no_pairs_need_no_estimate():
     commands = put(1, b"k"), put(2, b"k", lease=1), delete(3, b"a", b"z"), txn(4, (), [op_put(b"k")])
     assert check_batch(parse_batch(batch(*commands).raw)).reading == []
+
+
+def test_a_branch_that_would_be_refused_does_not_hide_the_size_of_the_other():
+    rig, _ = rig_with_sessions(0)
+    command = txn(1, (), [op_range(b"large")], [op_range(b"large", revision=1 << 40)])
+    assert AnswerSizes(rig.tables).of(command) > len(VALUE)

@@ -1,10 +1,12 @@
 """Large messages take turns for the clients' memory."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
 from raftstate.errors import ResourceExhaustedError
+from raftstate.server.rpc.access import current_caller
 from raftstate.server.rpc.budgets import reservations
 from raftstate.server.rpc.budgets.memory import Account, ClientMemory
 from raftstate.server.rpc.budgets.reservations import (
@@ -13,6 +15,7 @@ from raftstate.server.rpc.budgets.reservations import (
     Reservation,
     Reservations,
 )
+from raftstate.server.rpc.etcd.answers import LargeAnswers
 from tests.support.waiting import until_async
 
 LARGE = 8 << 20
@@ -128,5 +131,31 @@ async def test_a_call_that_has_ended_reserves_nothing():
     node = Node()
     reservation = node.new("gone")
     reservation.close()
-    assert reservation.take(LARGE)
+    assert not reservation.take(LARGE), "a read that it shares with others would load its value"
+    with pytest.raises(ResourceExhaustedError):
+        await reservation.wait(LARGE, None)
+    reservation.hold(LARGE)
     assert node.memory.used_bytes == 0
+
+
+async def test_a_connection_that_holds_little_gets_a_message_that_is_larger_than_its_share():
+    node = Node()
+    assert node.new("busy").take(2 << 20)
+    assert node.new("busy").take(16 << 20)
+    assert not node.new("busy").take(1 << 20)
+
+
+async def test_an_etcd_answer_that_waits_for_its_own_connection_stops_no_other():
+    node, answers = Node(), LargeAnswers(128 << 20)
+    answers.bytes_max = LARGE
+    assert node.new("slow").take(LARGE)
+
+    async def build(address):
+        current_caller.set(SimpleNamespace(answer=node.new(address)))
+        async with answers.turn():
+            return address
+
+    calls = [asyncio.create_task(build(address)) for address in ("slow", "other")]
+    done, _ = await asyncio.wait(calls, timeout=5, return_when=asyncio.FIRST_COMPLETED)
+    calls[0].cancel()
+    assert [call.result() for call in done] == ["other"]

@@ -62,19 +62,19 @@ class Reservation:
         owner: the account of its call or stream.
     """
 
-    __slots__ = ("address", "is_overdrawn", "owner", "pool", "size_bytes", "transfer_since_s")
+    __slots__ = ("address", "is_closed", "is_overdrawn", "owner", "pool", "size_bytes", "transfer_since_s")
 
     def __init__(self, pool: Reservations | None, address: str, owner: Account) -> None:
         self.pool, self.address, self.owner = pool, address, owner
         self.size_bytes = 0
-        self.is_overdrawn = False
+        self.is_overdrawn = self.is_closed = False
         self.transfer_since_s: float | None = None
 
     def take(self, size_bytes: int) -> bool:
         """Reserve at least this much, if that needs no wait. Return whether it is reserved."""
         if self.pool is None or size_bytes <= max(SMALL_BYTES_MAX, self.size_bytes):
             return True
-        return self.pool.take(self, size_bytes)
+        return not self.is_closed and self.pool.take(self, size_bytes)
 
     def require(self, size_bytes: int) -> None:
         """Do the same as `take`, but raise `NoRoomError` if it needs a wait."""
@@ -97,6 +97,8 @@ class Reservation:
         Raises `ResourceExhaustedError` if the turn doesn't come in time.
         """
         if not self.take(size_bytes) and self.pool is not None:
+            if self.is_closed:
+                raise self.pool.refuse("the call was ended")
             self.release()
             await self.pool.wait(self, size_bytes, timeout_s)
 
@@ -114,7 +116,7 @@ class Reservation:
 
     def hold(self, size_bytes: int) -> None:
         """Count an answer that is made, in place of what was reserved for it."""
-        if self.pool is not None and (self.size_bytes or size_bytes > SMALL_BYTES_MAX):
+        if (self.size_bytes or size_bytes > SMALL_BYTES_MAX) and self.pool is not None and not self.is_closed:
             self.pool.hold(self, size_bytes if size_bytes > SMALL_BYTES_MAX else 0)
 
     def begin_transfer(self) -> None:
@@ -131,10 +133,10 @@ class Reservation:
         self.hold(0)
 
     def close(self) -> None:
-        """Release it for good. Work that is shared with other calls may still try to use it."""
+        """Release it for good. Work that is shared with other calls gets no memory for it."""
         if self.size_bytes:
             self.hold(0)
-        self.pool = None
+        self.is_closed = True
 
 
 class Reservations:
@@ -203,7 +205,9 @@ class Reservations:
     def _is_within_share(self, reservation: Reservation, size_bytes: int) -> bool:
         others_bytes = self._by_client[reservation.address] - reservation.size_bytes * COPIES
         share = RESERVED_SHARE if size_bytes <= MEDIUM_BYTES_MAX else CLIENT_SHARE
-        return not others_bytes or others_bytes + size_bytes * COPIES <= self._memory.limit_bytes * share
+        share_bytes = self._memory.limit_bytes * share
+        # One message may be larger than the share. It must not wait until its connection holds nothing.
+        return others_bytes + min(size_bytes * COPIES, share_bytes / 2) <= share_bytes
 
     def _fits(self, reservation: Reservation, size_bytes: int) -> bool:
         memory, more_bytes = self._memory, (size_bytes - reservation.size_bytes) * COPIES
@@ -243,7 +247,7 @@ class Reservations:
 
     def _end_call(self, reservation: Reservation) -> None:
         self._resize(reservation, 0, is_overdrawn=False)
-        reservation.pool = None
+        reservation.is_closed = True
         reservation.owner.break_stream()
         asyncio.get_running_loop().call_soon(self._admit)
 
@@ -259,7 +263,7 @@ class Reservations:
             self._line[reservation.address] = self._line.pop(reservation.address)  # to the end
             self._leave_line(reservation.address, granted)
             granted.set_result(None)
-            if reservation.pool is not None:
+            if not reservation.is_closed:
                 self._grant(reservation, size_bytes)
 
     def _next_call(self) -> tuple[asyncio.Future[None], Reservation, int] | None:

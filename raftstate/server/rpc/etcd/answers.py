@@ -108,8 +108,8 @@ class LargeAnswers:
         """
         answer = current_caller.get().answer
         answer.release()
+        await answer.wait(self.bytes_max, None)  # first, because it may wait for its own slow client
         async with self._building:
-            await answer.wait(self.bytes_max, None)
             yield Buffer(self.bytes_max)
 
 

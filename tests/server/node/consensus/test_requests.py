@@ -236,7 +236,7 @@ def test_entries_are_filled_to_a_mebibyte_or_512_commands_and_end_with_a_registr
         request(64, register=True),
     ]
     last = request(3_000_000)
-    assert fill_entries([*sizes, last]) == [sizes[:2], sizes[2:4], sizes[4:6], [last]]
+    assert fill_entries([*sizes, last], values_grow=False) == [sizes[:2], sizes[2:4], sizes[4:6], [last]]
 
 
 def test_an_answer_to_a_request_from_before_a_restart_does_not_answer_a_new_request() -> None:
