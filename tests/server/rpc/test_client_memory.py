@@ -2,8 +2,8 @@
 
 import asyncio
 import gc
-import inspect
 import os
+from types import CoroutineType
 
 import grpc
 import pytest
@@ -102,8 +102,9 @@ async def test_idle_streams_keep_no_request(served, open_to):
     await until_async(lambda: served.server.gate.memory.used_bytes == STREAM_BYTES)
 
     def held():
-        referents = gc.get_referents(*filter(inspect.iscoroutine, gc.get_objects()))
-        return [each for each in referents if isinstance(each, bytes) and each.endswith(value[-20:])]
+        # Not `isinstance`, which wakes the lazy objects of other tests, such as Django's.
+        referents = gc.get_referents(*(each for each in gc.get_objects() if type(each) is CoroutineType))
+        return [each for each in referents if type(each) is bytes and each.endswith(value[-20:])]
 
     await until_async(lambda: all(each is value for each in held()))
 
