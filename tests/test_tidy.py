@@ -46,7 +46,7 @@ LAYERS = {
         raft""",
     "server.node": """
         local_service
-        repair watch
+        readers repair watch
         files members
         consensus
         snapshots

@@ -6,6 +6,7 @@ from contextlib import suppress
 from random import Random
 from typing import NamedTuple, cast
 
+from chaos.explore.etcd_node import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, EtcdNode
 from chaos.explore.properties import Committed, Elected, Fact, Logged, Read
 from chaos.explore.scenarios import EventKind, Scenario
 from chaos.sim.world.memory_storage import MemoryStorage
@@ -14,12 +15,9 @@ from raftstate.server.raft.conf_change import decode_conf_change
 from raftstate.server.raft.config import Config
 from raftstate.server.raft.errors import ProposalDropped, StepPeerNotFound
 from raftstate.server.raft.membership import ConfChangeError
-from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.storage import NO_LIMIT
 from raftstate.server.raft.types import (
-    LOCAL_APPEND_THREAD,
-    LOCAL_APPLY_THREAD,
     ConfChangeSingle,
     ConfChangeType,
     ConfChangeV2,
@@ -110,7 +108,6 @@ class Node:
             disk,
             cast(Random, _NoChance()),
             applied=disk.snapshot().metadata.index,
-            async_storage_writes=True,
             max_message_bytes=message_bytes,
             check_quorum=False,  # without a clock, a leader's lease may have run out at any moment
             pre_vote=True,
@@ -118,7 +115,7 @@ class Node:
             step_down_on_removal=True,
             commit_in_votes=True,
         )
-        self._raw = RawNode(config)
+        self._raw = EtcdNode(config, async_storage_writes=True)
         self._raw.raft.can_read_from = _can_read  # the default can't be pickled
 
     def _take_ready(self, output: Output) -> None:

@@ -12,11 +12,12 @@ from typing import NamedTuple
 import msgspec
 
 from chaos.explore import properties
+from chaos.explore.etcd_node import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD
 from chaos.explore.node import Event, Node
 from chaos.explore.properties import Fact, History
 from chaos.explore.scenarios import TARGETED_EVENTS, EventKind, FaultKind, Scenario
 from chaos.invariants import Violation
-from raftstate.server.raft.types import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Message
+from raftstate.server.raft.types import Message
 
 BUSY_MOVES_MAX = 5_000
 """A cluster that is not idle after so many moves is taken to send for ever."""

@@ -13,10 +13,9 @@ from chaos.invariants.configuration_in_use import ConfigurationInUse
 from chaos.invariants.durable_promises import DurablePromises
 from raftstate.server.raft.membership import ConfChangeError, next_conf_state
 from raftstate.server.raft.rawnode import RawNode
-from raftstate.server.raft.ready import Ready
+from raftstate.server.raft.ready import Ready, WriteReport
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import (
-    LOCAL_APPEND_THREAD,
     ConfChange,
     ConfChangeV2,
     ConfState,
@@ -33,7 +32,7 @@ _OWN = frozenset({MessageType.HUP, MessageType.TRANSFER_LEADER})
 """These may restart an election timer without a change of term, role or vote; HUP only in the node's own
 term.
 """
-_HARMLESS = frozenset({MessageType.HEARTBEAT, MessageType.HEARTBEAT_RESP, MessageType.STORAGE_APPLY_RESP})
+_HARMLESS = frozenset({MessageType.HEARTBEAT, MessageType.HEARTBEAT_RESP})
 """The most frequent messages. In the node's own term they have no effect that is checked here."""
 _CAMPAIGNS = (Role.CANDIDATE, Role.PRE_CANDIDATE)
 
@@ -74,14 +73,15 @@ class CoreProbe:
         self._committed = committed
         self._proposed = proposed
         self._is_within = False
-        self._reports: dict[int, tuple[Message, int]] = {}
-        """id() of a message -> the message, which will report a log write, and the term of that write."""
+        self._reports: dict[int, tuple[WriteReport, int]] = {}
+        """id() of a report about a log write -> the report, and the term in which that write began."""
         self._step = self._raft.step
-        self._ready = raw.ready
+        self._ready, self._written = raw.ready, raw.written
         self._apply_conf_change = raw.apply_conf_change
         self._propose_conf_change = raw.propose_conf_change
         self._raft.step = self.step  # type: ignore[method-assign]
         raw.ready = self.ready  # type: ignore[method-assign]
+        raw.written = self.written  # type: ignore[method-assign]
         raw.apply_conf_change = self.apply_conf_change  # type: ignore[method-assign]
         raw.propose_conf_change = self.propose_conf_change  # type: ignore[method-assign]
 
@@ -113,7 +113,6 @@ class CoreProbe:
         )
         queued, kept_back = len(raft.messages), len(raft.messages_after_append)
         next_before = self._next_to(message) if kind is MessageType.APP_RESP else 0
-        offset = log.unstable.offset
         self._step(message)
         if 0 < message.term < term and kind in _OLDER_TERM_TOLD:
             answers = [*raft.messages[queued:], *raft.messages_after_append[kept_back:]]
@@ -125,9 +124,6 @@ class CoreProbe:
             self._took(message, committed, kept_back)
         elif kind is MessageType.APP_RESP and role is Role.LEADER and raft.term == term:
             self._heard(message, next_before)
-        elif kind is MessageType.STORAGE_APPEND_RESP and message.snapshot is None:
-            _, written_in = self._reports.pop(id(message), (message, term))
-            self._invariants.promises.believes(self._id, written_in, term, log.unstable.offset != offset)
         if (
             raft.election_elapsed < elapsed
             and (raft.term, raft.state, raft.vote) == (term, role, vote)
@@ -166,12 +162,18 @@ class CoreProbe:
     def ready(self) -> Ready:
         """Return the core's output."""
         ready = self._ready()
-        for message in ready.messages:
-            if message.to == LOCAL_APPEND_THREAD:
-                for response in message.responses:
-                    if response.type is MessageType.STORAGE_APPEND_RESP:
-                        self._reports[id(response)] = response, self._raft.term
+        if ready.report is not None:
+            self._reports[id(ready.report)] = ready.report, self._raft.term
         return ready
+
+    def written(self, report: WriteReport) -> None:
+        """Tell the core that a write is durable."""
+        unstable, term = self._raft.raft_log.unstable, self._raft.term
+        offset = unstable.offset
+        self._written(report)
+        _, written_in = self._reports.pop(id(report))
+        if report.snapshot is None:
+            self._invariants.promises.believes(self._id, written_in, term, unstable.offset != offset)
 
     def apply_conf_change(self, change: ConfChange | ConfChangeV2) -> ConfState:
         """Let the core change to another configuration."""

@@ -104,9 +104,9 @@ class Serving:
             name=f"n{node.id}",
             version="simulated",
         )
-        self.service._reads = cast("Workers", _ReadingThread(clock))
+        self.service.readers._reads = cast("Workers", _ReadingThread(clock))
         if node.id % 2:  # all ranges here are short, and the thread must get some, too
-            self.service._short_ranges = ShortRanges(clock, per_turn=0)
+            self.service.readers._short_ranges = ShortRanges(clock, per_turn=0)
         self.methods = methods_of(self.service)
         watches = self.service.watch_hub
         node.events.changed, node.events.needs_before = watches.applied, watches.groups.needs_before

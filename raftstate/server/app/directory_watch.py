@@ -49,12 +49,12 @@ class DirectoryWatch(DriverPart):
 
     def before_read(self) -> None:
         """Halt the driver if the directory is lost."""
-        if self._clock.boot_ns() - self._checked_ns >= READS_NS:
+        if len(self._driver.applied.members) == 1 and self._clock.boot_ns() - self._checked_ns >= READS_NS:
             self._driver.guard(self._check)
 
     def _check(self) -> None:
-        self._checked_ns = self._clock.boot_ns()
         if len(self._driver.applied.members) == 1:
+            self._checked_ns = self._clock.boot_ns()
             self._directory.check()
 
     def _polled(self, error: BaseException | None) -> None:

@@ -199,13 +199,13 @@ def raftstate_server_reads_waiting(p: Parts) -> Found:
 @gauge()
 def raftstate_mvcc_db_open_read_transactions(p: Parts) -> Found:
     """Reads in progress. Each holds a reader slot of the state."""
-    return p.service.open_reads
+    return p.service.readers.open_count
 
 
 @gauge()
 def raftstate_server_reads_open(p: Parts) -> Found:
     """The same as raftstate_mvcc_db_open_read_transactions."""
-    return p.service.open_reads
+    return p.service.readers.open_count
 
 
 @gauge("To")

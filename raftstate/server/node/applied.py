@@ -30,10 +30,15 @@ class AppliedState(NamedTuple):
     last_erase_index: int
     users: Users
     birth: Birth | None
+    is_blank: bool
+    """Whether this node is joining and has not received a state yet. It has no voters then, unlike any
+    cluster.
+    """
 
     @classmethod
     def of(cls, machine: Machine) -> AppliedState:
         """Return the state of a machine that nobody is modifying."""
+        conf_state = machine.conf_state()
         return cls(
             machine.revision,
             machine.compacted_revision,
@@ -42,24 +47,18 @@ class AppliedState(NamedTuple):
             machine.lease_clock_ms,
             machine.session_count,
             machine.lease_count,
-            machine.conf_state(),
+            conf_state,
             tuple(machine.members),
             machine.last_member_id,
             machine.last_erase_index,
             machine.users,
             machine.birth,
+            not conf_state.voters,
         )
 
     def member(self, id: int) -> Member | None:
         """Return a member's record; None: no such member."""
         return next((member for member in self.members if member.id == id), None)
-
-    @property
-    def is_blank(self) -> bool:
-        """Whether this node is joining and has not received a state yet. It has no voters then, unlike any
-        cluster.
-        """
-        return not self.conf_state.voters
 
     @property
     def needs_lease_clock(self) -> bool:

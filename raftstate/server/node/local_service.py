@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import AsyncIterator, Callable, Hashable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING
 
@@ -18,11 +17,9 @@ from raftstate._util.threads import Workers
 from raftstate.errors import (
     ClosedError,
     DataLossError,
-    DeadlineError,
     FailedPreconditionError,
     IndefiniteError,
     InvalidArgumentError,
-    InvariantError,
     NoLeaderError,
     RaftstateError,
     ResourceExhaustedError,
@@ -32,14 +29,13 @@ from raftstate.pb.v1 import cluster_pb2
 from raftstate.pb.v1.pipeline_pb2 import Command
 from raftstate.server.machine.answer_size import AnswerSizes
 from raftstate.server.machine.counts import KeyCounter
-from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import Code, Item, ItemResult, Member, SessionId
 from raftstate.server.machine.users import Users
 from raftstate.server.node.clock import resolver
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.driver_part import DriverPart
-from raftstate.server.node.consensus.freshness import Confirmed, Freshness
+from raftstate.server.node.consensus.freshness import Freshness
 from raftstate.server.node.consensus.handover import Handover
 from raftstate.server.node.consensus.status import consensus_status, peer_progress
 from raftstate.server.node.members.membership import Membership
@@ -51,14 +47,14 @@ from raftstate.server.node.peers.messages import (
     Outcome,
     Rejected,
 )
-from raftstate.server.node.reader import LocalReader, ShortRanges
-from raftstate.server.node.service import ReadConsistency, member_message
+from raftstate.server.node.readers import Readers
+from raftstate.server.node.service import member_message
 from raftstate.server.node.watch.hub import WatchHub
 from raftstate.server.node.watch.pending import WatchLimits
 from raftstate.server.node.watch.stream import Watches
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import NONE
-from raftstate.server.storage.waits import ColdError, WaitBudget
+from raftstate.server.storage.waits import ColdError
 
 if TYPE_CHECKING:  # so that this module can be imported without lmdb
     from raftstate.server.node.files.applier import StateApplier
@@ -70,10 +66,6 @@ if TYPE_CHECKING:  # so that this module can be imported without lmdb
     from raftstate.server.storage.state.state import StateStore
 
 
-OPEN_READS_MAX = 384
-"""Below LMDB's 512 reader slots, because checkpoints need two and reads must not take them."""
-COLD_THREADS = 8
-"""Reads that may wait for the disk at once. A disk serves several about as fast as one."""
 _ERRORS: dict[Code, type[RaftstateError]] = {
     Code.NO_LEADER: NoLeaderError,
     Code.RESOURCE_EXHAUSTED: ResourceExhaustedError,
@@ -108,8 +100,6 @@ class LocalService(DriverPart):
 
     def __post_init__(self) -> None:
         self._clock = clock = self.driver.world.clock
-        self._committed_at_start = self.driver.committed_index
-        """The last index that this node knew to be committed at its start. No read returns an older state."""
         self.timing = self.driver.timing
         self.cpu_ns = clock.cpu_ns
         self.freshness = Freshness(
@@ -122,14 +112,17 @@ class LocalService(DriverPart):
         )
         self.checked = self.driver.machine.checked
         """Spares the machine a second check of the batches that arrive here."""
-        self.open_reads = 0
-        """The number of open reads, each with a reader slot of the state."""
-        self._read_slots = asyncio.Semaphore(OPEN_READS_MAX)
-        self._reads = Workers("raftstate-read")
-        self._cold_reads = Workers("raftstate-cold-read", COLD_THREADS)
-        self._budget = WaitBudget()
-        self._short_ranges = ShortRanges(clock)
-        self._key_counter = KeyCounter()
+        self.readers = Readers(
+            self.driver,
+            self.log,
+            self.state,
+            self.freshness,
+            error_of=self._error,
+            on_damage=self.on_damage,
+            before_read=self.before_read,
+            sleep_s=self.sleep_s,
+        )
+        self.reader = self.readers.open
         self._watch_reads = Workers("raftstate-watch")
         self.watch_hub = WatchHub(
             self.state.read,
@@ -159,7 +152,7 @@ class LocalService(DriverPart):
     def state_installed(self) -> None:
         """See `DriverPart.state_installed`."""
         # The old state may have been wrong. Its open readers keep the old counter.
-        self._key_counter = KeyCounter()
+        self.readers.key_counter = KeyCounter()
         self.watch_hub.state_replaced()
 
     def is_followed(self) -> bool:
@@ -288,10 +281,10 @@ class LocalService(DriverPart):
         None: this node can't look at present. A write must not fail or wait for that. If the reason is
         damage, applying meets it, too, and reports it.
         """
-        if self._budget.is_cold():
+        if self.readers.budget.is_cold():
             return None
         try:
-            with self.state.read(self._budget) as rows:
+            with self.state.read(self.readers.budget) as rows:
                 return list(map(AnswerSizes(rows).of, commands))
         except (ColdError, RaftstateError):
             return None
@@ -336,7 +329,7 @@ class LocalService(DriverPart):
 
     async def wait_until_applied(self, index: int, timeout_s: float) -> None:
         """Wait until this node has applied a log entry. Raises `DeadlineError` or `ClosedError`."""
-        await self._wait_for(index, self._clock.boot_ns() + int(timeout_s * 1e9))
+        await self.readers.wait_for(index, self._clock.boot_ns() + int(timeout_s * 1e9))
 
     def _error(self, rejected: Rejected) -> RaftstateError:
         lead, address = self.leader()
@@ -355,95 +348,7 @@ class LocalService(DriverPart):
             fault.message, field=fault.field, detail=detail
         )
 
-    # -- reads
-
-    @asynccontextmanager
-    async def reader(
-        self,
-        consistency: ReadConsistency,
-        *,
-        max_staleness_ms: int,
-        timeout_s: float,
-        min_applied_index: int = 0,
-    ) -> AsyncIterator[LocalReader]:
-        """Return a context for reads. Entering it waits until the state is fresh enough and includes the log
-        entry `min_applied_index`. `max_staleness_ms` only applies to BOUNDED.
-
-        Entering raises `NoLeaderError` if freshness can't be confirmed within `timeout_s`, `DeadlineError` if
-        applying is too far behind, `ClosedError` or `DataLossError`.
-
-        A bounded read uses the newest existing confirmation. If that is too old, the read waits at most as
-        long as a linearizable one.
-        """
-        self.before_read()  # it may halt the driver
-        if not self.driver.running:
-            raise ClosedError("this node is not serving")
-        self._require_may_read()
-        self._require_state()
-        confirmed = await self._wait_until_fresh(consistency, max_staleness_ms, timeout_s, min_applied_index)
-        await self._take_read_slot(timeout_s)
-        self.open_reads += 1
-        try:
-            self._require_may_read()
-            needed = self.driver.applied_index if confirmed is not None else min_applied_index
-            with self.state.read(self._budget) as tables:
-                try:
-                    reader = Reader(tables, self._key_counter)
-                except DataLossError as error:
-                    self.on_damage(error)
-                    raise
-                if reader.applied_index < needed:
-                    raise InvariantError(
-                        f"a read sees index {reader.applied_index}, but {needed} was applied before it began"
-                    )
-                yield LocalReader(
-                    reader,
-                    lambda: self._bound_us(confirmed, consistency, max_staleness_ms),
-                    self.driver.lease_clock_ms,
-                    self._reads,
-                    self._cold_reads,
-                    self._budget,
-                    self._short_ranges,
-                    self._require_may_read,
-                    self.on_damage,
-                    self.sleep_s,
-                )
-        finally:
-            self.open_reads -= 1
-            self._read_slots.release()
-
-    async def _take_read_slot(self, timeout_s: float) -> None:
-        """Wait for a reader slot, because one confirmation can release the reads of a thousand clients."""
-        if not self._read_slots.locked():
-            await self._read_slots.acquire()
-            return
-        try:
-            async with asyncio.timeout(timeout_s):
-                await self._read_slots.acquire()
-        except TimeoutError:
-            raise ResourceExhaustedError(
-                f"{self.open_reads} reads are under way at this node, its limit; try again, or another node"
-            ) from None
-
-    def _bound_us(
-        self, confirmed: Confirmed | None, consistency: ReadConsistency, max_staleness_ms: int
-    ) -> int | None:
-        """Return the age to report for a read; None: unknown.
-
-        A bounded read was within its bound when it arrived, however long it has taken since. That moment lies
-        between the call and its answer, and a caller can't know more of any reported age.
-        """
-        bound_us = None if confirmed is None else self.freshness.bound_us(confirmed)
-        if bound_us is None or consistency is not ReadConsistency.BOUNDED:
-            return bound_us
-        return min(bound_us, max_staleness_ms * 1_000)
-
-    def _require_may_read(self) -> None:
-        if not self.driver.health.may_read:
-            raise self._reads_refused_error()
-
-    def _reads_refused_error(self) -> DataLossError:
-        return DataLossError(f"this node can't serve reads: {self.driver.health.why_not_read()}")
+    # -- watches
 
     def health_changed(self) -> None:
         """See `DriverPart.health_changed`."""
@@ -452,63 +357,14 @@ class LocalService(DriverPart):
         elif self.driver.health.may_read:
             self.watch_hub.show()
         else:
-            self.watch_hub.withhold(self._reads_refused_error())
-
-    async def _wait_until_fresh(
-        self, consistency: ReadConsistency, max_staleness_ms: int, timeout_s: float, min_applied_index: int
-    ) -> Confirmed | None:
-        """Wait until this node's state is fresh enough for a read. Return the state's age, if known."""
-        arrived_ns = self._clock.boot_ns()
-        deadline_ns = arrived_ns + int(timeout_s * 1e9)
-        if consistency is ReadConsistency.LINEARIZABLE:
-            # Its index usually also covers the requested one.
-            confirmed = await self.freshness.confirm(timeout_s)
-            await self._wait_for(min_applied_index, deadline_ns)
-            return confirmed
-        index = max(min_applied_index, self._min_index_for_reads())
-        if consistency is ReadConsistency.BOUNDED and index > self.driver.applied_index:
-            self.freshness.prefetch(timeout_s)
-        await self._wait_for(index, deadline_ns)
-        if consistency is ReadConsistency.BOUNDED:
-            return await self.freshness.within(max_staleness_ms, arrived_ns, deadline_ns)
-        return self.freshness.newest()
-
-    def _min_index_for_reads(self) -> int:
-        """Return the index that must be applied before any read. Raises `DataLossError` if a damaged log
-        record prevents that; other nodes are being asked for it.
-        """
-        index, damaged = self._committed_at_start, self.log.first_damaged_index
-        if damaged is not None and self.driver.applied_index < damaged <= index:
-            raise DataLossError(
-                f"this node has applied {self.driver.applied_index} of the {index} entries that it knew to "
-                f"be committed, and entry {damaged} of its log is damaged; until it is mended, read elsewhere"
-            )
-        return index
-
-    async def _wait_for(self, index: int, deadline_ns: int) -> None:
-        """Wait until this node has applied a log entry."""
-        if index <= self.driver.applied_index:
-            return
-        waiting: asyncio.Future[int | Rejected] = asyncio.get_running_loop().create_future()
-        timeout_ns = max(0, deadline_ns - self._clock.boot_ns())
-        self.driver.wait_for(index, timeout_ns, resolver(waiting))
-        outcome = await waiting
-        if isinstance(outcome, Rejected):
-            if self.driver.running:
-                raise DeadlineError(outcome.fault.message)
-            raise self._error(outcome)
-
-    def _require_state(self) -> None:
-        """Raise `NoLeaderError` if this node is joining, because it has no data before its first snapshot."""
-        if self.driver.applied.is_blank:
-            raise NoLeaderError("this node is joining its cluster and has no data yet; ask another node")
+            self.watch_hub.withhold(self.readers.refusal())
 
     def watches(self) -> Watches:
         """Create the watches for a new stream.
 
         Raises `NoLeaderError` if this node is joining and has no state yet.
         """
-        self._require_state()
+        self.readers.require_state()
         return Watches(self.watch_hub)
 
     # -- operations
@@ -619,6 +475,5 @@ class LocalService(DriverPart):
 
     def close(self) -> None:
         """End the reading threads after their current read. The driver was stopped."""
-        self._reads.shutdown(cancel_futures=True)
-        self._cold_reads.shutdown(cancel_futures=True)
+        self.readers.close()
         self._watch_reads.shutdown(cancel_futures=True)

@@ -155,7 +155,6 @@ def core_config(
         election_ticks=timing.election_ticks,
         heartbeat_ticks=1,
         applied=applied_index,
-        async_storage_writes=True,
         max_message_bytes=MESSAGE_BYTES_MAX,
         max_applying_bytes=APPLYING_BYTES_MAX,
         max_uncommitted_bytes=UNCOMMITTED_BYTES_MAX,

@@ -12,7 +12,7 @@ from enum import IntEnum
 
 from raftstate.errors import ConfigError
 from raftstate.server.raft.storage import NO_LIMIT, Storage
-from raftstate.server.raft.types import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, NONE
+from raftstate.server.raft.types import NONE
 
 
 class ReadOnlyOption(IntEnum):
@@ -34,7 +34,7 @@ class Config:
     """
 
     id: int
-    """This node's id. Not 0, and not one of the two ids reserved for the local storage threads."""
+    """This node's id. Not 0."""
 
     storage: Storage
     """Provides the log, the hard state and the configuration. The core only reads it."""
@@ -54,11 +54,6 @@ class Config:
     """The index up to which the application has durably applied entries. Set it on restart, so that they are
     not handed out again.
     """
-
-    async_storage_writes: bool = False
-    """Whether storage work leaves as STORAGE_APPEND and STORAGE_APPLY messages, answered by their
-    `responses`, instead of through `Ready` and `advance`. Messages to one storage thread must be handled in
-    order, and none may be lost."""
 
     max_message_bytes: int = NO_LIMIT
     """The maximum size of the entries in one append message. A single larger entry is still sent. 0: one
@@ -110,7 +105,7 @@ class Config:
 
     def validate(self) -> None:
         """Raise `ConfigError` if a setting is invalid, or if two don't fit together."""
-        if self.id in (NONE, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD):
+        if self.id == NONE:
             raise ConfigError(f"id {self.id} is reserved; choose another", field="id")
         if self.heartbeat_ticks <= 0:
             raise ConfigError(

@@ -1,4 +1,5 @@
-"""Invariants of a node, checked at every `Ready`, in production too.
+"""Invariants of a node, checked at every `Ready`, in production too. Those of the storage are checked when
+there is work for it, and at every tick.
 
 May live here: checks of one state, alone or against the previous hard state. They cost a few comparisons.
 Tests check what needs a proof or a view of the whole cluster. A violation is a bug of ours, or storage that
@@ -27,13 +28,6 @@ def check(raft: Raft, before: HardState) -> None:
     Raises:
         InvariantError: an invariant is violated. The message names it, with both numbers.
     """
-    _check_log(raft)
-    _check_progress_of_time(raft, before)
-    if raft.state is Role.LEADER:
-        _check_leader(raft)
-
-
-def _check_log(raft: Raft) -> None:
     log = raft.raft_log
     last = log.last_index()
     if not log.applied <= log.applying <= log.committed <= last:
@@ -41,10 +35,25 @@ def _check_log(raft: Raft) -> None:
             f"node {raft.id}: out of order: applied {log.applied}, applying {log.applying}, "
             f"committed {log.committed}, last index {last}"
         )
-    if log.unstable.snapshot is None and log.first_index() > log.applied + 1:
+    if (before.term, before.vote, before.commit) != (raft.term, raft.vote, log.committed):
+        _check_progress_of_time(raft, before)
+    if raft.state is Role.LEADER:
+        _check_leader(raft, last)
+
+
+def check_storage(raft: Raft) -> None:
+    """Check that the storage has all entries that the node relies on. Raises `InvariantError`."""
+    log = raft.raft_log
+    last = log.unstable.offset - 1
+    if log.unstable.snapshot is None and log.storage.first_index() > log.applied + 1:
         raise InvariantError(
             f"node {raft.id}: the log begins at {log.first_index()}, but only {log.applied} is applied: "
             "what lies between is lost"
+        )
+    # With unstable entries, a write that replaces the end of the storage may have shortened it.
+    if not log.unstable.entries and log.unstable.snapshot is None and log.storage.last_index() < last:
+        raise InvariantError(
+            f"node {raft.id}: entry {last} was stored, but the storage ends at {log.storage.last_index()}"
         )
 
 
@@ -61,10 +70,9 @@ def _check_progress_of_time(raft: Raft, before: HardState) -> None:
         )
 
 
-def _check_leader(raft: Raft) -> None:
+def _check_leader(raft: Raft, last: int) -> None:
     if raft.lead != raft.id:
         raise InvariantError(f"node {raft.id} leads term {raft.term}, but takes {raft.lead} for its leader")
-    last = raft.raft_log.last_index()
     for node_id, progress in raft.tracker.progress.items():
         if not 0 <= progress.match < progress.next or progress.match > last:
             raise InvariantError(

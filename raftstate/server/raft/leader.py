@@ -14,7 +14,6 @@ import msgspec
 from raftstate.errors import InvariantError
 from raftstate.server.raft import reads, replication
 from raftstate.server.raft.conf_change import decode_conf_change
-from raftstate.server.raft.config import ReadOnlyOption
 from raftstate.server.raft.errors import ProposalDropped
 from raftstate.server.raft.membership import conf_change_as_v2, leaves_joint
 from raftstate.server.raft.progress import Progress, ProgressState
@@ -80,10 +79,7 @@ def _handle_proposal(raft: Raft, message: Message) -> None:
 
 def _checked_conf_changes(raft: Raft, entries: list[Entry]) -> list[Entry]:
     """Return `entries`, with an empty entry in place of each configuration change that is not allowed now."""
-    if all(entry.type is EntryType.NORMAL for entry in entries):
-        return entries
     checked = list(entries)
-    first = raft.raft_log.last_index() + 1
     for position, entry in enumerate(entries):
         if entry.type is EntryType.NORMAL:
             continue
@@ -98,7 +94,7 @@ def _checked_conf_changes(raft: Raft, entries: list[Entry]) -> list[Entry]:
         if (pending or not fits) and not raft.disable_conf_change_validation:
             checked[position] = Entry(index=0, term=0)
         else:
-            raft.pending_conf_index = first + position
+            raft.pending_conf_index = raft.raft_log.last_index() + 1 + position
     return checked
 
 
@@ -139,7 +135,7 @@ def _handle_append_response(raft: Raft, message: Message, progress: Progress) ->
 
     node_id = message.from_
     own = node_id == raft.id
-    if replication.maybe_commit(raft):
+    if index > raft.raft_log.committed and replication.maybe_commit(raft):
         reads.release_postponed(raft)
         replication.broadcast_append(raft)
     elif not own and progress.can_bump_commit(raft.raft_log.committed):
@@ -187,7 +183,7 @@ def _handle_heartbeat_response(raft: Raft, message: Message, progress: Progress)
     progress.msg_app_flow_paused = False
     if progress.match < raft.raft_log.last_index() or progress.state is ProgressState.PROBE:
         replication.send_append(raft, message.from_)
-    if message.context and raft.read_only.option is ReadOnlyOption.SAFE:
+    if message.context and raft.read_only.waiting:
         raft.read_only.acknowledge(message.from_, message.context)
         for request, index in raft.read_only.take_confirmed(raft.tracker.config.voters):
             reads.answer(raft, request, index)

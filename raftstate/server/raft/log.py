@@ -92,8 +92,7 @@ class RaftLog:
 
     def last_index(self) -> int:
         """The index of the last entry; the boundary if there is none."""
-        last = self.unstable.last_index()
-        return self.storage.last_index() if last is None else last
+        return self.unstable.offset + len(self.unstable.entries) - 1
 
     def last_entry_id(self) -> EntryId:
         """Index and term of the last entry, or of the boundary."""
@@ -107,16 +106,17 @@ class RaftLog:
             Compacted: `index` lies before the boundary.
             Unavailable: `index` lies after the last entry.
         """
-        term = self.unstable.term(index)
+        unstable = self.unstable
+        if index < unstable.offset and unstable.snapshot is None:
+            return self.storage.term(index)
+        term = unstable.term(index)
         if term is not None:
             return term
-        if index + 1 < self.first_index():
+        if index < unstable.offset:
             raise Compacted(
                 f"the term of entry {index} is compacted; the first index is {self.first_index()}"
             )
-        if index > self.last_index():
-            raise Unavailable(f"entry {index} is not in the log; the last index is {self.last_index()}")
-        return self.storage.term(index)
+        raise Unavailable(f"entry {index} is not in the log; the last index is {self.last_index()}")
 
     def term_or_zero(self, index: int) -> int:
         """The term of the entry at `index`, or 0, which no entry has, if the log does not know it."""
@@ -163,13 +163,13 @@ class RaftLog:
             raise InvariantError(
                 f"entries [{lo}, {hi}) are out of range: the last index is {self.last_index()}"
             )
+        offset = self.unstable.offset
+        if lo >= offset:
+            return limit_entries(self.unstable.slice(lo, hi), max_bytes)
         if lo < self.first_index():
             raise Compacted(f"entry {lo} is compacted; the first index is {self.first_index()}")
         if lo == hi:
             return []
-        offset = self.unstable.offset
-        if lo >= offset:
-            return limit_entries(self.unstable.slice(lo, hi), max_bytes)
         cut = min(hi, offset)
         stable = self.storage.entries(lo, cut, max_bytes)
         if cut == hi or len(stable) < cut - lo:
@@ -213,7 +213,7 @@ class RaftLog:
                 f"entry {entries[0].index} would replace a committed one: committed is {self.committed}"
             )
         self.unstable.truncate_and_append(entries)
-        return self.last_index()
+        return entries[-1].index
 
     def maybe_append(self, index: int, term: int, entries: list[Entry], committed: int) -> int | None:
         """Append a leader's `entries`, which come after the entry (`index`, `term`), and adopt its commit
@@ -335,45 +335,28 @@ class RaftLog:
         """Whether there is a snapshot that is not known to be durable."""
         return self.unstable.snapshot is not None
 
-    def has_next_committed(self, allow_unstable: bool) -> bool:
-        """Whether `next_committed` would return something."""
-        return (
-            not self.applying_paused
-            # Nothing after a snapshot is applied until the snapshot is installed.
-            and self.unstable.snapshot is None
-            and self.applying < self._max_appliable(allow_unstable)
-        )
+    def has_next_committed(self) -> bool:
+        """Whether `take_committed` would return something."""
+        return self.applying < self._max_appliable()
 
-    def next_committed(self, allow_unstable: bool) -> list[Entry]:
-        """Return the committed entries to apply next, within the byte limit.
-
-        Args:
-            allow_unstable: whether the result may include entries that are not known to be durable on this
-                node.
-        """
-        if not self.has_next_committed(allow_unstable):
+    def take_committed(self) -> list[Entry]:
+        """Return the committed entries to apply next, within the byte limit. They count as handed out now."""
+        last = self._max_appliable()
+        if last <= self.applying:
             return []
         room = self._max_applying_bytes - self._applying_bytes
         if room <= 0:
             raise InvariantError(
                 f"{self._applying_bytes} bytes are being applied, the limit is {self._max_applying_bytes}"
             )
-        return self.slice(self.applying + 1, self._max_appliable(allow_unstable) + 1, room)
-
-    def accept_applying(self, entries: list[Entry], allow_unstable: bool) -> None:
-        """Note that `entries`, from `next_committed`, have been handed to the application."""
-        index = entries[-1].index
-        if index > self.committed:
-            raise InvariantError(f"applying {index}, but only {self.committed} is committed")
-        self.applying = index
+        entries = self.slice(self.applying + 1, last + 1, room)
+        self.applying = entries[-1].index
         # Fewer entries than requested means that the next one was over the limit. Then wait for an
         # acknowledgement, even if a byte is left.
         if self._max_applying_bytes < NO_LIMIT:
             self._applying_bytes += entries_bytes(entries)
-            self.applying_paused = (
-                self._applying_bytes >= self._max_applying_bytes
-                or index < self._max_appliable(allow_unstable)
-            )
+            self.applying_paused = self._applying_bytes >= self._max_applying_bytes or self.applying < last
+        return entries
 
     def applied_to(self, index: int, entries: list[Entry]) -> None:
         """Record that everything up to `index` is applied. `entries` are those of the acknowledged hand-out.
@@ -391,7 +374,9 @@ class RaftLog:
             self._applying_bytes = max(0, self._applying_bytes - entries_bytes(entries))
             self.applying_paused = self._applying_bytes >= self._max_applying_bytes
 
-    def _max_appliable(self, allow_unstable: bool) -> int:
-        allow_unstable = allow_unstable or self.applies_unstable
-        stable = self.committed if allow_unstable else min(self.committed, self.unstable.offset - 1)
+    def _max_appliable(self) -> int:
+        # Nothing after a snapshot is applied until the snapshot is installed.
+        if self.applying_paused or self.unstable.snapshot is not None:
+            return self.applying
+        stable = self.committed if self.applies_unstable else min(self.committed, self.unstable.offset - 1)
         return min(stable, self.readable_to)

@@ -115,6 +115,8 @@ class JointConfig:
         Returns:
             WON if both halves are won, LOST if either is lost, else PENDING.
         """
+        if not self.outgoing:
+            return self.incoming.vote_result(votes)
         results = (self.incoming.vote_result(votes), self.outgoing.vote_result(votes))
         if VoteResult.LOST in results:
             return VoteResult.LOST

@@ -30,7 +30,7 @@ from raftstate.server.raft.progress import Inflights, Progress
 from raftstate.server.raft.read_only import ReadOnlyQueue
 from raftstate.server.raft.roles import Role, check_change
 from raftstate.server.raft.storage import NO_LIMIT, payload_bytes
-from raftstate.server.raft.types import NONE, Entry, HardState, Message, MessageType, ReadState, Snapshot
+from raftstate.server.raft.types import NONE, Entry, HardState, Message, MessageType, ReadState
 
 Handler = Callable[["Raft", Message], None]
 
@@ -44,7 +44,7 @@ _TERMLESS_TYPES = frozenset({MessageType.PROP, MessageType.READ_INDEX})
 
 
 class Raft:
-    """The state of one node, changed by `tick` and `step` only.
+    """The state of one node, changed by `RawNode` only.
 
     Args:
         config: settings, checked here.
@@ -190,10 +190,6 @@ class Raft:
             # A candidate that is behind in term but ahead in log must learn the term, or neither side would
             # ever win.
             self.send(Message(MessageType.PRE_VOTE_RESP, to=message.from_, term=self.term, reject=True))
-        elif kind is MessageType.STORAGE_APPEND_RESP and message.snapshot is not None:
-            # Ignore this report: the written entries may have been overwritten in a later term. A snapshot is
-            # committed, so its report counts in any term.
-            self._applied_snapshot(message.snapshot)
 
     # -- messages out
 
@@ -241,24 +237,6 @@ class Raft:
         )
         self.send(Message(MessageType.APP_RESP, to=self.id, index=last))
         return True
-
-    # -- storage's answers
-
-    def _handle_append_response(self, message: Message) -> None:
-        if message.index:
-            self.raft_log.unstable.stable_to(message.index, message.log_term)
-        if message.snapshot is not None:
-            self._applied_snapshot(message.snapshot)
-
-    def _handle_apply_response(self, message: Message) -> None:
-        if message.entries:
-            self.applied_to(message.entries[-1].index, message.entries)
-            self.uncommitted_bytes = max(0, self.uncommitted_bytes - payload_bytes(message.entries))
-
-    def _applied_snapshot(self, snapshot: Snapshot) -> None:
-        index = snapshot.metadata.index
-        self.raft_log.unstable.stable_snapshot_to(index)
-        self.applied_to(index, [])
 
     def applied_to(self, index: int, entries: list[Entry]) -> None:
         """Record that everything up to `index` is applied. `entries` are those acknowledged now.
@@ -366,8 +344,6 @@ _COMMON_HANDLERS: dict[MessageType, Handler] = {
     MessageType.HUP: election.handle_hup,
     MessageType.VOTE: election.handle_vote_request,
     MessageType.PRE_VOTE: election.handle_vote_request,
-    MessageType.STORAGE_APPEND_RESP: Raft._handle_append_response,
-    MessageType.STORAGE_APPLY_RESP: Raft._handle_apply_response,
 }
 
 _HANDLERS: dict[Role, dict[MessageType, Handler]] = {

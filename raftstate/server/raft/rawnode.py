@@ -4,32 +4,22 @@ May live here: translating calls into messages, and keeping track of what was ha
 concurrent use.
 
       while running:
-          node.tick() | node.step(message) | node.propose(data) | ...
+          node.tick() | node.step(message) | node.propose(data) | node.written(report) | ...
           if node.has_ready():
               handle(node.ready())            # see `raftstate.server.raft.ready`
-              node.advance()                  # synchronous mode only
 """
 
 from __future__ import annotations
 
-from raftstate.errors import InvariantError
 from raftstate.server.raft import invariants, reads, reconfigure, replication
 from raftstate.server.raft.conf_change import encode_conf_change
 from raftstate.server.raft.config import Config
 from raftstate.server.raft.errors import StepLocalMessage, StepPeerNotFound
 from raftstate.server.raft.raft import Raft
-from raftstate.server.raft.ready import (
-    Ready,
-    SoftState,
-    storage_append,
-    storage_append_response,
-    storage_apply,
-    storage_apply_response,
-)
+from raftstate.server.raft.ready import Ready, SoftState, WriteReport
 from raftstate.server.raft.roles import Role
+from raftstate.server.raft.storage import payload_bytes
 from raftstate.server.raft.types import (
-    LOCAL_APPEND_THREAD,
-    LOCAL_APPLY_THREAD,
     NONE,
     ConfChange,
     ConfChangeV2,
@@ -63,7 +53,6 @@ _RESPONSE_TYPES = frozenset(
         MessageType.PRE_VOTE_RESP,
     }
 )
-_LOCAL_THREADS = (LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD)
 
 
 class RawNode:
@@ -80,16 +69,14 @@ class RawNode:
 
     def __init__(self, config: Config) -> None:
         self.raft = Raft(config)
-        self._async = config.async_storage_writes
         self._soft_state = SoftState(self.raft.lead, self.raft.state)
         self._hard_state = HardState(self.raft.term, self.raft.vote, self.raft.raft_log.committed)
-        self._steps_on_advance: list[Message] = []
-        self._advance_due = False
 
     # -- inputs
 
     def tick(self) -> None:
-        """Let one tick pass."""
+        """Let one tick pass. Raises `InvariantError`."""
+        invariants.check_storage(self.raft)
         self.raft.tick()
 
     def send_heartbeats(self) -> None:
@@ -145,8 +132,7 @@ class RawNode:
         return reconfigure.apply_conf_change(self.raft, change)
 
     def step(self, message: Message) -> None:
-        """Handle a message from a peer, or a response from a storage thread. Don't modify the message
-        afterwards.
+        """Handle a message from a peer, or from this node after a write. Don't modify it afterwards.
 
         Raises:
             StepLocalMessage: peers may not send this type of message.
@@ -155,14 +141,32 @@ class RawNode:
             InvariantError: the message contradicts what this node knows for certain.
         """
         kind = message.type
-        if message.from_ not in _LOCAL_THREADS:
-            if kind in _LOCAL_TYPES:
-                raise StepLocalMessage(
-                    f"a {kind.name} is for a node's own use, but came from node {message.from_}"
-                )
-            if kind in _RESPONSE_TYPES and message.from_ not in self.raft.tracker.progress:
-                raise StepPeerNotFound(f"a {kind.name} came from node {message.from_}, which is no member")
+        if kind in _LOCAL_TYPES:
+            raise StepLocalMessage(
+                f"a {kind.name} is for a node's own use, but came from node {message.from_}"
+            )
+        if kind in _RESPONSE_TYPES and message.from_ not in self.raft.tracker.progress:
+            raise StepPeerNotFound(f"a {kind.name} came from node {message.from_}, which is no member")
         self.raft.step(message)
+
+    def written(self, report: WriteReport) -> None:
+        """Take note that the write of a `Ready` is durable. Deliver its `after_write` first, so that a leader
+        handles its own acknowledgement while the entries' terms are still in memory.
+        """
+        raft = self.raft
+        if report.index and report.term == raft.term:
+            raft.raft_log.unstable.stable_to(report.index, report.log_term)
+        if report.snapshot is not None:  # a snapshot is committed, so its report counts in any term
+            index = report.snapshot.metadata.index
+            raft.raft_log.unstable.stable_snapshot_to(index)
+            raft.applied_to(index, [])
+
+    def applied(self, entries: list[Entry]) -> None:
+        """Take note that these entries are applied. They are the next of those that were handed out."""
+        raft = self.raft
+        raft.applied_to(entries[-1].index, entries)
+        if raft.uncommitted_bytes:
+            raft.uncommitted_bytes = max(0, raft.uncommitted_bytes - payload_bytes(entries))
 
     def transfer_leader(self, target: int) -> None:
         """Hand leadership over to `target`, a voter.
@@ -238,15 +242,14 @@ class RawNode:
         raft = self.raft
         if raft.messages or raft.messages_after_append or raft.read_states:
             return True
-        # This is called at every turn, and usually there is nothing, so the cheap checks come first.
-        log = raft.raft_log
+        log, hard, soft = raft.raft_log, self._hard_state, self._soft_state
         unstable = log.unstable
         return (
-            (bool(unstable.entries) and unstable.has_next_entries())
-            or self._hard_state_changed()
-            or self._soft_state_changed()
-            or (unstable.snapshot is not None and unstable.next_snapshot() is not None)
-            or (log.applying < log.committed and log.has_next_committed(not self._async))
+            (hard.term, hard.vote, hard.commit) != (raft.term, raft.vote, log.committed)
+            or (soft.lead, soft.role) != (raft.lead, raft.state)
+            or (bool(unstable.entries) and unstable.has_next_entries())
+            or (unstable.snapshot is not None and not unstable.snapshot_in_progress)
+            or (log.applying < log.committed and log.has_next_committed())
         )
 
     def ready(self) -> Ready:
@@ -254,83 +257,41 @@ class RawNode:
         again.
 
         Raises:
-            InvariantError: an invariant is violated, or `advance` should have been called first.
+            InvariantError: an invariant is violated.
+            Damaged: a committed entry can't be read. Nothing was handed out.
         """
-        if self._advance_due:
-            raise InvariantError(f"node {self.raft.id}: ready() called twice without advance()")
         raft = self.raft
-        invariants.check(raft, self._hard_state)
-        ready = self._collect()
-        if self._async:
-            if ready.entries or ready.hard_state or ready.snapshot or raft.messages_after_append:
-                ready.messages.append(storage_append(raft, ready))
-            if ready.committed_entries:
-                ready.messages.append(storage_apply(raft, ready.committed_entries))
-        else:
-            self._defer_own_messages(ready)
-        self._accept(ready)
+        log, hard, soft = raft.raft_log, self._hard_state, self._soft_state
+        invariants.check(raft, hard)
+        unstable = log.unstable
+        ready = Ready(messages=raft.messages, read_states=raft.read_states)
+        if (
+            raft.messages_after_append
+            or unstable.entries
+            or unstable.snapshot is not None
+            or log.applying != log.committed
+            or (hard.term, hard.vote, hard.commit) != (raft.term, raft.vote, log.committed)
+        ):
+            self._add_storage_work(ready)
+        raft.messages, raft.read_states = [], []
+        if (soft.lead, soft.role) != (raft.lead, raft.state):
+            ready.soft_state = self._soft_state = SoftState(raft.lead, raft.state)
         return ready
 
-    def advance(self) -> None:
-        """Report that the last `Ready` is stored and applied. Only in synchronous mode.
-
-        Raises:
-            InvariantError: storage is asynchronous. Then the responses to the storage messages replace this
-                call.
-        """
-        if self._async:
-            raise InvariantError(f"node {self.raft.id}: advance() called in asynchronous mode")
-        self._advance_due = False
-        steps, self._steps_on_advance = self._steps_on_advance, []
-        for message in steps:
-            self.raft.step(message)
-
-    def _collect(self) -> Ready:
+    def _add_storage_work(self, ready: Ready) -> None:
         raft = self.raft
-        log = raft.raft_log
-        ready = Ready(
-            entries=log.unstable.next_entries(),
-            committed_entries=log.next_committed(not self._async),
-            messages=raft.messages,
-            read_states=raft.read_states,
-            snapshot=log.unstable.next_snapshot(),
-        )
-        if self._soft_state_changed():
-            ready.soft_state = SoftState(raft.lead, raft.state)
-        if self._hard_state_changed():
-            ready.hard_state = HardState(raft.term, raft.vote, log.committed)
-        ready.must_sync = (
-            bool(ready.entries) or raft.term != self._hard_state.term or raft.vote != self._hard_state.vote
-        )
-        return ready
-
-    def _defer_own_messages(self, ready: Ready) -> None:
-        raft = self.raft
-        self._advance_due = True
-        for message in raft.messages_after_append:
-            (self._steps_on_advance if message.to == raft.id else ready.messages).append(message)
-        response = storage_append_response(raft, ready)
-        if response is not None:
-            self._steps_on_advance.append(response)
-        if ready.committed_entries:
-            self._steps_on_advance.append(storage_apply_response(raft, ready.committed_entries))
-
-    def _accept(self, ready: Ready) -> None:
-        raft = self.raft
-        raft.messages = []
-        raft.messages_after_append = []
-        raft.read_states = []
-        if ready.soft_state is not None:
-            self._soft_state = ready.soft_state
-        if ready.hard_state is not None:
-            self._hard_state = ready.hard_state
-        raft.raft_log.unstable.accept_in_progress()
-        if ready.committed_entries:
-            raft.raft_log.accept_applying(ready.committed_entries, not self._async)
-
-    def _soft_state_changed(self) -> bool:
-        return self._soft_state.lead != self.raft.lead or self._soft_state.role is not self.raft.state
-
-    def _hard_state_changed(self) -> bool:
-        old, raft = self._hard_state, self.raft
-        return old.commit != raft.raft_log.committed or old.term != raft.term or old.vote != raft.vote
+        log, hard, unstable = raft.raft_log, self._hard_state, raft.raft_log.unstable
+        invariants.check_storage(raft)
+        if log.applying < log.committed:
+            ready.committed_entries = log.take_committed()  # first, because it may fail
+        if (hard.term, hard.vote, hard.commit) != (raft.term, raft.vote, log.committed):
+            ready.hard_state = self._hard_state = HardState(raft.term, raft.vote, log.committed)
+        ready.after_write, raft.messages_after_append = raft.messages_after_append, []
+        if unstable.entries or unstable.snapshot is not None:
+            ready.entries, ready.snapshot = unstable.take_next()
+        ready.has_write = bool(ready.entries or ready.hard_state or ready.snapshot or ready.after_write)
+        if ready.has_write and unstable.entries:
+            last = unstable.entries[-1]
+            ready.report = WriteReport(raft.term, last.index, last.term, ready.snapshot)
+        elif ready.snapshot is not None:
+            ready.report = WriteReport(raft.term, snapshot=ready.snapshot)

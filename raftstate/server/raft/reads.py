@@ -54,7 +54,9 @@ def handle_read_index(raft: Raft, message: Message) -> None:
 
 def index_if_alone(raft: Raft) -> int | None:
     """Return the read index if this node leads alone and has committed its whole log; otherwise None."""
-    is_alone = raft.state is Role.LEADER and raft.tracker.voter_nodes() == [raft.id]
+    if raft.state is not Role.LEADER or not raft.tracker.is_singleton():
+        return None
+    is_alone = raft.id in raft.tracker.config.voters.incoming
     # A leader's last entry is of its own term, so it needn't be read.
     committed = raft.raft_log.committed
     return committed if is_alone and committed == raft.raft_log.last_index() else None

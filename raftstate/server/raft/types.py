@@ -15,12 +15,6 @@ import msgspec
 NONE = 0
 """An id that no node has."""
 
-LOCAL_APPEND_THREAD = (1 << 64) - 1
-"""The receiver of STORAGE_APPEND, which writes this node's log."""
-
-LOCAL_APPLY_THREAD = (1 << 64) - 2
-"""The receiver of STORAGE_APPLY, which applies this node's committed entries."""
-
 
 class EntryType(IntEnum):
     """The kind of data in an entry."""
@@ -108,10 +102,9 @@ class MessageType(IntEnum):
 
 
 class Message(msgspec.Struct, array_like=True):
-    """A message to a node, or to a node's storage. `type` decides which fields are used.
+    """A message to a node. `type` decides which fields are used.
 
-    In STORAGE_APPEND, `term`, `vote` and `commit` carry the hard state. The receiver sends the `responses` to
-    their targets once the write is durable (STORAGE_APPEND) or the entries are applied (STORAGE_APPLY). In
+    The core uses neither `vote` nor `responses`, but their places are part of the peer protocol. In
     READ_INDEX, `log_term` is the term in which the sender asked. In vote requests and refusals, `commit` and
     `commit_term` name the sender's last committed entry. Heartbeats and their answers carry measurements in
     fields that the core ignores there (`node.consensus.heartbeat_codec`).

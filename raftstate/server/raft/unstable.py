@@ -30,12 +30,6 @@ class Unstable:
         self.snapshot: Snapshot | None = None
         self.snapshot_in_progress = False
 
-    def last_index(self) -> int | None:
-        """The last index that entries or snapshot reach; None if there is neither."""
-        if self.entries:
-            return self.offset + len(self.entries) - 1
-        return self.snapshot.metadata.index if self.snapshot is not None else None
-
     def term(self, index: int) -> int | None:
         """The term at `index`, if an entry or the snapshot has that index."""
         position = index - self.offset
@@ -45,22 +39,17 @@ class Unstable:
             return self.snapshot.metadata.term
         return None
 
-    def next_entries(self) -> list[Entry]:
-        """The entries that nobody is writing yet."""
-        return self.entries[self.offset_in_progress - self.offset :]
-
     def has_next_entries(self) -> bool:
         """Whether there are entries that nobody is writing yet."""
         return self.offset_in_progress - self.offset < len(self.entries)
 
-    def next_snapshot(self) -> Snapshot | None:
-        """The snapshot, if there is one that nobody is writing yet."""
-        return None if self.snapshot_in_progress else self.snapshot
-
-    def accept_in_progress(self) -> None:
-        """Note that everything here has been handed out to be written."""
+    def take_next(self) -> tuple[list[Entry], Snapshot | None]:
+        """Return the entries and the snapshot that nobody is writing yet. They count as being written now."""
+        entries = self.entries[self.offset_in_progress - self.offset :]
+        snapshot = None if self.snapshot_in_progress else self.snapshot
         self.offset_in_progress = self.offset + len(self.entries)
         self.snapshot_in_progress = self.snapshot is not None
+        return entries, snapshot
 
     def stable_to(self, index: int, term: int) -> None:
         """Remove the entries up to `index`, which are now durable, unless the entry there has been replaced.

@@ -110,11 +110,11 @@ class ReadHandlers:
 
     async def _answer(self, batch: kv_pb2.ReadBatch, replies: _Replies) -> None:
         timeout_s = batch.timeout_ms / 1_000 if batch.timeout_ms else TIMEOUT_S_DEFAULT
-        send = replies.within(timeout_s)
+        began_s = asyncio.get_running_loop().time()
         fresh_s = min(timeout_s, batch.confirm_ms / 1_000) if batch.confirm_ms else timeout_s
         times = _Times(fresh_s, time.monotonic() + timeout_s)
         refused = await _take_refused(batch)
-        send = _while_allowed(send)
+        send = replies.until(began_s + timeout_s * TIMEOUT_FACTOR)
         if refused:
             await send(kv_pb2.ReadReply(answers=refused))
         groups, others = _group_reads(batch.reads)
@@ -248,24 +248,30 @@ class _Replies:
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
         self._turn = asyncio.Lock()
-        self._memory = current_caller.get().memory
+        self._caller = current_caller.get()
+        self._memory = self._caller.memory
         self.ranges = asyncio.Semaphore(RANGES_MAX)
         """Held by each range until its answer is sent."""
 
-    def within(self, timeout_s: float) -> _Send:
+    def until(self, deadline_s: float) -> _Send:
         """Return a function that sends replies to a batch while the client still waits for them. If late
         replies were sent, too, a slow client would get the answer to its current request after all those that
         it has given up.
+
+        If the caller's rights change, the function ends the stream instead, and the client asks again.
         """
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout_s * TIMEOUT_FACTOR
+        name_and_mark = self._caller.name_and_mark
 
         async def send(reply: kv_pb2.ReadReply) -> bool:
+            if self._caller.name_and_mark != name_and_mark:
+                raise NoLeaderError("what this user may do has changed since the node was asked; ask again")
             waiting_bytes = reply.ByteSize() if self._turn.locked() else 0
-            self._memory.add(waiting_bytes)
+            if waiting_bytes:
+                self._memory.add(waiting_bytes)
             async with self._turn:
-                self._memory.add(-waiting_bytes)  # from here on, the stream counts it
-                if loop.time() >= deadline:
+                if waiting_bytes:
+                    self._memory.add(-waiting_bytes)  # from here on, the stream counts it
+                if asyncio.get_running_loop().time() >= deadline_s:
                     return False
                 await self._stream.write(reply)
                 return True
@@ -273,25 +279,13 @@ class _Replies:
         return send
 
 
-def _while_allowed(send: _Send) -> _Send:
-    """Return a function that sends replies while the caller's rights stay as they are now. After a change, it
-    ends the stream instead, and the client asks again.
-    """
-    caller = current_caller.get()
-    name_and_mark = caller.name_and_mark
-
-    async def checked(reply: kv_pb2.ReadReply) -> bool:
-        if caller.name_and_mark != name_and_mark:
-            raise NoLeaderError("what this user may do has changed since the node was asked; ask again")
-        return await send(reply)
-
-    return checked
-
-
 async def _take_refused(batch: kv_pb2.ReadBatch) -> list[kv_pb2.ReadAnswer]:
     """Remove the reads that the caller may not do from a batch. Return the answers to them."""
     caller = current_caller.get()
-    faults = _denied_reads(batch, await caller.rights())
+    rights = await caller.rights()
+    if rights is None:
+        return []
+    faults = _denied_reads(batch, rights)
     if faults:
         faults = _denied_reads(batch, await caller.rights(max_age_ms=0))
     if not faults:

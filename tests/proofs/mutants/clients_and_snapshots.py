@@ -69,7 +69,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "raftstate/server/node/consensus/ready.py",
             """\
             if self._held_back is not None:
-                self._held_back += message.responses
+                self._held_back.append((responses, report))
                 return
 """,
             "",

@@ -9,8 +9,8 @@ MUTANTS = (
         153,
         "reads have no budget",
         Edit(
-            "raftstate/server/node/local_service.py",
-            "self.state.read(self._budget) as tables",
+            "raftstate/server/node/readers.py",
+            "self.state.read(self.budget) as tables",
             "self.state.read() as tables",
         ),
         caught_by="test_cold_gets_go_to_threads_and_come_back_when_pages_are_warm",

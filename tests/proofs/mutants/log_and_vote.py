@@ -22,9 +22,9 @@ MUTANTS: tuple[Mutant, ...] = (
         "a new term is written first, and its vote only with the next write",
         Edit(
             "raftstate/server/raft/rawnode.py",
-            "            ready.hard_state = HardState(raft.term, raft.vote, log.committed)\n",
-            "            vote = raft.vote if raft.term == self._hard_state.term else NONE\n"
-            "            ready.hard_state = HardState(raft.term, vote, log.committed)\n",
+            "ready.hard_state = self._hard_state = HardState(raft.term, raft.vote, log.committed)\n",
+            "vote = raft.vote if raft.term == hard.term else NONE\n"
+            "            ready.hard_state = self._hard_state = HardState(raft.term, vote, log.committed)\n",
         ),
         caught_by="test_a_vote_is_sent_only_after_one_write_has_stored_both_its_term_and_the_vote",
     ),
@@ -72,11 +72,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "after a failed write, the log's view in memory is ahead of the disk (hashicorp/raft#429)",
         Edit(
             "raftstate/server/storage/log/transactions.py",
-            "        with self._transaction() as txn:\n            if entries:\n"
-            "                delete_entries(txn, entries[0].index, self._meta.last_index)\n",
-            "        before, self._meta, self._hard_state = self._meta, meta, target\n"
-            "        with self._transaction() as txn:\n            if entries:\n"
-            "                delete_entries(txn, entries[0].index, before.last_index)\n",
+            "                change(txn)\n",
+            "                change(txn)\n                self._meta, self._hard_state = meta, hard_state\n",
         ),
         caught_by="test_a_later_write_does_not_build_on_a_failed_one",
     ),
@@ -126,9 +123,9 @@ MUTANTS: tuple[Mutant, ...] = (
         11,
         "the report of a finished write has no term, so one from an earlier term counts too (ABA race)",
         Edit(
-            "raftstate/server/raft/ready.py",
-            "        from_=LOCAL_APPEND_THREAD,\n        term=raft.term,\n",
-            "        from_=LOCAL_APPEND_THREAD,\n",
+            "raftstate/server/raft/rawnode.py",
+            "if report.index and report.term == raft.term:",
+            "if report.index:",
         ),
         caught_by="test_a_report_of_a_write_from_an_earlier_term_is_ignored",
     ),

@@ -58,8 +58,8 @@ MUTANTS = (
         "a leader counts only the commands that it proposes in one turn",
         Edit(
             "raftstate/server/node/consensus/requests.py",
-            "[request for group in groups for request in group]",
-            "[]",
+            "if term == term_now and index > applied_index",
+            "if False",
         ),
         caught_by="test_in_overload_writes_wait_in_order_and_the_log_stays_close_to_the_state",
     ),

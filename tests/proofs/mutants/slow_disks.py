@@ -16,7 +16,7 @@ MUTANTS = (
         "a voter promises its next vote while the present one waits for its disk",
         Edit(
             "raftstate/server/node/consensus/inbox.py",
-            "if self._driver.pending_vote.ignores(message):",
+            "if kind in _PRE_VOTES and driver.pending_vote.ignores(message):",
             "if False:",
         ),
         caught_by="test_one_election_is_enough_with_slow_disks_in_the_majority",
@@ -62,7 +62,7 @@ MUTANTS = (
         "followers send their clients away although the leader is no further",
         Edit(
             "raftstate/server/node/consensus/pace.py",
-            "Heartbeat(message).applied_index or self._driver.committed_index",
+            "heartbeat.applied_index or self._driver.committed_index",
             "self._driver.committed_index",
         ),
         caught_by="test_a_long_apply_on_all_nodes_is_no_alarm",

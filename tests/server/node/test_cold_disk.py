@@ -100,7 +100,7 @@ async def test_cold_gets_go_to_threads_and_come_back_when_pages_are_warm(rig: Ri
     assert 0 < disk.loop_faults < FEW
     disk.is_cold = False
     disk.now_s += waits.COLD_S
-    rig.node._cold_reads.shutdown()
+    rig.node.readers._cold_reads.shutdown()
     await get_all(rig)
 
 
@@ -123,17 +123,17 @@ async def test_a_cancelled_get_keeps_its_transaction_until_the_thread_is_done(
     rig: Rig, monkeypatch: pytest.MonkeyPatch, cancels: int
 ) -> None:
     began, resumed = threading.Event(), threading.Event()
-    monkeypatch.setattr(rig.node._budget, "is_cold", lambda: True)
+    monkeypatch.setattr(rig.node.readers.budget, "is_cold", lambda: True)
     monkeypatch.setattr(Reader, "get_many", lambda *_: (began.set(), resumed.wait(10)))
     getting = asyncio.ensure_future(get_all(rig))
     await until_async(began.is_set)
     for _ in range(cancels):  # a deadline, the end of a stream, and the node's stop
         getting.cancel()
         await asyncio.sleep(0)
-    open_reads = rig.node.open_reads
+    open_reads = rig.node.readers.open_count
     resumed.set()
     await asyncio.wait([getting])
-    assert (open_reads, rig.node.open_reads, getting.cancelled()) == (1, 0, True)
+    assert (open_reads, rig.node.readers.open_count, getting.cancelled()) == (1, 0, True)
 
 
 async def test_cold_entries_are_applied_once_on_the_thread(rig: Rig, disk: Disk) -> None:

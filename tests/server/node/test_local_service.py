@@ -100,7 +100,6 @@ class Rig:
             random=random.Random(1),
             election_ticks=27,
             heartbeat_ticks=1,
-            async_storage_writes=True,
             check_quorum=True,
             pre_vote=True,
             disable_proposal_forwarding=True,
@@ -330,8 +329,8 @@ async def test_short_ranges_need_no_thread_and_give_the_same_pages(
         put = batch.commands.add(serial=number).put
         put.key, put.value = b"%03d" % number, b"v"
     await rig.write(batch)
-    submit = Mock(wraps=rig.node._reads.submit)
-    monkeypatch.setattr(rig.node._reads, "submit", submit)
+    submit = Mock(wraps=rig.node.readers._reads.submit)
+    monkeypatch.setattr(rig.node.readers._reads, "submit", submit)
     starts = (b"000", b"001", b"250", b"z" * 600)
     for start, limit, bytes_max, skip_count in product(starts, (0, 3), (200, 1 << 20), (False, True)):
         asked: Any = {"limit": limit, "bytes_max": bytes_max, "skip_count": skip_count}

@@ -20,18 +20,15 @@ from random import Random
 
 import msgspec
 
+from chaos.explore.etcd_node import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, EtcdNode, EtcdReady
 from chaos.sim.world.memory_storage import MemoryStorage
 from raftstate.server.raft.conf_change import decode_conf_change
 from raftstate.server.raft.config import Config
 from raftstate.server.raft.errors import ProposalDropped, StepPeerNotFound
 from raftstate.server.raft.membership import ConfChangeError
-from raftstate.server.raft.rawnode import RawNode
-from raftstate.server.raft.ready import Ready
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.storage import NO_LIMIT
 from raftstate.server.raft.types import (
-    LOCAL_APPEND_THREAD,
-    LOCAL_APPLY_THREAD,
     ConfChange,
     ConfChangeV2,
     ConfState,
@@ -56,7 +53,7 @@ class Member:
     options: dict[str, object]
     synced: HardState = field(default_factory=HardState)
     """The hard state that a crash leaves: a write that needed no sync may be lost."""
-    raw: RawNode | None = None
+    raw: EtcdNode | None = None
     led_term: int | None = None
     """The term that this node led at the last check; None: it did not lead."""
     applied: list[Entry] = field(default_factory=list)
@@ -65,7 +62,7 @@ class Member:
     apply_work: list[Message] = field(default_factory=list)
 
     @property
-    def node(self) -> RawNode:
+    def node(self) -> EtcdNode:
         assert self.raw is not None, f"node {self.id} is down"
         return self.raw
 
@@ -117,9 +114,11 @@ class Cluster:
         config = Config(
             id=node_id, storage=member.storage, random=Random(self.random.random()), election_ticks=5
         )
-        for name, value in member.options.items():
+        options = dict(member.options)
+        is_async = bool(options.pop("async_storage_writes"))
+        for name, value in options.items():
             setattr(config, name, value)
-        member.raw, member.led_term = RawNode(config), None
+        member.raw, member.led_term = EtcdNode(config, async_storage_writes=is_async), None
 
     def crash(self, node_id: int) -> None:
         """Stop a node. Its unsynced writes are lost, and the messages that it has sent stay under way."""
@@ -331,7 +330,7 @@ class Cluster:
 
     # -- invariants
 
-    def _record_entries(self, member: Member, ready: Ready) -> None:
+    def _record_entries(self, member: Member, ready: EtcdReady) -> None:
         previous_term = None
         for entry in ready.entries:
             if previous_term is None:

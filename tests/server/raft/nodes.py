@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from random import Random
 
+from chaos.explore.etcd_node import EtcdNode
 from chaos.sim.world.memory_storage import MemoryStorage
 from raftstate.server.raft.conf_change import decode_conf_change
 from raftstate.server.raft.config import Config
-from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import (
     ConfState,
@@ -42,7 +42,7 @@ def stored(
     return storage
 
 
-def build(storage: MemoryStorage | None = None, node_id: int = 1, **settings: object) -> RawNode:
+def build(storage: MemoryStorage | None = None, node_id: int = 1, **settings: object) -> EtcdNode:
     """A node over `storage` (none: an empty one of voters 1, 2 and 3), with timeouts of 10 to 19 ticks."""
     config = Config(
         id=node_id,
@@ -50,12 +50,13 @@ def build(storage: MemoryStorage | None = None, node_id: int = 1, **settings: ob
         random=Random(node_id),
         election_ticks=ELECTION_TICKS,
     )
+    is_async = bool(settings.pop("async_storage_writes", False))
     for name, value in settings.items():
         setattr(config, name, value)
-    return RawNode(config)
+    return EtcdNode(config, async_storage_writes=is_async)
 
 
-def work(node: RawNode) -> list[Message]:
+def work(node: EtcdNode) -> list[Message]:
     """Let a node of the synchronous mode write and apply until it has nothing to do; return what it sent."""
     storage = node.raft.raft_log.storage
     assert isinstance(storage, MemoryStorage)
@@ -75,7 +76,7 @@ def work(node: RawNode) -> list[Message]:
     return sent
 
 
-def elected(storage: MemoryStorage | None = None, **settings: object) -> RawNode:
+def elected(storage: MemoryStorage | None = None, **settings: object) -> EtcdNode:
     """Node 1, just elected: its first entry is stored, its first appends are sent, none is answered."""
     node = build(storage, **settings)
     node.campaign()
@@ -88,14 +89,14 @@ def elected(storage: MemoryStorage | None = None, **settings: object) -> RawNode
     return node
 
 
-def grant_votes(node: RawNode, kind: MessageType, term: int) -> None:
+def grant_votes(node: EtcdNode, kind: MessageType, term: int) -> None:
     for voter in node.raft.tracker.voter_nodes():
         if node.raft.state in (Role.CANDIDATE, Role.PRE_CANDIDATE) and voter != node.raft.id:
             node.step(Message(kind, to=node.raft.id, from_=voter, term=term))
     work(node)
 
 
-def leading(storage: MemoryStorage | None = None, **settings: object) -> RawNode:
+def leading(storage: MemoryStorage | None = None, **settings: object) -> EtcdNode:
     """Node 1 as leader, its first entry acknowledged by all and applied."""
     node = elected(storage, **settings)
     for peer in node.raft.peers:
@@ -104,6 +105,6 @@ def leading(storage: MemoryStorage | None = None, **settings: object) -> RawNode
     return node
 
 
-def acknowledge(node: RawNode, peer: int, index: int) -> None:
+def acknowledge(node: EtcdNode, peer: int, index: int) -> None:
     """Let `peer` tell the leader that its log matches up to `index`."""
     node.step(Message(MessageType.APP_RESP, to=node.raft.id, from_=peer, term=node.raft.term, index=index))

@@ -6,10 +6,10 @@ import random
 
 import pytest
 
+from chaos.explore.etcd_node import EtcdNode
 from raftstate.server.raft.config import Config
 from raftstate.server.raft.errors import Damaged
 from raftstate.server.raft.log import RaftLog
-from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.replication import broadcast_append
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import ConfState, Entry, HardState, Message, MessageType
@@ -84,10 +84,10 @@ def test_an_unreadable_entry_commits_nothing() -> None:
     assert log.maybe_commit(3, 1)
 
 
-def raw_node(storage: DamagedStorage, applied: int = 0) -> RawNode:
+def raw_node(storage: DamagedStorage, applied: int = 0) -> EtcdNode:
     state = storage.initial_state()[0]
     storage.initial_state = lambda: (state, ConfState(voters=(1, 2, 3)))  # type: ignore[method-assign]
-    return RawNode(
+    return EtcdNode(
         Config(
             id=1,
             storage=storage,
@@ -95,9 +95,9 @@ def raw_node(storage: DamagedStorage, applied: int = 0) -> RawNode:
             election_ticks=10,
             heartbeat_ticks=1,
             applied=applied,
-            async_storage_writes=True,
             max_message_bytes=1 << 20,
-        )
+        ),
+        async_storage_writes=True,
     )
 
 

@@ -2,14 +2,13 @@ from __future__ import annotations
 
 import pytest
 
+from chaos.explore.etcd_node import LOCAL_APPEND_THREAD, EtcdNode
 from raftstate.errors import InvariantError
 from raftstate.server.raft.conf_change import encode_conf_change
 from raftstate.server.raft.election import TRANSFER_CONTEXT, handle_vote_request
 from raftstate.server.raft.errors import ProposalDropped
-from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.roles import ROLE_CHANGES, Role, check_change
 from raftstate.server.raft.types import (
-    LOCAL_APPEND_THREAD,
     ConfChange,
     ConfChangeType,
     ConfState,
@@ -30,7 +29,7 @@ def vote_request(
     return Message(kind, to=1, from_=from_, term=term, index=index, log_term=log_term)
 
 
-def tick_until_campaign(node: RawNode) -> int:
+def tick_until_campaign(node: EtcdNode) -> int:
     for ticks in range(1, 3 * ELECTION_TICKS):
         node.tick()
         if node.raft.state is not Role.FOLLOWER:
@@ -47,7 +46,7 @@ def test_a_follower_campaigns_after_its_timeout_and_asks_every_voter() -> None:
     ]
 
 
-def with_uncommitted_change() -> RawNode:
+def with_uncommitted_change() -> EtcdNode:
     """A node without a leader in term 1. Its entry 2 demotes node 3."""
     storage, change = stored((1,)), encode_conf_change(ConfChange(ConfChangeType.ADD_LEARNER_NODE, 3))
     storage.append([Entry(2, 1, change.type, change.data)])

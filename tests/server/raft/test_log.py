@@ -42,7 +42,7 @@ def test_stable_and_unstable_entries_form_one_log() -> None:
 
 def test_an_error_about_an_index_outside_of_the_log_names_the_bounds() -> None:
     log = half_stable()
-    with pytest.raises(Compacted, match="entry 1 is compacted; the first index is 3"):
+    with pytest.raises(Compacted, match="entry 1 is compacted; the boundary is 2"):
         log.term(1)
     with pytest.raises(Unavailable, match="entry 7 is not in the log; the last index is 6"):
         log.term(7)
@@ -127,8 +127,9 @@ def test_only_an_entry_of_the_given_term_commits() -> None:
 def test_entries_that_are_not_durable_are_applied_only_if_that_is_allowed() -> None:
     log = half_stable()
     log.commit_to(6)
-    assert indexes(log.next_committed(allow_unstable=False)) == [3, 4]
-    assert indexes(log.next_committed(allow_unstable=True)) == [3, 4, 5, 6]
+    assert indexes(log.take_committed()) == [3, 4]
+    log.applies_unstable = True
+    assert indexes(log.take_committed()) == [5, 6]
 
 
 def test_applied_moves_between_its_old_value_and_the_commit_index() -> None:
@@ -165,18 +166,12 @@ def test_an_empty_slice_reads_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     assert log.slice(4, 4, NO_LIMIT) == []
 
 
-def test_entries_that_are_not_committed_can_t_be_applied() -> None:
-    log = half_stable()
-    with pytest.raises(InvariantError, match="applying 3, but only 2 is committed"):
-        log.accept_applying([entry(3, 2)], allow_unstable=False)
-
-
 def test_a_window_for_applying_that_is_full_but_not_closed_is_a_broken_invariant() -> None:
     log = RaftLog(stored((1, 1)), max_applying_bytes=10)
     log.commit_to(2)
     log._applying_bytes = 10
     with pytest.raises(InvariantError, match="10 bytes are being applied, the limit is 10"):
-        log.next_committed(allow_unstable=False)
+        log.take_committed()
 
 
 # -- the unstable tail
@@ -202,7 +197,7 @@ def test_replaced_entries_must_be_written_again(
     first: int, terms: list[int], offset: int, in_progress: int
 ) -> None:
     tail = unstable(1, 1)
-    tail.accept_in_progress()
+    tail.take_next()
     tail.truncate_and_append([entry(first, 2)])
     assert [found.term for found in tail.entries] == terms
     assert (tail.offset, tail.offset_in_progress) == (offset, in_progress)
@@ -224,12 +219,20 @@ def test_entries_become_stable_by_index_and_term(index: int, term: int, left: li
     assert indexes(tail.entries) == left
 
 
+def test_a_log_knows_no_term_before_or_after_a_snapshot_that_is_not_durable() -> None:
+    log = half_stable()
+    log.restore(snapshot(9, 3))
+    with pytest.raises(Compacted, match="entry 4 is compacted; the first index is 10"):
+        log.term(4)
+    with pytest.raises(Unavailable, match="entry 10 is not in the log; the last index is 9"):
+        log.term(10)
+
+
 def test_a_snapshot_is_handed_out_once_and_kept_until_it_is_durable() -> None:
     tail = unstable(1, 1)
     tail.restore(snapshot(9, 2))
-    assert (tail.next_snapshot(), tail.entries, tail.last_index(), tail.term(9)) == (snapshot(9, 2), [], 9, 2)
-    tail.accept_in_progress()
-    assert (tail.next_snapshot(), tail.snapshot) == (None, snapshot(9, 2))
+    assert (tail.take_next(), tail.term(9)) == (([], snapshot(9, 2)), 2)
+    assert (tail.take_next(), tail.snapshot) == (([], None), snapshot(9, 2))
     tail.stable_snapshot_to(8)
     assert tail.snapshot is not None
     tail.stable_snapshot_to(9)

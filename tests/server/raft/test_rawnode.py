@@ -3,16 +3,14 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from chaos.explore.etcd_node import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, EtcdNode, EtcdReady
 from raftstate.errors import ConfigError, InvariantError
 from raftstate.server.raft import invariants
 from raftstate.server.raft.config import Config, ReadOnlyOption
 from raftstate.server.raft.errors import StepLocalMessage
-from raftstate.server.raft.rawnode import RawNode
-from raftstate.server.raft.ready import Ready, SoftState
+from raftstate.server.raft.ready import SoftState
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import (
-    LOCAL_APPEND_THREAD,
-    LOCAL_APPLY_THREAD,
     HardState,
     Message,
     MessageType,
@@ -20,7 +18,7 @@ from raftstate.server.raft.types import (
 from tests.server.raft.nodes import acknowledge, build, elected, entry, leading, stored, work
 
 
-def everything(node: RawNode) -> object:
+def everything(node: EtcdNode) -> object:
     """All that a message could change, in a form that compares by value."""
     raft, log = node.raft, node.raft.raft_log
     peers = [
@@ -36,18 +34,18 @@ def test_a_ready_of_a_synchronous_node_from_campaign_to_commit() -> None:
     node = build(storage)
     assert not node.has_ready()
     node.campaign()
-    campaign = Ready(
+    campaign = EtcdReady(
         soft_state=SoftState(lead=0, role=Role.CANDIDATE),
         hard_state=HardState(term=1, vote=1, commit=0),
         must_sync=True,
     )
     assert node.ready() == campaign
     node.advance()
-    first = Ready(soft_state=SoftState(lead=1, role=Role.LEADER), entries=[entry(1, 1)], must_sync=True)
+    first = EtcdReady(soft_state=SoftState(lead=1, role=Role.LEADER), entries=[entry(1, 1)], must_sync=True)
     assert node.ready() == first
     storage.append(first.entries)
     node.advance()
-    commit = Ready(hard_state=HardState(term=1, vote=1, commit=1), committed_entries=[entry(1, 1)])
+    commit = EtcdReady(hard_state=HardState(term=1, vote=1, commit=1), committed_entries=[entry(1, 1)])
     assert node.ready() == commit
     node.advance()
     assert not node.has_ready()
@@ -124,19 +122,6 @@ def test_a_received_message_is_not_changed_by_what_follows() -> None:
     assert received.entries == [entry(1, 1)]
 
 
-def test_two_readys_without_advance_are_refused() -> None:
-    node = build()
-    node.campaign()
-    node.ready()
-    with pytest.raises(InvariantError, match="twice without advance"):
-        node.ready()
-
-
-def test_advance_is_for_the_synchronous_mode() -> None:
-    with pytest.raises(InvariantError, match="asynchronous mode"):
-        build(async_storage_writes=True).advance()
-
-
 @pytest.mark.parametrize(
     "kind",
     [
@@ -207,7 +192,6 @@ def test_application_is_paced_by_bytes_across_readys() -> None:
     ("settings", "field"),
     [
         ({"id": 0}, "id"),
-        ({"id": LOCAL_APPLY_THREAD}, "id"),
         ({"heartbeat_ticks": 0}, "heartbeat_ticks"),
         ({"election_ticks": 2, "heartbeat_ticks": 2}, "election_ticks"),
         ({"max_inflight_messages": 0}, "max_inflight_messages"),
@@ -220,41 +204,41 @@ def test_a_wrong_setting_is_refused_by_name(settings: dict[str, object], field: 
     for name, value in settings.items():
         setattr(config, name, value)
     with pytest.raises(ConfigError) as refusal:
-        RawNode(config)
+        EtcdNode(config)
     assert refusal.value.field == field
 
 
 # -- invariants
 
 
-def break_order(node: RawNode) -> None:
+def break_order(node: EtcdNode) -> None:
     node.raft.raft_log.applied = node.raft.raft_log.committed + 1
 
 
-def break_boundary(node: RawNode) -> None:
+def break_boundary(node: EtcdNode) -> None:
     storage = node.raft.raft_log.storage
     storage.append([entry(2, 1), entry(3, 1)])  # type: ignore[attr-defined]
     node.raft.raft_log.unstable.offset = 4
     storage.compact(3)  # type: ignore[attr-defined]
 
 
-def lower_term(node: RawNode) -> None:
+def lower_term(node: EtcdNode) -> None:
     node.raft.term -= 1
 
 
-def lower_commit(node: RawNode) -> None:
+def lower_commit(node: EtcdNode) -> None:
     node.raft.raft_log.committed = node.raft.raft_log.applied = node.raft.raft_log.applying = 0
 
 
-def change_vote(node: RawNode) -> None:
+def change_vote(node: EtcdNode) -> None:
     node.raft.vote = 2
 
 
-def follow_another(node: RawNode) -> None:
+def follow_another(node: EtcdNode) -> None:
     node.raft.lead = 2
 
 
-def match_too_much(node: RawNode) -> None:
+def match_too_much(node: EtcdNode) -> None:
     node.raft.tracker.progress[2].match = 9
 
 
@@ -274,6 +258,8 @@ def test_a_broken_invariant_is_found_at_the_next_ready(damage: object, said: str
     node = leading()
     invariants.check(node.raft, HardState(1, 1, 1))
     damage(node)  # type: ignore[operator]
+    if damage is break_boundary:  # it concerns only the storage's work
+        node.raft.send(Message(MessageType.APP_RESP, to=2))
     with pytest.raises(InvariantError, match=said):
         node.ready()
 
@@ -293,11 +279,12 @@ def test_an_invalid_message_is_not_sent_and_stops_the_node(message: Message, sai
     assert node.raft.messages == []
 
 
-def test_a_report_that_nothing_was_applied_changes_nothing() -> None:
-    node = leading()
-    before = everything(node)
-    node.step(Message(MessageType.STORAGE_APPLY_RESP, to=1, from_=LOCAL_APPLY_THREAD))
-    assert (everything(node), node.has_ready()) == (before, False)
+def test_a_storage_that_has_lost_its_end_is_a_broken_invariant() -> None:
+    storage = stored((1, 1))
+    node = build(storage)
+    storage.append([entry(1, 1)])
+    with pytest.raises(InvariantError, match="entry 2 was stored, but the storage ends at 1"):
+        node.tick()
 
 
 @pytest.mark.parametrize(

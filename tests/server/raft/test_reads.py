@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
+from chaos.explore.etcd_node import EtcdNode
 from raftstate.server.raft.config import ReadOnlyOption
-from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import (
     ConfChange,
@@ -20,7 +20,7 @@ from raftstate.server.raft.types import (
 from tests.server.raft.nodes import ELECTION_TICKS, acknowledge, build, elected, entry, leading, stored, work
 
 
-def answered(node: RawNode) -> list[ReadState]:
+def answered(node: EtcdNode) -> list[ReadState]:
     """Let the node work; return the reads it answered."""
     states: list[ReadState] = []
     while node.has_ready():
@@ -31,11 +31,11 @@ def answered(node: RawNode) -> list[ReadState]:
     return states
 
 
-def heartbeat_contexts(node: RawNode) -> list[tuple[int, bytes]]:
+def heartbeat_contexts(node: EtcdNode) -> list[tuple[int, bytes]]:
     return [(m.to, m.context) for m in work(node) if m.type is MessageType.HEARTBEAT]
 
 
-def confirm(node: RawNode, peer: int, context: bytes) -> None:
+def confirm(node: EtcdNode, peer: int, context: bytes) -> None:
     node.step(Message(MessageType.HEARTBEAT_RESP, to=1, from_=peer, term=node.raft.term, context=context))
 
 
@@ -100,7 +100,7 @@ def test_an_answer_commits_its_index_if_the_follower_has_the_leader_s_entry_ther
     assert (answered(follower), follower.raft.raft_log.committed) == ([ReadState(2, b"")], committed)
 
 
-def answers_at_once(leader: RawNode, peer: int, term: int = 1) -> bool:
+def answers_at_once(leader: EtcdNode, peer: int, term: int = 1) -> bool:
     """Let a peer ask in this term. Return whether the leader answers; otherwise it must send heartbeats."""
     leader.step(Message(MessageType.READ_INDEX, to=1, from_=peer, log_term=term, entries=[entry(0, 0, b"r")]))
     (sent,) = {message.type for message in work(leader)}

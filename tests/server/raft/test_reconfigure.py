@@ -2,11 +2,11 @@ from __future__ import annotations
 
 import pytest
 
+from chaos.explore.etcd_node import EtcdNode
 from raftstate.errors import InvariantError
 from raftstate.server.raft.conf_change import LEAVE_JOINT, decode_conf_change, encode_conf_change
 from raftstate.server.raft.errors import ProposalDropped, StepPeerNotFound
 from raftstate.server.raft.membership import ConfChangeError
-from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import (
     ConfChange,
@@ -33,12 +33,12 @@ SWAP_3_FOR_4 = ConfChangeV2(
 )
 
 
-def last_entry(node: RawNode) -> Entry:
+def last_entry(node: EtcdNode) -> Entry:
     log = node.raft.raft_log
     return log.slice(log.last_index(), log.last_index() + 1, 0)[0]
 
 
-def acknowledge_by(node: RawNode, *peers: int) -> None:
+def acknowledge_by(node: EtcdNode, *peers: int) -> None:
     for peer in peers:
         acknowledge(node, peer, node.raft.raft_log.last_index())
         work(node)
@@ -278,7 +278,7 @@ def snapshot(index: int, term: int, voters: tuple[int, ...] = (1, 2, 3)) -> Snap
     return Snapshot(b"state", SnapshotMetadata(ConfState(voters=voters), index, term))
 
 
-def receive(node: RawNode, received: Snapshot) -> list[Message]:
+def receive(node: EtcdNode, received: Snapshot) -> list[Message]:
     node.step(Message(MessageType.SNAP, to=1, from_=2, term=node.raft.term, snapshot=received))
     return work(node)
 

@@ -2,11 +2,11 @@ from __future__ import annotations
 
 import pytest
 
+from chaos.explore.etcd_node import EtcdNode
 from chaos.sim.world.memory_storage import MemoryStorage
 from raftstate.errors import InvariantError
 from raftstate.server.raft.errors import ProposalDropped, SnapshotTemporarilyUnavailable, Unavailable
 from raftstate.server.raft.progress import ProgressState
-from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.storage import NO_LIMIT, entry_bytes
 from raftstate.server.raft.types import ConfState, Entry, HardState, Message, MessageType, Snapshot
@@ -29,7 +29,7 @@ def append(
     )
 
 
-def whole_log(node: RawNode) -> list[Entry]:
+def whole_log(node: EtcdNode) -> list[Entry]:
     log = node.raft.raft_log
     return log.slice(log.first_index(), log.last_index() + 1, NO_LIMIT)
 
@@ -452,7 +452,7 @@ def test_an_unreachable_peer_is_probed_again() -> None:
 # -- snapshots
 
 
-def lagging() -> tuple[RawNode, MemoryStorage]:
+def lagging() -> tuple[EtcdNode, MemoryStorage]:
     """A leader whose log begins at 4, and node 2, which has just said that its log is empty."""
     storage = stored((1, 1, 1))
     node = leading(storage)

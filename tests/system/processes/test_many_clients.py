@@ -152,7 +152,7 @@ def test_clients_that_have_left_and_peers_do_not_count(tmp_path):
 
 
 async def test_reads_wait_for_a_reader_slot(tmp_path, monkeypatch):
-    monkeypatch.setattr("raftstate.server.node.local_service.OPEN_READS_MAX", 1)
+    monkeypatch.setattr("raftstate.server.node.readers.OPEN_READS_MAX", 1)
     async with raftstate.connect_async(f"embedded:{tmp_path}", timeout=30) as store:
         await store.put_many((f"k{number}", b"") for number in range(600))
         pages = await asyncio.gather(*(store.range(prefix="k") for _ in range(8)))

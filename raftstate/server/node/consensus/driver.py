@@ -24,10 +24,11 @@ from raftstate.server.machine.types import Code, Item
 from raftstate.server.node.applied import AppliedState
 from raftstate.server.node.clock import LeaseClock
 from raftstate.server.node.consensus.disk_meter import DiskMeter
-from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.consensus.driver_part import DriverPart, Parts
 from raftstate.server.node.consensus.inbox import Inbox
 from raftstate.server.node.consensus.lag import LagMeter
 from raftstate.server.node.consensus.leadership import Leadership
+from raftstate.server.node.consensus.meters import Meters
 from raftstate.server.node.consensus.pace import Pace
 from raftstate.server.node.consensus.read_index import ReadDone, Reads
 from raftstate.server.node.consensus.ready import ReadyWork
@@ -86,7 +87,9 @@ class Driver:
         now_ns = world.clock.monotonic_ns()
         self.lease_clock = LeaseClock(now_ns, machine.lease_clock_ms)
         self.lag = LagMeter(self)
-        self.parts: list[DriverPart] = [self.lag]
+        self.meters = Meters(self)
+        self.parts = Parts()
+        self.parts.add(self.lag)
         self.health = Health(self._health_changed)
         """The problems that keep this node from leading or from serving its data."""
         self.disk = DiskMeter(self)
@@ -140,7 +143,7 @@ class Driver:
         """Register a part of the node. It is notified of events, and gets the messages that it has handlers
         for.
         """
-        self.parts.append(part)
+        self.parts.add(part)
         self._handlers.update(part.handlers)
 
     def _health_changed(self) -> None:
@@ -158,7 +161,7 @@ class Driver:
 
     def is_followed(self) -> bool:
         """Return whether any part needs committed entries at once: see `DriverPart.is_followed`."""
-        return any(part.is_followed() for part in self.parts)
+        return any(part.is_followed() for part in self.parts.following)
 
     # -- starting and stopping
 
@@ -266,6 +269,7 @@ class Driver:
             return
         self.requests.admission.has_readers = True
         self.reads.submit(timeout_ns, done)
+        self.watch_deadlines()
         self.schedule_turn()
 
     def wait_for(self, index: int, timeout_ns: int, done: ReadDone) -> None:
@@ -277,7 +281,7 @@ class Driver:
         self.reads.wait_for(index, timeout_ns, self.applied_index, done)
         if index > self.committed_index:
             self.ask_for_commits()
-        self._schedule_deadline_check()
+        self.watch_deadlines()
 
     def _apply_now(self) -> None:
         self.lag.note_due(lazily=False)
@@ -286,6 +290,7 @@ class Driver:
     def ask_for_commits(self) -> None:
         """As a follower, ask the leader to send each new commit index at once for a while; see `Appends`."""
         if self.running and self.raw.raft.state is not Role.LEADER and self.reads.ask():
+            self.watch_deadlines()
             self.schedule_turn()
 
     def _refusal(self) -> Rejected:
@@ -304,7 +309,7 @@ class Driver:
         try:
             self._handlers[type(body)](sender, body)
         except (StorageError, DataLossError, InvariantError) as error:
-            self._failed(error)
+            self.failed(error)
         except Exception as error:
             kind = type(body).__name__
             log.exception("message not handled", sender=sender, kind=kind)
@@ -370,9 +375,9 @@ class Driver:
 
     # -- time
 
-    def _schedule_deadline_check(self) -> None:
-        """Look at the deadlines soon, if anything is waiting. An idle node needs no timer for them."""
-        if not self._deadline_check_scheduled and (self.requests.has_deadlines or self.reads.is_waiting):
+    def watch_deadlines(self) -> None:
+        """Look at the deadlines soon, because something has begun to wait. An idle node needs no timer."""
+        if not self._deadline_check_scheduled:
             self._deadline_check_scheduled = True
             self._clock.call_later(DEADLINES_NS / 1e9, self._check_deadlines)
 
@@ -383,7 +388,8 @@ class Driver:
             self.reads.expire(self.applied_index)
             if self.requests.needs_flush or self.reads.needs_round:
                 self.schedule_turn()
-            self._schedule_deadline_check()
+            if self.requests.has_deadlines or self.reads.is_waiting:
+                self.watch_deadlines()
 
     def follower_lag_ns(self, match_index: int) -> int:
         """On a leader: return the age of the oldest entry that a member with this match index lacks; 0: it
@@ -422,18 +428,20 @@ class Driver:
     def turn(self) -> None:
         """Hand waiting requests and reads to the core, and do the work that it returns."""
         self._turn_scheduled = False
-        if self._taking_turn:
+        if self._taking_turn or not self.running:
             return  # the current turn continues as long as anything is ready
         self._taking_turn = True
         try:
-            self.guard(self._take_turn)
+            self._take_turn()
+        except Exception as error:  # noqa: BLE001 - not swallowed: see `failed`
+            self.failed(error)
         finally:
             self._taking_turn = False
-        self._schedule_deadline_check()
 
     def _take_turn(self) -> None:
-        raw = self.raw
-        self._note_leader()  # first, because a new leader must set its lease clock before it stamps entries
+        raw, raft = self.raw, self.raw.raft
+        if raft.state is not self._role or raft.lead != self._lead:
+            self._note_leader()  # first: a new leader must set its lease clock before it stamps entries
         if self.requests.needs_flush:
             self.guard(self.requests.flush)
         if self.reads.needs_round:
@@ -455,9 +463,9 @@ class Driver:
                 self.reads.confirmed(ready.read_states, self.applied_index)
                 if self.reads.wait_for_apply:
                     self._apply_now()
-            for message in ready.messages:
-                self._ready.do(message)
-            self._note_leader()
+            self._ready.do(ready)
+            if raft.state is not self._role or raft.lead != self._lead:
+                self._note_leader()
 
     def _step_snapshot(self, message: Message) -> None:
         """Give the core a snapshot's message, because the snapshot's data is here or not needed."""
@@ -502,9 +510,10 @@ class Driver:
         try:
             action(*args)
         except Exception as error:  # noqa: BLE001 - not swallowed: it halts the node
-            self._failed(error)
+            self.failed(error)
 
-    def _failed(self, error: Exception) -> None:
+    def failed(self, error: Exception) -> None:
+        """Handle an error of the core or the store, as `guard` does."""
         if isinstance(error, Damaged):
             self.handle_damage(error)
         else:

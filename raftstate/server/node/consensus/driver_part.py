@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from raftstate.server.machine.types import EntryResult
@@ -69,3 +69,27 @@ class DriverPart:
 
     def stopped(self, reason: str) -> None:
         """The node has stopped or halted. Tell everybody who is waiting. `reason`: readable text."""
+
+
+class Parts:
+    """The parts of one driver. The frequent notifications go only to those that have a method for them."""
+
+    def __init__(self) -> None:
+        self._all: list[DriverPart] = []
+        self.ticking: list[DriverPart] = []
+        self.applying: list[DriverPart] = []
+        self.following: list[DriverPart] = []
+
+    def __iter__(self) -> Iterator[DriverPart]:
+        return iter(self._all)
+
+    def add(self, part: DriverPart) -> None:
+        """Add a part. It is notified after the earlier ones."""
+        self._all.append(part)
+        for parts, method, default in (
+            (self.ticking, part.ticked, DriverPart.ticked),
+            (self.applying, part.applied, DriverPart.applied),
+            (self.following, part.is_followed, DriverPart.is_followed),
+        ):
+            if getattr(method, "__func__", None) is not default:
+                parts.append(part)

@@ -8,70 +8,69 @@ that don't know a measurement ignore it and send 0. The choice of fields is part
 
 from __future__ import annotations
 
+import msgspec
+
 from raftstate.server.raft.types import Message
 
 TIME_UNIT_NS = 1_000
 """Times travel as whole microseconds, rounded down."""
 
 
-class _View:
-    """Reads and writes the measurements in a message."""
-
-    __slots__ = ("message",)
-
-    def __init__(self, message: Message) -> None:
-        self.message = message
-
-
-class _Field:
-    """A number that travels in the message's field `name`, as a multiple of `unit`."""
-
-    def __init__(self, name: str, unit: int = 1) -> None:
-        self._name = name
-        self._unit = unit
-
-    def __get__(self, view: _View, _owner: type) -> int:
-        count: int = getattr(view.message, self._name)
-        return count * self._unit
-
-    def __set__(self, view: _View, value: int) -> None:
-        setattr(view.message, self._name, value // self._unit)
-
-
-class Heartbeat(_View):
+class Heartbeat(msgspec.Struct, gc=False):
     """The leader's measurements in a HEARTBEAT."""
 
-    __slots__ = ()
-
-    sent_ns = _Field("index", TIME_UNIT_NS)
+    sent_ns: int = 0
     """When it was sent, by the leader's clock; 0: it is not timed."""
-    confirmation_ns = _Field("log_term", TIME_UNIT_NS)
+    confirmation_ns: int = 0
     """The least time in which the leader can confirm a read at this follower. Only in a timed heartbeat."""
-    applied_index = _Field("reject_hint")
+    applied_index: int = 0
     """The leader's applied index; 0: no report."""
 
+    @classmethod
+    def read(cls, message: Message) -> Heartbeat:
+        """Return the measurements in a message."""
+        return cls(message.index * TIME_UNIT_NS, message.log_term * TIME_UNIT_NS, message.reject_hint)
 
-class HeartbeatAnswer(_View):
+    def write(self, message: Message) -> None:
+        """Put the measurements into a message."""
+        message.index = self.sent_ns // TIME_UNIT_NS
+        message.log_term = self.confirmation_ns // TIME_UNIT_NS
+        message.reject_hint = self.applied_index
+
+
+class HeartbeatAnswer(msgspec.Struct, gc=False):
     """A follower's measurements in a HEARTBEAT_RESP."""
 
-    __slots__ = ()
-
-    echo_ns = _Field("index", TIME_UNIT_NS)
+    echo_ns: int = 0
     """The heartbeat's `sent_ns`."""
-    late_ns = _Field("log_term", TIME_UNIT_NS)
+    late_ns: int = 0
     """How late the follower's event loop has been recently. Only with an echo."""
-    applied_index = _Field("commit")
+    applied_index: int = 0
     """The follower's applied index; 0: no report."""
-    applying_ns = _Field("reject_hint", TIME_UNIT_NS)
-    """Its longest time for applying since the previous answer."""
-    log_write_ns = _Field("vote", TIME_UNIT_NS)
+    applying_ns: int = 0
+    """Its longest time for applying since its previous report."""
+    log_write_ns: int = 0
     """The longest of its last log writes, at least `TIME_UNIT_NS`; 0: no report."""
+    may_lead: bool = True
+    """False if the follower would decline leadership because of its health."""
 
-    @property
-    def may_lead(self) -> bool:
-        """False if the follower would decline leadership because of its health."""
-        return not self.message.reject
+    @classmethod
+    def read(cls, message: Message) -> HeartbeatAnswer:
+        """Return the measurements in a message."""
+        return cls(
+            message.index * TIME_UNIT_NS,
+            message.log_term * TIME_UNIT_NS,
+            message.commit,
+            message.reject_hint * TIME_UNIT_NS,
+            message.vote * TIME_UNIT_NS,
+            not message.reject,
+        )
 
-    @may_lead.setter
-    def may_lead(self, value: bool) -> None:
-        self.message.reject = not value
+    def write(self, message: Message) -> None:
+        """Put the measurements into a message."""
+        message.index = self.echo_ns // TIME_UNIT_NS
+        message.log_term = self.late_ns // TIME_UNIT_NS
+        message.commit = self.applied_index
+        message.reject_hint = self.applying_ns // TIME_UNIT_NS
+        message.vote = self.log_write_ns // TIME_UNIT_NS
+        message.reject = not self.may_lead

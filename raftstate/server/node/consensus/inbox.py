@@ -26,6 +26,7 @@ _NOT_FOR_PEERS = frozenset({MessageType.PROP, MessageType.FORGET_LEADER, Message
 forwarded by `Requests`, not by the core. A snapshot's message travels in an offer, because the core must not
 get it before the snapshot's data is here.
 """
+_PRE_VOTES = frozenset({MessageType.PRE_VOTE, MessageType.PRE_VOTE_RESP})
 
 
 class Inbox:
@@ -63,23 +64,30 @@ class Inbox:
                 term=message.term,
             )
             return
-        if self._driver.applied.is_blank and self._must_ignore_while_blank(message):
+        driver, kind = self._driver, message.type
+        if driver.applied.is_blank and self._must_ignore_while_blank(message):
             return
-        if self._driver.pending_vote.ignores(message):
+        if kind in _PRE_VOTES and driver.pending_vote.ignores(message):
             return
-        if message.type is MessageType.TIMEOUT_NOW:
+        if kind is MessageType.TIMEOUT_NOW:
             # The offer follows a log write at once. At the last tick, that write may have looked stalled.
-            self._raw.raft.may_campaign = self._driver.leadership.may_campaign
-        if message.type is MessageType.READ_INDEX:
+            self._raw.raft.may_campaign = driver.leadership.may_campaign
+        elif kind is MessageType.READ_INDEX:
             self._appends.asked(sender)
-            self._driver.requests.admission.has_readers = True
-        self._driver.guard(self._step_peer, message)
-        self._driver.round_trips.received(message)
-        self._driver.lag.received(message)
-        self._driver.pace.received(message)
+            driver.requests.admission.has_readers = True
+        try:
+            self._raw.step(message)
+        except (StepLocalMessage, StepPeerNotFound) as error:
+            log.warning("message ignored", sender=sender, type=kind.name, error=str(error))
+        except Exception as error:  # noqa: BLE001 - not swallowed: the core has failed, and not the peer
+            driver.failed(error)
+        if kind is MessageType.APP_RESP and message.term == self._raw.raft.term:
+            driver.lag.take_acknowledgement(sender)
+        elif kind is MessageType.HEARTBEAT or kind is MessageType.HEARTBEAT_RESP:
+            driver.meters.received(message)
         if sender == self._raw.raft.lead:
-            self._driver.leadership.heard_leader()
-            if message.type is MessageType.APP and message.term == self._raw.raft.term:
+            driver.leadership.heard_leader()
+            if kind is MessageType.APP and message.term == self._raw.raft.term and message.entries:
                 self._follow_stamp(sender, last_stamp(message.entries))
 
     def _must_ignore_while_blank(self, message: Message) -> bool:
@@ -96,9 +104,3 @@ class Inbox:
         """Set the lease clock to a stamp, if the leader sent it."""
         if sender == self._raw.raft.lead and stamp_ms is not None:
             self._driver.lease_clock.set(self._clock.monotonic_ns(), stamp_ms)
-
-    def _step_peer(self, message: Message) -> None:
-        try:
-            self._raw.step(message)
-        except (StepLocalMessage, StepPeerNotFound) as error:
-            log.warning("message ignored", sender=message.from_, type=message.type.name, error=str(error))

@@ -29,7 +29,6 @@ from raftstate.server.node.consensus.replication import LogAges
 from raftstate.server.node.environment import LAZY_S
 from raftstate.server.raft.progress import ProgressState
 from raftstate.server.raft.roles import Role
-from raftstate.server.raft.types import Message, MessageType
 
 if TYPE_CHECKING:
     from raftstate.server.node.consensus.driver import Driver
@@ -127,13 +126,12 @@ class LagMeter(DriverPart):
             if index > self._driver.applied_index:
                 self._due.append((index, self._now_ns() + (_LAZY_NS if lazily else 0)))
 
-    def sending(self, message: Message) -> None:
+    def report(self, answer: HeartbeatAnswer) -> None:
         """Add this node's report to the answer to a heartbeat, unless this node refuses reads."""
-        if message.type is MessageType.HEARTBEAT_RESP and self._driver.health.may_read:
+        if self._driver.health.may_read:
             waiting_ns = self._now_ns() - self._due[0][1] if self._due else 0
-            report = HeartbeatAnswer(message)
-            report.applied_index = self._driver.applied_index
-            report.applying_ns = max(self._applying_ns, waiting_ns)
+            answer.applied_index = self._driver.applied_index
+            answer.applying_ns = max(self._applying_ns, waiting_ns)
             self._applying_ns = 0
 
     # -- on the leader
@@ -143,19 +141,19 @@ class LagMeter(DriverPart):
         if peer in self._followers:
             self._followers[peer].reported_ns = None
 
-    def received(self, message: Message) -> None:
-        """Learn from a follower's answer, after the core has handled it."""
-        raft, peer = self._raft, message.from_
-        if raft.state is not Role.LEADER or message.term != raft.term or peer not in raft.tracker.progress:
-            return
-        follower = self._followers[peer]
-        if message.type is MessageType.APP_RESP:
-            before, follower.match_index = follower.match_index, raft.tracker.progress[peer].match
-            follower.note_delivery(self._age_ns(self._now_ns(), before))
-        elif message.type is MessageType.HEARTBEAT_RESP:
-            self._take_report(peer, HeartbeatAnswer(message))
+    def take_acknowledgement(self, peer: int) -> None:
+        """Learn from an acknowledgement of the present term, after the core has handled it."""
+        progress = self._raft.tracker.progress.get(peer)
+        if self._raft.state is Role.LEADER and progress is not None:
+            follower = self._followers[peer]
+            before, follower.match_index = follower.match_index, progress.match
+            if before < self._driver.applied_index:  # else the entries arrived before their answers left
+                follower.note_delivery(self._age_ns(self._now_ns(), before))
 
-    def _take_report(self, peer: int, report: HeartbeatAnswer) -> None:
+    def take_answer(self, peer: int, report: HeartbeatAnswer) -> None:
+        """Learn from an answer to a heartbeat of the present term."""
+        if self._raft.state is not Role.LEADER or peer not in self._raft.tracker.progress:
+            return
         follower, now_ns = self._followers[peer], self._now_ns()
         was_behind = self._elected_index <= follower.applied_index < self._driver.applied_index
         if was_behind and report.echo_ns:

@@ -16,7 +16,7 @@ from raftstate._util.logs import get_logger
 from raftstate.server.node.consensus.heartbeat_codec import TIME_UNIT_NS, Heartbeat, HeartbeatAnswer
 from raftstate.server.raft.quorum import is_majority
 from raftstate.server.raft.roles import Role
-from raftstate.server.raft.types import NONE, Message, MessageType
+from raftstate.server.raft.types import NONE
 
 if TYPE_CHECKING:
     from raftstate.server.node.consensus.driver import Driver
@@ -111,29 +111,23 @@ class Pace:
         """See `APPLY_HUNG_NS`."""
         return self._apply_wait_ns > APPLY_HUNG_NS
 
-    def sending(self, message: Message) -> None:
-        """Add this node's report to a heartbeat, or to the answer to one."""
-        if message.type is MessageType.HEARTBEAT:
-            Heartbeat(message).applied_index = self._driver.applied_index
-        elif message.type is MessageType.HEARTBEAT_RESP:
-            answer = HeartbeatAnswer(message)
-            answer.log_write_ns = max(TIME_UNIT_NS, self._driver.disk.log.longest_ns)
-            answer.may_lead = self._driver.health.may_lead and not self.is_apply_stalled
+    def report(self, answer: HeartbeatAnswer) -> None:
+        """Add this node's report to the answer to a heartbeat."""
+        answer.log_write_ns = max(TIME_UNIT_NS, self._driver.disk.log.longest_ns)
+        answer.may_lead = self._driver.health.may_lead and not self.is_apply_stalled
 
-    def received(self, message: Message) -> None:
-        """Learn from a heartbeat or the answer to one, after the core has handled it."""
-        if message.type is MessageType.HEARTBEAT:
-            applied = Heartbeat(message).applied_index or self._driver.committed_index
-        elif message.type is MessageType.HEARTBEAT_RESP:
-            answer = HeartbeatAnswer(message)
-            applied = answer.applied_index
-            if not answer.log_write_ns and self._driver.disk.verdict != "ok":
-                applied = self._driver.committed_index  # an older release gets the benefit of the doubt
-            report = _Report(applied, answer.log_write_ns, answer.may_lead, self._driver.ticked_ns)
-            self._reports[message.from_] = report
-            self._applying[message.from_].note(report.ticked_ns, answer.applying_ns)
-        else:
-            return
+    def take_heartbeat(self, heartbeat: Heartbeat) -> None:
+        """Learn from a heartbeat, after the core has handled it."""
+        applied = heartbeat.applied_index or self._driver.committed_index
+        self._applied_elsewhere = max(self._applied_elsewhere, applied)
+
+    def take_answer(self, peer: int, answer: HeartbeatAnswer) -> None:
+        """Learn from the answer to a heartbeat."""
+        applied, now_ns = answer.applied_index, self._driver.ticked_ns
+        if not answer.log_write_ns and self._driver.disk.verdict != "ok":
+            applied = self._driver.committed_index  # an older release gets the benefit of the doubt
+        self._reports[peer] = _Report(applied, answer.log_write_ns, answer.may_lead, now_ns)
+        self._applying[peer].note(now_ns, answer.applying_ns)
         self._applied_elsewhere = max(self._applied_elsewhere, applied)
 
     def answering(self) -> set[int]:

@@ -173,10 +173,12 @@ class Reads:
             rounds = self._unanswered()
             for count, round_ in enumerate(rounds, 1):
                 if state.context == round_.context:
-                    round_.reads = [read for each in rounds[:count] for read in each.reads]
+                    for earlier in reversed(rounds[: count - 1]):
+                        round_.reads[:0] = earlier.reads
                     self._confirmed.append((state.index, round_))
-                    del self._overdue[:count]
-                    self._drop_unneeded_rounds()
+                    if self._overdue:
+                        del self._overdue[:count]
+                        self._drop_unneeded_rounds()
                     if round_ is self._round:
                         self._round = None
                     break
@@ -189,15 +191,18 @@ class Reads:
 
     def applied(self, applied_index: int) -> None:
         """Finish the reads whose index is applied."""
-        for read in [read for read in self._indexed if read.index <= applied_index]:
-            self._indexed.remove(read)
-            read.finish(self._now_ns())
+        if self._indexed:
+            for read in [read for read in self._indexed if read.index <= applied_index]:
+                self._indexed.remove(read)
+                read.finish(self._now_ns())
         if not self._confirmed:
             return
-        ready = [round_ for index, round_ in self._confirmed if index <= applied_index]
-        if ready:
-            self._confirmed = [(index, round_) for index, round_ in self._confirmed if index > applied_index]
-            for round_ in ready:
+        confirmed, self._confirmed = self._confirmed, []
+        for index, round_ in confirmed:
+            if index > applied_index:
+                self._confirmed.append((index, round_))
+        for index, round_ in confirmed:
+            if index <= applied_index:
                 for read in round_.reads:
                     read.finish(round_.asked_ns)
 

@@ -2,7 +2,7 @@
 applies entries.
 
 Messages to peers leave before the log write begins, so that leader and followers write at the same time.
-Acknowledgements and votes are attached to the write as `responses`, and leave when it is durable.
+Acknowledgements and votes (the *responses* to a write) leave when it is durable.
 
 A snapshot is installed in these steps:
 
@@ -29,11 +29,9 @@ from raftstate.server.node.consensus.replication import Appends
 from raftstate.server.raft.conf_change import decode_conf_change
 from raftstate.server.raft.errors import Damaged, StepPeerNotFound
 from raftstate.server.raft.membership import ConfChangeError
-from raftstate.server.raft.ready import storage_apply
+from raftstate.server.raft.ready import Ready, WriteReport
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import (
-    LOCAL_APPEND_THREAD,
-    LOCAL_APPLY_THREAD,
     ConfState,
     Entry,
     EntryType,
@@ -57,10 +55,10 @@ class ReadyWork:
         self._raw = driver.raw
         self._world = driver.world
         self.appends = Appends(driver.raw, driver.world, driver.timing.heartbeat_ms * 1_000_000)
-        self._held_back: list[Message] | None = None
+        self._held_back: list[tuple[list[Message], WriteReport | None]] | None = None
         """Responses to the log writes since an install began; None: no install is in progress."""
-        self._unapplied: dict[int, Message] = {}
-        """The messages whose entries the applier has not applied yet, by their last index."""
+        self._unapplied: dict[int, list[Entry]] = {}
+        """The batches of entries that the applier has not applied yet, by their last index."""
         self._at_last_member_change = driver.applied
         """The applied state when the parts last heard of a change of the members. One transaction may apply
         that change together with entries before it, so the state before the change may never be seen."""
@@ -70,29 +68,32 @@ class ReadyWork:
         """See `Driver.is_installing`."""
         return self._held_back is not None
 
-    def do(self, message: Message) -> None:
-        """Handle one message of a Ready: send it, or do what it asks of this node."""
-        if message.to == LOCAL_APPEND_THREAD:
-            self._append(message)
-        elif message.to == LOCAL_APPLY_THREAD:
-            self._apply(message)
-        elif message.type is MessageType.APP:
-            self.appends.send(message)
-        elif message.type is MessageType.SNAP:
-            self._driver.snapshots.sender.send(message)
-        else:
-            self._driver.round_trips.sending(message)
-            self._driver.lag.sending(message)
-            self._driver.pace.sending(message)
-            self._world.network.send(message.to, message)
+    def do(self, ready: Ready) -> None:
+        """Send, write and apply what the core has handed out."""
+        driver = self._driver
+        for message in ready.messages:
+            if message.type is MessageType.APP:
+                self.appends.send(message)
+            elif message.type is MessageType.SNAP:
+                driver.snapshots.sender.send(message)
+            else:
+                if not message.context or message.to in driver.meters.due:
+                    driver.meters.sending(message)
+                self._world.network.send(message.to, message)
+        if ready.has_write:
+            self._write(ready)
+        if ready.committed_entries:
+            self._apply(ready.committed_entries)
 
     # -- the log
 
-    def _append(self, message: Message) -> None:
-        driver = self._driver
-        hard_state = None
-        if message.term or message.vote or message.commit:
-            hard_state = HardState(message.term, message.vote, message.commit)
+    def _write(self, ready: Ready) -> None:
+        driver, hard_state, responses, report = (
+            self._driver,
+            ready.hard_state,
+            ready.after_write,
+            ready.report,
+        )
 
         def done(error: BaseException | None) -> None:
             if error is not None:
@@ -103,18 +104,19 @@ class ReadyWork:
             if hard_state is not None:
                 driver.pending_vote.stored(hard_state)
             if self._held_back is not None:
-                self._held_back += message.responses
+                self._held_back.append((responses, report))
                 return
-            driver.guard(self._respond, message.responses)
+            if responses or report is not None:
+                driver.guard(self._respond, responses, report)
             driver.turn()
 
-        if message.snapshot is not None:
-            self._install(message.snapshot, hard_state)
-        if message.entries and self._raw.raft.state is Role.LEADER:
-            driver.log_ages.note(self._world.clock.monotonic_ns(), message.entries[-1].index)
-        self._world.log_disk.append(hard_state, message.entries, done)
+        if ready.snapshot is not None:
+            self._install(ready.snapshot, hard_state)
+        if ready.entries and self._raw.raft.state is Role.LEADER:
+            driver.log_ages.note(self._world.clock.monotonic_ns(), ready.entries[-1].index)
+        self._world.log_disk.append(hard_state, ready.entries, done)
 
-    def _respond(self, responses: Sequence[Message]) -> None:
+    def _respond(self, responses: Sequence[Message], report: WriteReport | None) -> None:
         node_id = self._raw.raft.id
         for response in responses:
             if not self._driver.running:
@@ -127,6 +129,8 @@ class ReadyWork:
                 self._step_own(response)
             else:
                 self._world.network.send(response.to, response)
+        if report is not None and self._driver.running:
+            self._raw.written(report)
 
     def acknowledge_own(self, index: int) -> None:
         """Tell a leader's core that its own log is durable up to `index`."""
@@ -188,12 +192,13 @@ class ReadyWork:
             part.state_installed()
         driver.requests.installed()
         held_back, self._held_back = self._held_back or [], None
-        self._respond(held_back)
-        # The new state includes the entries that the applier had not applied yet. The core still waits for
-        # the responses to them.
+        for responses, report in held_back:
+            self._respond(responses, report)
+        # The new state includes the entries that the applier had not applied yet. The core still waits
+        # for them.
         unapplied, self._unapplied = self._unapplied, {}
-        for message in unapplied.values():
-            self._respond(message.responses)
+        for entries in unapplied.values():
+            self._report_applied(entries)
         driver.snapshots.installed()
         before, now = self._at_last_member_change, driver.applied
         if (before.conf_state, before.members) != (now.conf_state, now.members):
@@ -204,22 +209,21 @@ class ReadyWork:
 
     # -- the state
 
-    def _apply(self, message: Message) -> None:
-        driver, entries = self._driver, message.entries
-        last = entries[-1].index
+    def _apply(self, entries: list[Entry]) -> None:
+        driver, last = self._driver, entries[-1].index
         conf_states: dict[int, ConfState] = {}
         for entry in entries:
             if entry.type is not EntryType.NORMAL:
                 conf_states[entry.index] = self._change_configuration(entry)
-        self._unapplied[last] = message
+        self._unapplied[last] = entries
 
         def done(results: list[EntryResult]) -> None:
             applied = self._take_applied(last, results[-1].index if results else last)
-            driver.note_applied(applied.entries[-1].index)
-            has_change = conf_states and any(entry.index in conf_states for entry in applied.entries)
+            driver.note_applied(applied[-1].index)
+            has_change = conf_states and any(entry.index in conf_states for entry in applied)
             if has_change:
                 driver.guard(self._membership_changed)
-            driver.guard(self._applied, applied.responses, results)
+            driver.guard(self._applied, applied, results)
             if has_change:
                 self.appends.send_all()  # after the answers, because this node may have been removed
             if driver.has_work:
@@ -237,25 +241,31 @@ class ReadyWork:
         driver.lag.note_due(lazily=not is_awaited)
         self._world.applier.apply(entries, conf_states, done, lazily=not is_awaited)
 
-    def _take_applied(self, last: int, index: int) -> Message:
-        """Remove the entries up to `index` from the unapplied message that ends at `last`. Return a message
-        with only these.
-        """
+    def _take_applied(self, last: int, index: int) -> list[Entry]:
+        """Remove the entries up to `index` from the unapplied batch that ends at `last`, and return them."""
         if index == last:
             return self._unapplied.pop(last)
-        entries = self._unapplied[last].entries
+        entries = self._unapplied[last]
         count = index + 1 - entries[0].index
-        self._unapplied[last] = storage_apply(self._raw.raft, entries[count:])
-        return storage_apply(self._raw.raft, entries[:count])
+        self._unapplied[last] = entries[count:]
+        return entries[:count]
 
-    def _applied(self, responses: Sequence[Message], results: Sequence[EntryResult]) -> None:
+    def _report_applied(self, entries: list[Entry]) -> None:
+        try:
+            self._raw.applied(entries)
+        except Damaged as error:  # a leader may end a joint configuration now, and read its log for that
+            self._driver.handle_damage(error)
+
+    def _applied(self, entries: list[Entry], results: Sequence[EntryResult]) -> None:
         driver = self._driver
-        self._respond(responses)
+        self._report_applied(entries)
         driver.lease_clock.raise_to(driver.applied.lease_clock_ms)
-        for part in driver.parts:
+        for part in driver.parts.applying:
             part.applied(results)
         # If the state can't be trusted, neither can its results.
-        driver.requests.applied(results, withheld=driver.health.why_not_read())
+        driver.requests.applied(
+            results, withheld="" if driver.health.may_read else driver.health.why_not_read()
+        )
         driver.reads.applied(driver.applied_index)
         if self._raw.raft.state is Role.LEADER:
             driver.upkeep.applied(self._world.clock.monotonic_ns(), driver.applied_index)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import deque
+from operator import itemgetter
 
 from raftstate.server.node.environment import World
 from raftstate.server.raft.progress import ProgressState
@@ -123,7 +124,7 @@ class LogAges:
         node's leadership count from its beginning.
         """
         for samples in (self._fine.samples, self._coarse.samples):
-            position = bisect_right(samples, match_index, key=lambda sample: sample[0])
+            position = bisect_right(samples, match_index, key=itemgetter(0))
             if position == len(samples):
                 return 0
             if position > 0:  # otherwise the entry may be older than the first sample

@@ -202,6 +202,7 @@ class Requests:
             self._gathering.end()
         self.held.append(request)
         heapq.heappush(self._deadlines, (request.hold_until_ns, next(self._sequence), request))
+        self._driver.watch_deadlines()
         return request
 
     def _waits_for_turns(self) -> bool:
@@ -288,12 +289,12 @@ class Requests:
         """Return the requests that are on their way through the log."""
         # Entries of earlier terms may be gone from the log, and then nothing would end the wait for them.
         term_now, applied_index = self._raw.raft.term, self._driver.applied_index
-        groups = [
-            group
+        return [
+            request
             for index, (term, group) in self._proposed.items()
             if term == term_now and index > applied_index
+            for request in group
         ]
-        return [request for group in groups for request in group]
 
     def _take_due(
         self,
@@ -311,9 +312,11 @@ class Requests:
         """
         bytes_max = PROPOSED_BYTES_WITH_LEASES_MAX if self._driver.applied.leases else PROPOSED_BYTES_MAX
         commands_max = self.proposed_commands_max if hold else self.proposed_commands_max // 2
-        commands = sum([each.commands for each in sent])
-        # Admission can't hold renewals back. If they counted, a steady flow of them would shut out the rest.
-        work = sum([each.work for each in sent if not each.only_renews])
+        commands = work = 0
+        for each in sent:
+            commands += each.commands
+            # Admission can't hold renewals back. If they counted, a steady flow would shut out the rest.
+            work += 0 if each.only_renews else each.work
         taken: list[Request] = []
         reason = None
         now_ns = self._now_ns()
@@ -458,8 +461,9 @@ class Requests:
                 self._took_ns = now_ns - requests[0].sent_ns
                 self.tally.commit_seconds.observe_ns(self._took_ns)
                 self.admission.note_commit(self._took_ns - applying.took_ns, requests[0].work_ahead, now_ns)
-                work += sum([request.work for request in requests])
-                renewals += sum([request.work for request in requests if request.only_renews])
+                for request in requests:
+                    work += request.work
+                    renewals += request.work if request.only_renews else 0
         # A fleet's renewals are each a batch of their own, so they would overstate the cost of an operation.
         if 2 * renewals < work:
             self.admission.note_apply(applying, work, now_ns)
@@ -512,10 +516,11 @@ class Requests:
 
     def expire(self) -> None:
         """Answer the requests that have waited too long."""
-        if not self._deadlines or self._deadlines[0][0] > self._now_ns():
+        now_ns, deadlines = self._now_ns(), self._deadlines
+        # Answered requests go at once, because their deadlines would keep an idle node awake.
+        if not deadlines or (deadlines[0][0] > now_ns and deadlines[0][2].reply is not None):
             return
-        now_ns = self._now_ns()
-        while self._deadlines and self._deadlines[0][0] <= now_ns:
+        while deadlines and (deadlines[0][0] <= now_ns or deadlines[0][2].reply is None):
             _, _, request = heapq.heappop(self._deadlines)
             if request.reply is None:
                 continue

@@ -13,7 +13,6 @@ from raftstate.server.node.consensus.heartbeat_codec import Heartbeat, Heartbeat
 from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.reads import is_quorum_with
 from raftstate.server.raft.roles import Role
-from raftstate.server.raft.types import Message, MessageType
 
 SAMPLE_NS, SAMPLES = 150_000_000, 5
 """The minimum time between two samples, and how many are kept. The shortest counts, because a busy node
@@ -49,37 +48,30 @@ class RoundTrips:
         """Take note of how late a tick's timer has fired."""
         self._late_ns.append(max(0, late_ns))
 
-    def sending(self, message: Message) -> None:
-        """Add this node's part to a message, if it is a heartbeat or the answer to one."""
-        peer = message.to
-        if message.type is MessageType.HEARTBEAT_RESP:
-            answer = HeartbeatAnswer(message)
-            answer.echo_ns = self._echo_ns.pop(peer, 0)
-            answer.late_ns = max(self._late_ns) if answer.echo_ns else 0
-        elif message.type is MessageType.HEARTBEAT:
-            now_ns = self._now_ns()
-            if now_ns >= self._due_ns.get(peer, 0):
-                self._due_ns[peer] = now_ns + SAMPLE_NS
-                heartbeat = Heartbeat(message)
-                heartbeat.sent_ns = now_ns
-                heartbeats_ns = 0 if is_quorum_with(self._raft, peer) else self._to_quorum_ns()
-                heartbeat.confirmation_ns = self._steady_ns(peer) + heartbeats_ns
+    def time(self, peer: int, heartbeat: Heartbeat) -> None:
+        """Time a heartbeat, if a sample is due."""
+        now_ns = self._now_ns()
+        if now_ns >= self._due_ns.get(peer, 0):
+            self._due_ns[peer] = now_ns + SAMPLE_NS
+            heartbeat.sent_ns = now_ns
+            heartbeats_ns = 0 if is_quorum_with(self._raft, peer) else self._to_quorum_ns()
+            heartbeat.confirmation_ns = self._steady_ns(peer) + heartbeats_ns
 
-    def received(self, message: Message) -> None:
-        """Learn from a heartbeat or the answer to one, after the core has handled it."""
-        if message.term != self._raft.term:
+    def take_heartbeat(self, leader: int, heartbeat: Heartbeat) -> None:
+        """Learn from a heartbeat of the present term."""
+        if heartbeat.sent_ns:
+            self._echo_ns[leader] = heartbeat.sent_ns
+            self._told_ns = heartbeat.confirmation_ns
+
+    def echo(self, leader: int, answer: HeartbeatAnswer) -> None:
+        """Add the echo of a timed heartbeat to its answer."""
+        answer.echo_ns = self._echo_ns.pop(leader, 0)
+        answer.late_ns = max(self._late_ns) if answer.echo_ns else 0
+
+    def take_answer(self, peer: int, answer: HeartbeatAnswer) -> None:
+        """Learn from an answer of the present term."""
+        if not answer.echo_ns:
             return
-        if message.type is MessageType.HEARTBEAT:
-            heartbeat = Heartbeat(message)
-            if heartbeat.sent_ns:
-                self._echo_ns[message.from_] = heartbeat.sent_ns
-                self._told_ns = heartbeat.confirmation_ns
-        elif message.type is MessageType.HEARTBEAT_RESP:
-            answer = HeartbeatAnswer(message)
-            if answer.echo_ns:
-                self._take_sample(message.from_, answer)
-
-    def _take_sample(self, peer: int, answer: HeartbeatAnswer) -> None:
         sample_ns = max(1, self._now_ns() - answer.echo_ns)
         late_ns = answer.late_ns + max(self._late_ns)
         is_distance = sample_ns > LATE_FACTOR * late_ns  # load can't explain it

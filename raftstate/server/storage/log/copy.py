@@ -125,7 +125,7 @@ def _fill(
                     size += sum(len(value) for _, value in batch)
                     batch = list(islice(rows, _ROWS_AT_ONCE)) if size < _TRANSACTION_BYTES else []
     with environment.begin(write=True, buffers=True) as txn:
-        sealed = put_meta(txn, data_file, environment.stat()["psize"], meta, path)
+        sealed = put_meta(txn, data_file, environment.stat()["psize"], meta, str(path))
         txn.put(HARD_STATE_KEY, format.encode_hard_state(hard_state))
     return sealed
 

@@ -278,7 +278,8 @@ class LogStore(LogTransactions):
             self._window = LogWindow(self._window.max_bytes, next_index=write.meta.boundary_index + 1)
         if write.entries:
             self._window.append(write.entries)
-        self._window.drop_through(write.meta.boundary_index)
+        if write.meta.boundary_index >= self._window.first_index:
+            self._window.drop_through(write.meta.boundary_index)
         if self.damaged:
             self._forget_damage(write)
         self._published = write.meta

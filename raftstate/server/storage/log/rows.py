@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from pathlib import Path
 
 import lmdb
 
@@ -31,7 +30,7 @@ def check_ends(txn: lmdb.Transaction[memoryview], meta: MetaRow) -> None:
 
 
 def put_meta(
-    txn: lmdb.Transaction[memoryview], data_file: int, page_bytes: int, meta: MetaRow, path: Path
+    txn: lmdb.Transaction[memoryview], data_file: int, page_bytes: int, meta: MetaRow, source: str
 ) -> MetaRow:
     """Write the meta row of a transaction, which names the one before, and return it.
 
@@ -40,15 +39,15 @@ def put_meta(
         data_file: a descriptor of the environment's data file.
         page_bytes: the size of its pages.
         meta: the row, except for what it says of transactions.
-        path: the environment's directory.
+        source: the environment's directory, for errors.
     """
     transaction_id = txn.id()
-    previous = read_meta_page(data_file, (transaction_id - 1) & 1, page_bytes, source=str(path))
+    previous = read_meta_page(data_file, (transaction_id - 1) & 1, page_bytes, source=source)
     if previous.transaction_id != transaction_id - 1:
         raise InvariantError(
             f"log transaction {transaction_id} follows the meta page of {previous.transaction_id}"
         )
-    sealed = meta._replace(transaction_id=transaction_id, previous_page_checksum=page_checksum(previous))
+    sealed = MetaRow(*meta[:4], transaction_id, page_checksum(previous))
     txn.put(META_KEY, format.encode_meta(sealed))
     return sealed
 

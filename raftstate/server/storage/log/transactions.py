@@ -9,8 +9,8 @@ from __future__ import annotations
 import errno
 import os
 import threading
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import lmdb
@@ -19,7 +19,6 @@ import msgspec
 from raftstate._util.shortages import is_shortage
 from raftstate.errors import DataLossError, InvariantError, StorageError
 from raftstate.server.raft.errors import Damaged
-from raftstate.server.raft.storage import payload_bytes
 from raftstate.server.raft.types import Entry, HardState
 from raftstate.server.storage.directory import mark_eio
 from raftstate.server.storage.files import disk_errors, disk_failure
@@ -67,7 +66,7 @@ class LogTransactions:
     """
 
     def __init__(self, path: Path, environment: lmdb.Environment, data_file: int, page_bytes: int) -> None:
-        self._path = path
+        self._path, self._source = path, str(path)
         self._environment = environment
         self._in_use = threading.Lock()
         """Held while another thread reads the environment, so that it is not replaced meanwhile."""
@@ -165,7 +164,7 @@ class LogTransactions:
 
     # -- writing: the log thread
 
-    def require_room(self, entries: Sequence[Entry]) -> None:
+    def require_room(self, size_bytes: int) -> None:
         """Allocate room for a write, so that no other program can take it. Refuse the write if only a part
         may fit. A vote and a leader's first entry are always tried, because reads need them.
 
@@ -179,15 +178,16 @@ class LogTransactions:
         Raises:
             StorageError: there may not be enough room (`files.is_full`).
         """
-        size_bytes = payload_bytes(entries)
-        with disk_errors("writing the log", self._path):
+        try:
             if size_bytes >= BULK_BYTES:
                 self._require_free(size_bytes)
             end = (self._environment.info()["last_pgno"] + 1) * self._page_bytes + 2 * size_bytes
             if self._allocated_bytes < end + AHEAD_BYTES:
                 self._allocate(end + 2 * AHEAD_BYTES)
-            if size_bytes and not self._allocate(end + AHEAD_BYTES // 2):
-                self._require_free(size_bytes)
+                if size_bytes and not self._allocate(end + AHEAD_BYTES // 2):
+                    self._require_free(size_bytes)
+        except (OSError, lmdb.Error) as error:
+            raise disk_failure("writing the log", self._path, error) from error
 
     def _require_free(self, size_bytes: int) -> None:
         system = os.fstatvfs(self._data_file)
@@ -221,20 +221,22 @@ class LogTransactions:
         meta = self._meta
         if entries:
             self._check_entries(entries)
-            meta = meta._replace(last_index=entries[-1].index, last_term=entries[-1].term)
+            meta = MetaRow(entries[-1].index, entries[-1].term, *meta[2:])
         if target.commit > meta.last_index:
             raise InvariantError(
                 f"commit index {target.commit} exceeds the last index {meta.last_index} of the log"
             )
-        if entries and entries[0].index <= self._meta.last_index:
+        replaces = bool(entries) and entries[0].index <= self._meta.last_index
+        if replaces:
             self._finish_verifying()
-        with self._transaction() as txn:
-            if entries:
+
+        def change(txn: lmdb.Transaction[memoryview]) -> None:
+            if replaces:
                 delete_entries(txn, entries[0].index, self._meta.last_index)
+            if entries:
                 append_entries(txn, entries)
-            meta = self._put_fixed_rows(txn, meta, target)
-        self._meta, self._hard_state = meta, target
-        return LogWrite(entries, target, meta)
+
+        return LogWrite(entries, target, self._transact(change, meta, target))
 
     def compact(self, to_index: int, entries_max: int, term: int | None = None) -> LogWrite | None:
         """Remove a limited number of entries up to and including `to_index`, which must be durably applied.
@@ -275,11 +277,8 @@ class LogTransactions:
         if hard_state.commit < boundary:
             hard_state = msgspec.structs.replace(hard_state, commit=boundary)
         self._finish_verifying()
-        with self._transaction() as txn:
-            delete_entries(txn, first, boundary)
-            meta = self._meta._replace(boundary_index=boundary, boundary_term=term)
-            meta = self._put_fixed_rows(txn, meta, hard_state)
-        self._meta, self._hard_state = meta, hard_state
+        meta = self._meta._replace(boundary_index=boundary, boundary_term=term)
+        meta = self._transact(lambda txn: delete_entries(txn, first, boundary), meta, hard_state)
         return LogWrite((), hard_state, meta)
 
     def _intact_boundary(self, first: int, wanted: int, to_index: int) -> tuple[int, int] | None:
@@ -318,16 +317,16 @@ class LogTransactions:
         meta = self._meta
         intact: list[int] = []
         self._finish_verifying()
-        with self._transaction() as txn:
+
+        def change(txn: lmdb.Transaction[memoryview]) -> None:
             with txn.cursor() as cursor:
                 if anchor is None or self._has_entry(cursor, *anchor):
                     for entry in entries:
                         if meta.boundary_index < entry.index <= meta.last_index:
                             intact.append(entry.index)
                             self._repair_record(txn, cursor, entry)
-            meta = self._put_fixed_rows(txn, meta, self._hard_state)
-        self._meta = meta
-        return LogWrite((), self._hard_state, meta, intact)
+
+        return LogWrite((), self._hard_state, self._transact(change, meta, self._hard_state), intact)
 
     def _repair_record(
         self, txn: lmdb.Transaction[memoryview], cursor: lmdb.Cursor[memoryview], entry: Entry
@@ -435,13 +434,10 @@ class LogTransactions:
                 f"the log holds entry {index} of term {term}, up to {self._meta.last_index}: it is not reset"
             )
         self._finish_verifying()
-        with self._transaction() as txn:
-            txn.drop(self._main, delete=False)
-            meta = self._meta._replace(
-                last_index=index, last_term=term, boundary_index=index, boundary_term=term
-            )
-            meta = self._put_fixed_rows(txn, meta, hard_state, is_empty=True)
-        self._meta, self._hard_state = meta, hard_state
+        meta = self._meta._replace(last_index=index, last_term=term, boundary_index=index, boundary_term=term)
+        meta = self._transact(
+            lambda txn: txn.drop(self._main, delete=False), meta, hard_state, is_emptied=True
+        )
         return LogWrite((), hard_state, meta, is_reset=True)
 
     def _term_on_disk(self, index: int) -> int:
@@ -473,14 +469,26 @@ class LogTransactions:
                     f"entries from {first} on are not contiguous: got {entry.index}, expected {expected}"
                 )
 
-    @contextmanager
-    def _transaction(self) -> Iterator[lmdb.Transaction[memoryview]]:
-        """A write transaction. It commits durably at the end of the block, and aborts if the block raises."""
+    def _transact(
+        self,
+        change: Callable[[lmdb.Transaction[memoryview]], None],
+        meta: MetaRow,
+        hard_state: HardState,
+        *,
+        is_emptied: bool = False,
+    ) -> MetaRow:
+        """Make a change and write the two fixed rows, in one durable transaction. Return the meta row.
+
+        `is_emptied`: the change removes the fixed rows, too.
+        """
         self._require_no_failure()
         try:
             txn = self._environment.begin(write=True, buffers=True)
             try:
-                yield txn
+                change(txn)
+                meta = put_meta(txn, self._data_file, self._page_bytes, meta, self._source)
+                if is_emptied or hard_state is not self._hard_state:
+                    txn.put(HARD_STATE_KEY, format.encode_hard_state(hard_state))
             except BaseException:
                 txn.abort()
                 raise
@@ -490,6 +498,8 @@ class LogTransactions:
             if not is_shortage(failure):
                 self._fail(failure)
             raise failure from error
+        self._meta, self._hard_state = meta, hard_state
+        return meta
 
     def _fail(self, failure: StorageError) -> None:
         """Refuse all further writes in this run. If the page cache can't be trusted any more, also refuse
@@ -509,20 +519,6 @@ class LogTransactions:
             mark_eio(self._path.parent, failure.message)
         except StorageError as mark_error:
             failure.add_note(f"nor could this be noted for the next start: {mark_error}")
-
-    def _put_fixed_rows(
-        self,
-        txn: lmdb.Transaction[memoryview],
-        meta: MetaRow,
-        hard_state: HardState,
-        *,
-        is_empty: bool = False,
-    ) -> MetaRow:
-        """Write the two fixed rows, and return the meta row. `is_empty`: neither exists yet."""
-        sealed = put_meta(txn, self._data_file, self._page_bytes, meta, self._path)
-        if is_empty or hard_state is not self._hard_state:
-            txn.put(HARD_STATE_KEY, format.encode_hard_state(hard_state))
-        return sealed
 
     def _commit(self, txn: lmdb.Transaction[memoryview]) -> None:
         # A separate method, so that a test can make a commit fail or observe it.

@@ -52,16 +52,16 @@ class LogWindow:
         Raises:
             InvariantError: they would leave a gap.
         """
-        first = entries[0].index
-        if first > self.next_index:
+        first, next_index = entries[0].index, self.next_index
+        if first > next_index:
             raise InvariantError(
-                f"entry {first} would leave a gap in the log's window, which ends before {self.next_index}"
+                f"entry {first} would leave a gap in the log's window, which ends before {next_index}"
             )
         if first < self.first_index:
             self._entries.clear()
             self._bytes = 0
             self.first_index = first
-        elif first < self.next_index:
+        elif first < next_index:
             replaced = self._entries[first - self.first_index :]
             del self._entries[first - self.first_index :]
             self._bytes -= _memory_bytes(replaced)

@@ -301,7 +301,7 @@ class LogWriter:
         while running:
             appends, install, running = self._take_requests()
             if appends:
-                self._write_group(appends)
+                self._run_and_report(appends, partial(self._write, appends))
             while self._refills:
                 self._refill(self._refills.popleft())
             if install is not None:
@@ -341,9 +341,6 @@ class LogWriter:
             else:
                 self._rewrites.append(request)
         return appends, None, True
-
-    def _write_group(self, appends: list[_Append]) -> None:
-        self._run_and_report(appends, partial(self._write, appends))
 
     def _run_and_report(
         self, requests: Sequence[_Append | _Install], work: Callable[[], LogWrite | None]
@@ -424,9 +421,10 @@ class LogWriter:
         if not entries and (newest.term, newest.vote) == (self._saved.term, self._saved.vote):
             self._newest = newest
             return None
-        self._log.require_room(entries)
+        size_bytes = payload_bytes(entries)
+        self._log.require_room(size_bytes)
         began_ns = self._clock_ns()
-        self.writing_bytes = payload_bytes(entries)
+        self.writing_bytes = size_bytes
         try:
             write = self._log.write(newest, entries)
         finally:
@@ -440,7 +438,7 @@ class LogWriter:
         error: BaseException | None = self._failure
         if error is None:
             try:
-                self._log.require_room(refill.entries)
+                self._log.require_room(payload_bytes(refill.entries))
                 write = self._log.refill(refill.entries, refill.anchor)
             except Exception as raised:  # noqa: BLE001 - the waiting caller must learn of any error
                 error = raised

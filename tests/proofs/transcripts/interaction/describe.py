@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from chaos.explore.etcd_node import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, EtcdReady
 from chaos.sim.world.memory_storage import SnapshotOutOfDate
 from raftstate.errors import RaftstateError
 from raftstate.server.raft.conf_change import decode_conf_change
@@ -17,11 +18,9 @@ from raftstate.server.raft.errors import (
     Unavailable,
 )
 from raftstate.server.raft.membership import conf_change_as_v2
-from raftstate.server.raft.ready import Ready, SoftState
+from raftstate.server.raft.ready import SoftState
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import (
-    LOCAL_APPEND_THREAD,
-    LOCAL_APPLY_THREAD,
     NONE,
     ConfChangeSingle,
     ConfChangeType,
@@ -177,7 +176,7 @@ def _describe_read_state(state: ReadState) -> str:
     return "{" + f"{state.index} [{' '.join(map(str, state.context))}]" + "}"
 
 
-def describe_ready(ready: Ready) -> str:
+def describe_ready(ready: EtcdReady) -> str:
     text = ""
     if ready.soft_state is not None:
         text += describe_soft_state(ready.soft_state) + "\n"

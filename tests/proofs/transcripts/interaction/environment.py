@@ -11,13 +11,11 @@ from random import Random
 
 import msgspec
 
+from chaos.explore.etcd_node import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, EtcdNode
 from raftstate.server.raft.conf_change import decode_conf_change
 from raftstate.server.raft.config import Config
-from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.storage import NO_LIMIT
 from raftstate.server.raft.types import (
-    LOCAL_APPEND_THREAD,
-    LOCAL_APPLY_THREAD,
     ConfState,
     Entry,
     EntryType,
@@ -66,7 +64,7 @@ class HistoryStorage(DamagedStorage):
 
 @dataclass
 class Node:
-    raw: RawNode
+    raw: EtcdNode
     storage: HistoryStorage
     config: Config
     append_work: list[Message] = field(default_factory=list)
@@ -101,7 +99,7 @@ class Environment:
             raise IndexError(f"node {node_id} was not added")
         return self.nodes[node_id - 1]
 
-    def add_nodes(self, count: int, template: Config, snapshot: Snapshot) -> None:
+    def add_nodes(self, count: int, template: Config, snapshot: Snapshot, *, is_async: bool = False) -> None:
         """Add `count` nodes, which all start from `snapshot`."""
         if snapshot != Snapshot():
             if snapshot.metadata.index <= 1:
@@ -113,7 +111,7 @@ class Environment:
             if snapshot.metadata.index:
                 storage.apply_snapshot(snapshot)
             config = replace(template, id=len(self.nodes) + 1, storage=storage)
-            self.nodes.append(Node(RawNode(config), storage, config))
+            self.nodes.append(Node(EtcdNode(config, async_storage_writes=is_async), storage, config))
 
     def restart(self, node_id: int) -> None:
         """Start a node again from its storage and its applied state. Messages that it had sent still
@@ -127,13 +125,13 @@ class Environment:
         self.messages = [
             message for message in self.messages if message.to != node_id or not _is_local(message)
         ]
-        node.raw = RawNode(node.config)
+        node.raw = EtcdNode(node.config, async_storage_writes=node.raw.is_async)
 
     def process_ready(self, node_id: int) -> None:
         node = self.node(node_id)
         ready = node.raw.ready()
         self.output.write(describe_ready(ready))
-        if not node.config.async_storage_writes:
+        if not node.raw.is_async:
             _write(node, ready.hard_state or HardState(), ready.entries, ready.snapshot)
             _apply(node, ready.committed_entries)
         for message in ready.messages:
@@ -143,7 +141,7 @@ class Environment:
                 node.apply_work.append(message)
             else:
                 self.messages.append(message)
-        if not node.config.async_storage_writes:
+        if not node.raw.is_async:
             node.raw.advance()
 
     def process_append_thread(self, node_id: int) -> None:

@@ -37,7 +37,6 @@ _TRANSITIONS = {
 _READ_ONLY = {"safe": ReadOnlyOption.SAFE, "lease-based": ReadOnlyOption.LEASE_BASED}
 _MESSAGE_TYPES = {name: kind for kind, name in MESSAGE_TYPE_NAMES.items()}
 _BOOLEAN_OPTIONS = {
-    "async-storage-writes": "async_storage_writes",
     "prevote": "pre_vote",
     "checkquorum": "check_quorum",
     "disable-conf-change-validation": "disable_conf_change_validation",
@@ -86,6 +85,7 @@ def _required(directive: Directive, key: str) -> int:
 def _add_nodes(env: Environment, directive: Directive) -> None:
     # Each node has a random generator of its own. Its seed is the same in every run.
     config = replace(_TEMPLATE, random=Random(len(env.nodes)))
+    is_async = False
     voters: list[int] = []
     learners: list[int] = []
     index, content = 0, b""
@@ -104,13 +104,15 @@ def _add_nodes(env: Environment, directive: Directive) -> None:
                     if value not in _READ_ONLY:
                         raise CommandError(f'invalid read-only option "{value}"')
                     config.read_only = _READ_ONLY[value]
+                case "async-storage-writes":
+                    is_async = _boolean(value)
                 case key if key in _BOOLEAN_OPTIONS:
                     setattr(config, _BOOLEAN_OPTIONS[key], _boolean(value))
                 case key if key in _NUMBER_OPTIONS:
                     setattr(config, _NUMBER_OPTIONS[key], int(value))
     conf_state = ConfState(voters=tuple(voters), learners=tuple(learners))
     snapshot = Snapshot(data=content, metadata=SnapshotMetadata(conf_state=conf_state, index=index))
-    env.add_nodes(_first_id(directive), config, snapshot)
+    env.add_nodes(_first_id(directive), config, snapshot, is_async=is_async)
 
 
 def _campaign(env: Environment, directive: Directive) -> None:

@@ -36,14 +36,13 @@ from raftstate.server.raft.types import Message, MessageType
 )
 def test_measurements_keep_their_released_bytes(codec, kind, values, released) -> None:
     message = Message(kind, to=1, from_=2, term=3)
-    for name, value in values.items():
-        setattr(codec(message), name, value)
+    codec(**values).write(message)
     assert msgpack.encode(message) == bytes.fromhex(released)
-    received = codec(msgpack.decode(bytes.fromhex(released), type=Message))
+    received = codec.read(msgpack.decode(bytes.fromhex(released), type=Message))
     assert {name: getattr(received, name) for name in values} == values
 
 
 def test_times_are_rounded_down_to_microseconds() -> None:
-    heartbeat = Heartbeat(Message(MessageType.HEARTBEAT))
-    heartbeat.sent_ns = 1_999
-    assert heartbeat.sent_ns == 1_000
+    message = Message(MessageType.HEARTBEAT)
+    Heartbeat(sent_ns=1_999).write(message)
+    assert Heartbeat.read(message).sent_ns == 1_000

@@ -97,7 +97,7 @@ def test_a_spike_stays_for_a_status_and_longer_for_a_scrape() -> None:
         (lambda cluster: cluster.isolate(1), 0.41),
         (lambda cluster: cluster.nodes[3].pause(), 0.41),
         (lambda cluster: cluster.nodes[3].driver.health.limit("state", "damaged", may_read=False), 0.1),
-        (lambda cluster: setattr(cluster.nodes[3].driver.lag, "sending", lambda _: None), 0.1),
+        (lambda cluster: setattr(cluster.nodes[3].driver.lag, "report", lambda _: None), 0.1),
     ],
     ids=["dead", "cut off", "leader cut off", "paused", "refuses reads", "older release"],
 )

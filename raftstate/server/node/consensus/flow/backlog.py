@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
 from itertools import count
+from operator import itemgetter
 
 from raftstate.server.node.consensus.request import Request
 
@@ -64,9 +65,10 @@ class Backlog:
 
     def append(self, request: Request) -> None:
         """Put a request behind the others of its client."""
-        queue = self._queues.get(request.queue)
+        key = request.queue
+        queue = self._queues.get(key)
         if queue is None:
-            queue = self._queues[request.queue] = _Queue(self._tag)
+            queue = self._queues[key] = _Queue(self._tag)
         if request.only_renews:
             queue.last_tag = 0
         else:
@@ -80,7 +82,7 @@ class Backlog:
         """Move the oldest request to the front if that is due: see `OVERDUE_NS`."""
         if now_ns < self._promote_at_ns or not self._by_tag:
             return
-        oldest = min(self._by_tag, key=lambda entry: entry[1])
+        oldest = min(self._by_tag, key=itemgetter(1))
         tag, sequence, request = oldest
         if now_ns - request.arrived_ns < OVERDUE_NS:
             self._promote_at_ns = request.arrived_ns + OVERDUE_NS

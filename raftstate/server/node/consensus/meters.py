@@ -1,0 +1,69 @@
+"""Passes heartbeats and their answers to the meters: `round_trips`, `lag` and `pace`.
+
+A linearizable read at the leader takes a round of heartbeats, which have a context. Measuring each of those
+would cost more than the read. So the leader measures the first heartbeat after each tick, and those without a
+context. A follower reports if its leader has measured.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftstate.server.node.consensus.heartbeat_codec import Heartbeat, HeartbeatAnswer
+from raftstate.server.raft.types import Message, MessageType
+
+if TYPE_CHECKING:
+    from raftstate.server.node.consensus.driver import Driver
+
+
+class Meters:
+    """The meters of one driver."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self.due: set[int] = set()
+        """The peers whose next heartbeat or answer gets measurements, even if it has a context."""
+        self._reporting: set[int] = set()
+        """The peers whose reports have `log_write_ns`. Those of early releases lack it, so all their answers
+        count.
+        """
+
+    def sending(self, message: Message) -> None:
+        """Add the measurements to a message, if it is a heartbeat or the answer to one."""
+        driver, peer = self._driver, message.to
+        if message.type is MessageType.HEARTBEAT:
+            heartbeat = Heartbeat(applied_index=driver.applied_index)
+            driver.round_trips.time(peer, heartbeat)
+            heartbeat.write(message)
+        elif message.type is MessageType.HEARTBEAT_RESP:
+            answer = HeartbeatAnswer()
+            driver.round_trips.echo(peer, answer)
+            driver.lag.report(answer)
+            driver.pace.report(answer)
+            answer.write(message)
+        else:
+            return
+        self.due.discard(peer)
+
+    def received(self, message: Message) -> None:
+        """Learn from a heartbeat or the answer to one, after the core has handled it."""
+        driver, peer = self._driver, message.from_
+        is_current = message.term == driver.raw.raft.term
+        if message.type is MessageType.HEARTBEAT:
+            heartbeat = Heartbeat.read(message)
+            if message.context and not (heartbeat.sent_ns or heartbeat.applied_index):
+                return
+            self.due.add(peer)
+            if is_current:
+                driver.round_trips.take_heartbeat(peer, heartbeat)
+            driver.pace.take_heartbeat(heartbeat)
+            return
+        answer = HeartbeatAnswer.read(message)
+        if answer.log_write_ns:
+            self._reporting.add(peer)
+        elif message.context and peer in self._reporting:
+            return
+        if is_current:
+            driver.round_trips.take_answer(peer, answer)
+            driver.lag.take_answer(peer, answer)
+        driver.pace.take_answer(peer, answer)
