@@ -29,6 +29,7 @@ TITLES: dict[int, str] = {
     12: "a step-down in the middle of an append leaves log and waiting requests consistent",
     13: "a leader that can't read its own log sends nothing; it never skips an entry",
     14: "a follower with a long conflicting tail catches up in few rounds",
+    186: "an entry commits only when a quorum has acknowledged it",
     # Membership
     15: "no membership change before an entry of the present term is committed",
     16: "one membership change at a time",

@@ -23,6 +23,12 @@ if TYPE_CHECKING:
     from raftstate.server.raft.raft import Raft
 
 
+NO_ANSWER = b"commit"
+"""The context of an append that only announces a commit. It is answered only if it doesn't fit the log.
+Older releases answer it anyway.
+"""
+
+
 def _heard_from_leader(raft: Raft, message: Message) -> None:
     if raft.lead not in (NONE, message.from_):
         raise InvariantError(f"node {raft.id}: both {raft.lead} and {message.from_} lead term {raft.term}")
@@ -40,7 +46,8 @@ def _handle_append(raft: Raft, message: Message) -> None:
         return
     last = log.maybe_append(message.index, message.log_term, message.entries, message.commit)
     if last is not None:
-        raft.send(Message(MessageType.APP_RESP, to=message.from_, index=last))
+        if message.context != NO_ANSWER:
+            raft.send(Message(MessageType.APP_RESP, to=message.from_, index=last))
         return
     hint = log.find_conflict_by_term(min(message.index, log.last_index()), message.log_term)
     raft.send(

@@ -120,6 +120,16 @@ MUTANTS: tuple[Mutant, ...] = (
         caught_by="test_an_acknowledgement_covers_only_the_entries_that_the_append_verified",
     ),
     Mutant(
+        186,
+        "the first acknowledgement of a peer commits an entry, without a quorum",
+        Edit(
+            "raftstate/server/raft/leader.py",
+            "index > raft.raft_log.committed and replication.maybe_commit(raft):",
+            "replication.maybe_commit(raft) or (not own and raft.raft_log.maybe_commit(index, raft.term)):",
+        ),
+        caught_by="test_an_entry_commits_only_when_a_quorum_has_acknowledged_it",
+    ),
+    Mutant(
         11,
         "the report of a finished write has no term, so one from an earlier term counts too (ABA race)",
         Edit(

@@ -6,6 +6,7 @@ from chaos.explore.etcd_node import EtcdNode
 from chaos.sim.world.memory_storage import MemoryStorage
 from raftstate.errors import InvariantError
 from raftstate.server.raft.errors import ProposalDropped, SnapshotTemporarilyUnavailable, Unavailable
+from raftstate.server.raft.follower import NO_ANSWER
 from raftstate.server.raft.progress import ProgressState
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.storage import NO_LIMIT, entry_bytes
@@ -54,6 +55,16 @@ def test_a_follower_appends_follows_the_commit_index_and_acknowledges() -> None:
     assert ready.committed_entries == [entry(1, 1), entry(2, 1, b"a")]
     assert ready.hard_state == HardState(term=1, commit=2)
     assert ready.messages == [Message(MessageType.APP_RESP, to=2, from_=1, term=1, index=3)]
+
+
+def test_the_announcement_of_a_commit_is_answered_only_if_it_does_not_connect() -> None:
+    node = build(stored((1, 1)))
+    for index, answers in ((2, []), (3, [True])):
+        node.step(
+            Message(MessageType.APP, 1, 2, term=1, log_term=1, index=index, commit=2, context=NO_ANSWER)
+        )
+        assert [answer.reject for answer in work(node)] == answers
+        assert node.raft.raft_log.committed == 2
 
 
 def test_an_append_that_does_not_connect_is_rejected_with_a_hint() -> None:
@@ -185,6 +196,16 @@ def test_a_leader_does_not_count_its_own_copy_before_it_is_durable() -> None:
     assert node.raft.raft_log.committed == 1
     work(node)
     assert node.raft.raft_log.committed == 2
+
+
+@pytest.mark.case(186)
+def test_an_entry_commits_only_when_a_quorum_has_acknowledged_it() -> None:
+    node = leading(stored(voters=(1, 2, 3, 4, 5)))
+    node.propose(b"x")
+    work(node)
+    for peer, committed in ((2, 1), (2, 1), (3, 2)):
+        acknowledge(node, peer, 2)
+        assert node.raft.raft_log.committed == committed
 
 
 @pytest.mark.case(7)

@@ -1,7 +1,8 @@
 """Sends appends to followers, and measures how far behind they are.
 
 The core announces each new commit index at once. Followers that nobody reads from learn it from the next
-append or heartbeat instead, because these announcements would be half of all messages.
+append or heartbeat instead, because these announcements would be half of all messages. The others get them,
+but don't answer them.
 
 A follower's log is behind by the age of the oldest entry that it lacks. For its lag, see `consensus.lag`.
 """
@@ -13,6 +14,7 @@ from collections import deque
 from operator import itemgetter
 
 from raftstate.server.node.environment import World
+from raftstate.server.raft.follower import NO_ANSWER
 from raftstate.server.raft.progress import ProgressState
 from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.roles import Role
@@ -62,9 +64,12 @@ class Appends:
         self._withheld.pop(message.to, None)
         if message.entries:
             self._entries_ns[message.to] = self._clock.monotonic_ns()
-        elif not self._is_awaited(message):
-            self._withheld[message.to] = message
-            return
+        elif not self._needs_answer(message):
+            since_ns = self._clock.monotonic_ns() - self._asked_ns.get(message.to, -1 << 63)
+            if since_ns >= READ_HEARTBEATS * self._heartbeat_ns:
+                self._withheld[message.to] = message
+                return
+            message.context = NO_ANSWER
         if not self._network.send(message.to, message):
             self._raw.report_unreachable(message.to)
 
@@ -74,16 +79,16 @@ class Appends:
             self._network.send(message.to, message)
         self._withheld.clear()
 
-    def _is_awaited(self, message: Message) -> bool:
-        """Return whether an append without entries must be sent."""
+    def _needs_answer(self, message: Message) -> bool:
+        """Return whether an append without entries does more than announce a commit."""
         raft, peer = self._raw.raft, message.to
         progress = raft.tracker.progress.get(peer)
         if raft.state is not Role.LEADER or progress is None or progress.state is not ProgressState.REPLICATE:
             return True  # it asks where the peer's log matches
-        now_ns = self._clock.monotonic_ns()
-        if message.index > progress.match and now_ns - self._entries_ns.get(peer, 0) >= self._heartbeat_ns:
-            return True  # the peer has not acknowledged earlier entries, and may have missed them
-        return now_ns - self._asked_ns.get(peer, -1 << 63) < READ_HEARTBEATS * self._heartbeat_ns
+        if message.index <= progress.match:
+            return False
+        # The peer has not acknowledged earlier entries, and may have missed them.
+        return self._clock.monotonic_ns() - self._entries_ns.get(peer, 0) >= self._heartbeat_ns
 
 
 class _Samples:

@@ -14,6 +14,7 @@ from raftstate.server.machine.rows.user_records import PutUser
 from raftstate.server.machine.types import ChangeUsers, Code, Register
 from raftstate.server.metrics import probes
 from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.consensus.heartbeat_codec import HeartbeatAnswer
 from raftstate.server.node.files import applier
 from raftstate.server.node.peers.frames import FrameError
 from raftstate.server.node.peers.messages import Announce, Executed, Outcome, Rejected, TransferLeader
@@ -554,3 +555,50 @@ def test_a_disk_error_in_a_message_handler_halts_the_node() -> None:
     add_failing_part(node, error)
     node.driver.receive(2, Announce("a:1", "a:2"))
     assert node.failures == [error]
+
+
+def sent_by(cluster: SimCluster, kind: MessageType) -> list[Message]:
+    """Return a list that gets the messages of this kind from now on."""
+    sent: list[Message] = []
+    cluster.on_send = lambda _sender, _to, body: getattr(body, "type", None) is kind and sent.append(body)
+    return sent
+
+
+def test_watching_followers_acknowledge_an_entry_and_not_its_commit() -> None:
+    cluster = SimCluster(3, 1)
+    for node in cluster.nodes.values():
+        node.driver.is_followed = lambda: True  # type: ignore[method-assign]
+    leader = cluster.elect()
+    cluster.run_for(1)
+    acknowledgements = sent_by(cluster, MessageType.APP_RESP)
+    cluster.put(leader.id, "x", "1")
+    cluster.run_for(0.015)
+    assert [value_at(node, "x") for node in cluster.nodes.values()] == [b"1"] * 3
+    assert len(acknowledgements) == 2
+
+
+def test_under_constant_reads_each_tick_brings_one_report_from_each_follower() -> None:
+    cluster = SimCluster(3, 1)
+    leader = cluster.elect()
+    cluster.run_for(1)
+    answers = sent_by(cluster, MessageType.HEARTBEAT_RESP)
+
+    def read(_outcome: object = None) -> None:
+        leader.driver.read(10**9, read)
+
+    read()
+    cluster.run_for(20 * TIMING.heartbeat_ms / 1_000)
+    reports = [answer for answer in answers if HeartbeatAnswer.read(answer).log_write_ns]
+    assert len(answers) > 200
+    assert 38 <= len(reports) <= 42
+    assert not leader.driver.pace.doubts_leader()
+    assert all(leader.driver.lag.highest_ns(peer) is not None for peer in leader.driver.raw.raft.peers)
+
+
+def test_a_node_stops_checking_deadlines_when_all_is_answered() -> None:
+    cluster = SimCluster(3, 1)
+    leader = cluster.elect()
+    outcomes = cluster.put(leader.id, "x")
+    cluster.run_until(lambda: outcomes)
+    cluster.run_for(0.05)
+    assert not leader.driver._deadline_check_scheduled
