@@ -82,7 +82,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--behind", choices=KINDS, help="the library's clients know only this load balancer")
     parser.add_argument("--nodes", type=int, default=NODES_DEFAULT, help="number of nodes (3)")
     parser.add_argument(
-        "--release", default=RELEASE, metavar="COMMIT", help=f"where rolling-upgrade begins ({RELEASE})"
+        "--release",
+        default=RELEASE,
+        metavar="COMMIT",
+        help=f"the old code in rolling-upgrade and mixed-releases ({RELEASE})",
     )
     parser.add_argument("--out", type=Path, default=Path("out"), help="folder for the report (out)")
     parser.add_argument("--ledger", metavar="FILE", type=Path, help="record the run there")
@@ -107,10 +110,12 @@ def _why_not_this_cluster(options: argparse.Namespace) -> str:
             f"the scenario {options.scenario} runs three local nodes:"
             " leave out --cluster, --nodes and --ledger"
         )
-    if options.behind and (for_clusters or options.scenario in ("folder", "rolling-upgrade")):
+    if options.behind and (
+        for_clusters or options.scenario in ("folder", "rolling-upgrade", "mixed-releases")
+    ):
         return (
             "--behind needs three local nodes of this release: leave out --cluster, --nodes and --ledger, and"
-            " take another scenario than folder or rolling-upgrade"
+            " take another scenario than folder, rolling-upgrade or mixed-releases"
         )
     if options.behind:
         try:

@@ -204,6 +204,18 @@ async def _cut_and_kill(stage: Stage, rng: random.Random) -> None:
         await asyncio.sleep(STEADY_S)
 
 
+async def _mixed_releases(stage: Stage, rng: random.Random) -> None:
+    """Upgrade the first node only. Then an old leader and the new one each meet the same faults."""
+    await stage.upgrade(stage.names[0])
+    for leader in (stage.names[-1], stage.names[0]):
+        for fault in (_cut_off_leader, _kill_leader, _pause_leader, _one_way):
+            await stage.caught_up()
+            await stage.make_leader(leader)
+            await asyncio.sleep(STEADY_S)
+            await fault(stage, rng)
+    await stage.caught_up()
+
+
 async def _everything(stage: Stage, rng: random.Random) -> None:
     """Begin and end faults at random moments, so that they overlap. There may be no majority for a while."""
     dead: set[str] = set()
@@ -259,6 +271,11 @@ SCENARIOS = {
     "clock-jump": Scenario("let clocks jump by seconds and days", _jump_clocks, frozenset({"clocks"})),
     "rolling-upgrade": Scenario(
         "upgrade from released code, and change members halfway", _upgrade, frozenset({"old"})
+    ),
+    "mixed-releases": Scenario(
+        "cut off, kill and pause old and new leaders of a half-upgraded cluster",
+        _mixed_releases,
+        frozenset({"old"}),
     ),
     "new-members": Scenario("add and remove a node while another one is cut off", _change_members),
     "overload": Scenario("write in bulk beside plain gRPC calls, a lock and status calls", _overload),

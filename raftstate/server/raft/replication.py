@@ -45,7 +45,8 @@ def maybe_send_append(raft: Raft, to: int, *, send_if_empty: bool) -> bool:
     if progress.is_paused():
         return False
     log = raft.raft_log
-    if not send_if_empty and progress.next > log.last_index():
+    end = log.last_index() + 1
+    if not send_if_empty and progress.next >= end:
         return False
     previous = progress.next - 1
     try:
@@ -53,7 +54,9 @@ def maybe_send_append(raft: Raft, to: int, *, send_if_empty: bool) -> bool:
         entries: list[Entry] = []
         # If the window is full, only an empty message is sent. If all messages in flight were lost, its
         # answer restarts the flow.
-        if progress.state is not ProgressState.REPLICATE or not progress.inflights.full():
+        if progress.next < end and (
+            progress.state is not ProgressState.REPLICATE or not progress.inflights.full()
+        ):
             if not raft.can_read_from(to, progress.next):
                 return False
             entries = log.entries_from(progress.next, raft.max_message_bytes)
