@@ -37,8 +37,8 @@ from raftstate.server.storage.log.unverified import UnverifiedPart
 from raftstate.server.storage.log.window import LogWindow
 from raftstate.server.storage.waits import STEP_S, ColdError, WaitBudget
 
-WINDOW_BYTES = 64 << 20
-"""The default for how much of the log's end is held in memory."""
+WINDOW_BYTES = 32 << 20
+"""The default for how much of the log's end is held in memory: twice what a leader has in flight."""
 
 
 class LogStore(LogTransactions):
