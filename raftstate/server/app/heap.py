@@ -6,7 +6,7 @@ Three things escape these budgets, so this module measures the process:
   much faster than mapping new blocks, so they are returned only near the limit.
 - The traceback of a cancelled call may hold its answer in a cycle. Python collects cycles by the number of
   objects, not by their size.
-- gRPC receives a whole request before it tells its size.
+- gRPC receives a whole request before it tells its size. The port asks how much room is left for those.
 
 Without Linux, it does nothing.
 """
@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import math
 import mmap
 import os
 import time
@@ -22,43 +23,66 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.rpc.budgets.memory import ClientMemory
 
-TRIM_BYTES, SHORT_BYTES, COLLECT_BYTES, EXCESS_BYTES = 96 << 20, 128 << 20, 160 << 20, 256 << 20
-"""This far beyond `client_memory_bytes`: freed blocks are returned; memory is short; cycles are collected;
-`on_excess` is called.
+SHORT_BYTES, TRIM_BYTES, FULL_BYTES = 32 << 20, 96 << 20, 160 << 20
+"""This far beyond `client_memory_bytes`: slow requests may be ended; freed blocks are returned; there is no
+room left, and cycles are collected. The rest of the bound is for what arrives before the node reacts.
 """
-GROWTH_BYTES = 64 << 20
+SURGE_BYTES, CALM_BYTES_A_SECOND = 48 << 20, 64 << 20
+"""The process *surges* if it grows by this much more than that rate and the clients' budget explain."""
+COLLECT_GROWTH_BYTES = 64 << 20
 """A collection may hold the event loop for a tenth of a second. So the next waits for this much growth."""
 TRIM_GAP_S = 0.05
 
 
 class Heap(DriverPart):
-    """Looks at the process at each tick. `on_excess`: frees the memory that nobody counts, at any price."""
+    """Looks at the process at each tick.
 
-    def __init__(self, client_memory_bytes: int, on_excess: Callable[[], None]) -> None:
-        self._client_bytes, self._on_excess = client_memory_bytes, on_excess
+    Args:
+        clients: the clients' budget.
+        on_surge: called near the bound. It ends what may be growing without being counted.
+    """
+
+    def __init__(self, clients: ClientMemory, on_surge: Callable[[], None]) -> None:
+        self._clients, self._on_surge = clients, on_surge
         self._trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
         self._trimmed_s = 0.0
         self._least_bytes = 0
         """The least `_beyond_bytes` since the last collection."""
+        self._calm_bytes, self._calm_s = math.inf, 0.0
+        """What the memory outside the budget would have been without a surge, and when."""
         self._statm: int | None = None
         with suppress(FileNotFoundError):  # it stays open, because descriptors may be short later
             self._statm = os.open("/proc/self/statm", os.O_RDONLY)
 
-    def is_short(self) -> bool:
-        """Return whether the process is near its bound."""
-        return self._trimmed_bytes() > SHORT_BYTES
+    def room(self) -> tuple[float, bool]:
+        """Return how many bytes arriving requests may take, and whether memory is short already.
+
+        There is no limit unless the process surges or is full, because most slow requests are not large.
+        """
+        beyond_bytes = self._trimmed_bytes()
+        if beyond_bytes <= FULL_BYTES and not self._surges(beyond_bytes):
+            return math.inf, False
+        return FULL_BYTES - beyond_bytes, beyond_bytes > SHORT_BYTES
 
     def ticked(self) -> None:
         """See `DriverPart.ticked`."""
         beyond_bytes = self._trimmed_bytes()
+        if self._surges(beyond_bytes) and beyond_bytes > TRIM_BYTES:
+            self._on_surge()
+            self._calm_bytes = beyond_bytes - self._clients.used_bytes
         self._least_bytes = min(self._least_bytes, beyond_bytes)
-        if beyond_bytes > max(COLLECT_BYTES, self._least_bytes + GROWTH_BYTES):
+        if beyond_bytes > max(FULL_BYTES, self._least_bytes + COLLECT_GROWTH_BYTES):
             gc.collect()
             self._trimmed_s = 0.0
             self._least_bytes = self._trimmed_bytes()
-            if self._least_bytes > EXCESS_BYTES:
-                self._on_excess()
+
+    def _surges(self, beyond_bytes: int) -> bool:
+        now_s, uncounted_bytes = time.monotonic(), beyond_bytes - self._clients.used_bytes
+        calm_bytes = self._calm_bytes + (now_s - self._calm_s) * CALM_BYTES_A_SECOND
+        self._calm_bytes, self._calm_s = min(uncounted_bytes, calm_bytes), now_s
+        return uncounted_bytes > calm_bytes + SURGE_BYTES
 
     def _trimmed_bytes(self) -> int:
         """Return `_beyond_bytes`, after returning freed blocks if that is due."""
@@ -78,7 +102,7 @@ class Heap(DriverPart):
         if self._statm is None:
             return 0
         _, resident, shared, *_ = os.pread(self._statm, 256, 0).split()
-        return (int(resident) - int(shared)) * mmap.PAGESIZE - self._client_bytes
+        return (int(resident) - int(shared)) * mmap.PAGESIZE - self._clients.limit_bytes
 
     def stopped(self, _reason: str) -> None:
         """See `DriverPart.stopped`."""

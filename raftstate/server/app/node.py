@@ -359,8 +359,8 @@ class Node(DriverPart):
     def watch_heap(self) -> None:
         """Watch the memory of the process, which must belong to this node alone. Call it after `start`."""
         if self._rpc is not None:
-            heap = Heap(self._settings.client_memory_bytes, self._rpc.end_write_streams)
-            self._rpc.gate.is_short_of_memory = heap.is_short
+            heap = Heap(self._rpc.gate.memory, self._rpc.end_write_streams)
+            self._rpc.gate.heap_room = heap.room
             self.driver.add(heap)
 
     async def start(self) -> None:

@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import hmac
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
@@ -91,6 +92,19 @@ class Caller:
         return Reservation(
             None if self._gate is None else self._gate.uploads, self._proof.address, self.memory
         )
+
+    async def reserve_upload(self, size_bytes: int, copies_bytes: int, timeout_s: float | None) -> None:
+        """Reserve `upload` for the copies of a request that has arrived. The request counts while it waits.
+
+        Raises `ResourceExhaustedError`.
+        """
+        gate, upload = self._gate, self.new_upload()
+        self.upload = upload
+        if gate is not None and not upload.take(copies_bytes):
+            if not gate.memory.has_room(size_bytes) or gate.heap_room()[0] < 0:
+                raise gate.uploads.refuse(f"a request of {size_bytes:,} bytes has no room to wait")
+            with gate.memory.holding(Account(self.memory.break_stream), self.address, size_bytes):
+                await upload.wait(copies_bytes, timeout_s)
 
     def take_upload(self) -> Reservation:
         """Take over the memory of a stream's last request. It may not be reserved yet."""
@@ -258,8 +272,8 @@ class Gate:
         self.answers = Reservations(self.memory, lambda: service.term)
         self.uploads = Reservations(self.memory, lambda: service.term)
         """Large requests have their own line, because they keep their memory while their answers wait."""
-        self.is_short_of_memory: Callable[[], bool] = lambda: False
-        """See `Heap.is_short`."""
+        self.heap_room: Callable[[], tuple[float, bool]] = lambda: (math.inf, False)
+        """See `Heap.room`."""
         self.service = service
         self._secret_hash = hash_of(secret) if secret else b""
         self.refusals = {"unauthenticated": 0, "permission_denied": 0}

@@ -17,7 +17,6 @@ from h2.settings import SettingCodes
 from raftstate.pb.v1 import common_pb2, kv_pb2, kv_pb2_grpc
 from raftstate.server.rpc.port import public, serving, turns
 from raftstate.server.rpc.port.core import Call
-from raftstate.server.rpc.port.timeouts import Timeouts
 from raftstate.server.rpc.port.turns import STARTS_A_TURN, Turns
 from raftstate.server.rpc.server import RpcServer
 from tests.server.rpc.errors import refusal
@@ -130,17 +129,6 @@ async def test_a_large_request_does_not_wait_for_the_whole_burst_of_another_conn
         large_line.opened.set()
         await asyncio.gather(other, *burst)
     assert large_line.sizes.index(max(large_line.sizes)) == serving.LARGE_IN_LINE_MAX
-
-
-@pytest.mark.parametrize("is_late", [False, True])
-async def test_a_cancelled_wait_is_not_taken_for_a_timeout(is_late):
-    timeouts = Timeouts(lambda: False)
-    waiting = asyncio.create_task(timeouts.wait_for(asyncio.Event().wait(), 0 if is_late else 60))
-    await asyncio.sleep(0)
-    timeouts._check()
-    waiting.cancel()
-    await asyncio.wait([waiting])
-    assert waiting.cancelled()
 
 
 async def test_a_full_port_refuses_definitely_and_still_answers_health_checks(served, monkeypatch):

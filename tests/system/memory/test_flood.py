@@ -25,7 +25,7 @@ async def play(flood, cases, seconds):
             await flood.run([case], [door], CALLERS, seconds)
             for case in cases
             for door in flood.doors
-            if door.takes(case) and (case not in UPLOADS or door.name == "tcp")
+            if door.takes(case)
         ]
         large = [case for case in cases if case in LARGE_CASES]
         return [*rounds, await flood.run(large, flood.doors, 10, 2 * seconds, reads=False)]

@@ -21,8 +21,8 @@ STREAM_BYTES = 16 << 10
 """About the memory of an idle stream, without TLS."""
 OVERDRAFT_BYTES_MAX = 96 << 20
 """Overdrawn reservations may exceed the budget by this much. A log entry's answers come together."""
-WAITING_FILL = 1 / 2
-"""How far unary requests that wait for their turn may fill the budget."""
+WAITING_FILL = 3 / 4
+"""How far requests that have arrived and wait for their turn may fill the budget."""
 
 log = get_logger("raftstate.server.rpc")
 

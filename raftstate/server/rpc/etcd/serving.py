@@ -22,7 +22,8 @@ from raftstate.server.rpc.etcd.stream import EtcdStream, parse_request
 from raftstate.server.rpc.meter import CallKind, Meter
 from raftstate.server.rpc.port.call import PortCall
 from raftstate.server.rpc.port.core import Call
-from raftstate.server.rpc.port.serving import CallStream, Handlers, Route, time_to_answer_s
+from raftstate.server.rpc.port.serving import Handlers, Route, time_to_answer_s
+from raftstate.server.rpc.port.streams import CallStream
 from raftstate.server.rpc.refusals import Refusal, refusal_of_error
 from raftstate.server.rpc.watch import LEADER_SILENT_MS_MAX
 

@@ -15,7 +15,7 @@ from raftstate.server.rpc.access import Caller
 from raftstate.server.rpc.etcd.answers import serialized
 from raftstate.server.rpc.etcd.errors import TOO_LARGE, TOO_MANY
 from raftstate.server.rpc.etcd.wire import has_too_many_fields
-from raftstate.server.rpc.port.serving import CallStream
+from raftstate.server.rpc.port.streams import CallStream
 
 REQUEST_BYTES_MAX = VALUE_BYTES_MAX
 STREAM_REQUEST_BYTES_MAX = 16 << 10

@@ -14,7 +14,6 @@ from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import grpc
-from google.protobuf.message import Message
 
 from raftstate._util.logs import get_logger
 from raftstate.errors import InvalidArgumentError, RaftstateError, ResourceExhaustedError
@@ -28,8 +27,9 @@ from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX
 from raftstate.server.rpc.meter import CallKind, Meter
 from raftstate.server.rpc.methods import PACKAGE, Method, StreamMethod, UnaryMethod
 from raftstate.server.rpc.pace import Pace
+from raftstate.server.rpc.port.arrivals import Arrivals, CrowdedOutError
 from raftstate.server.rpc.port.call import Metadata, PortCall
-from raftstate.server.rpc.port.timeouts import Timeouts
+from raftstate.server.rpc.port.streams import CallStream, WriteStream
 from raftstate.server.rpc.port.turns import START_WAIT_FRACTION, Turns
 from raftstate.server.rpc.refusals import TRAILER, Refusal, RefusedError, refusal_of_error, status_text
 
@@ -53,7 +53,9 @@ UPLOAD_BYTES = 1 << 20
 UPLOAD_FACTOR = 2
 """A larger unary request reserves its memory. On its way to the log, it has twice the copies of an answer."""
 UPLOAD_METHODS = ("KV/Put", "KV/Txn")
-"""Their requests may be large, so none is begun while others crowd the memory."""
+"""Their requests may be large, so they take turns if the port is crowded."""
+FEW_STREAMS_MAX = 4
+"""This many streams can't take a node beyond its bound, whatever they receive."""
 URGENT_PATHS = (
     "/grpc.health.v1.Health/",
     f"/{PACKAGE}.Cluster/",
@@ -104,8 +106,9 @@ class Handlers:
         self._turns = Turns(self._start, self._refuse_overload)
         self._large_requests = Pace(LARGE_BYTES_A_TURN)
         self._large_lines: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
-        self._timeouts = Timeouts(lambda: gate.is_short_of_memory())
+        self._arrivals = Arrivals(lambda: gate.heap_room())
         self._tasks: dict[PortCall, asyncio.Task[None]] = {}
+        self._write_streams: dict[PortCall, Caller] = {}
         self._routes: dict[str, Route] = {}
         for path, handler in public.items():
             self._add_own(path, handler)
@@ -154,15 +157,22 @@ class Handlers:
             await asyncio.wait(self._tasks.values())
 
     def end_write_streams(self) -> None:
-        """End all streams of writes, because gRPC doesn't tell which of them are receiving large requests."""
-        streams = [call for call in self._tasks if call.path == f"/{PACKAGE}.Pipeline/Write"]
-        if streams:
+        """End the streams of writes that may be receiving a large request. gRPC doesn't tell which do.
+
+        Those that hold a large one go on, because the budget limits their number.
+        """
+        streams = [
+            call
+            for call, caller in self._write_streams.items()
+            if caller.upload is None and caller.memory.held_bytes <= UPLOAD_BYTES
+        ]
+        if len(streams) > FEW_STREAMS_MAX:
             log.warning(
                 f"the node is far beyond its {MEMORY_FIELD}, so streams are closed", count=len(streams)
             )
             self._gate.memory.refused += len(streams)
-        for call in streams:
-            call.cancel()
+            for call in streams:
+                call.cancel()
 
     def _start(self, call: PortCall) -> None:
         handler = self._routes[call.path].handler
@@ -245,17 +255,21 @@ class Handlers:
         """Read the request of a unary call. If it is large, wait for its turn and its memory: the caller's
         `upload`. Raises `RaftstateError`.
         """
-        if self._timeouts.is_crowded and call.path.endswith(UPLOAD_METHODS):
-            raise self._gate.uploads.refuse("the request was not read")
+        timeout_s = call.until_spent_s(START_WAIT_FRACTION)
         try:
-            raw = await self._timeouts.wait_for(self._request(call), call.until_spent_s(START_WAIT_FRACTION))
+            if self._arrivals.is_crowded and call.path.endswith(UPLOAD_METHODS):
+                raw = await self._arrivals.in_turn(partial(self._request, call), call.peer, timeout_s)
+            else:
+                raw = await self._arrivals.wait_for(self._request(call), timeout_s)
+        except CrowdedOutError:
+            raise self._gate.uploads.refuse("the request was not read") from None
         except TimeoutError:
-            if call.until_spent_s(START_WAIT_FRACTION) > 0:
-                raise self._gate.uploads.refuse("the request was not read") from None
             raise self._overload("the request took most of its time to arrive and get its turn") from None
         if len(raw) > UPLOAD_BYTES:
             try:
-                await self._reserve(call, caller, len(raw))
+                copies_bytes = UPLOAD_FACTOR * min(len(raw), VALUE_BYTES_MAX)  # a much larger one is invalid
+                await caller.reserve_upload(len(raw), copies_bytes, call.remaining_s())
+                await self._large_requests.spend(len(raw))
             except BaseException:
                 del raw  # the traceback would keep it
                 raise
@@ -271,29 +285,24 @@ class Handlers:
                 await self._large_requests.spend(len(raw))
         return raw
 
-    async def _reserve(self, call: PortCall, caller: Caller, size_bytes: int) -> None:
-        memory, upload = self._gate.memory, caller.new_upload()
-        caller.upload = upload
-        copies_bytes = UPLOAD_FACTOR * min(size_bytes, VALUE_BYTES_MAX)  # a much larger one is invalid
-        if not upload.take(copies_bytes):
-            if not memory.has_room(size_bytes):
-                raise self._gate.uploads.refuse(f"a request of {size_bytes:,} bytes has no room to wait")
-            with memory.holding(Account(caller.memory.break_stream), caller.address, size_bytes):
-                await upload.wait(copies_bytes, call.remaining_s())
-        await self._large_requests.spend(size_bytes)
-
     async def _stream(self, method: StreamMethod, kind: CallKind, call: PortCall) -> None:
         with self._meter.counting(kind):
             caller = self.caller_of(call, token_in(call.metadata))
             await call.send_headers()  # some clients wait for them before they send
+            stream = CallStream(call, self._meter, caller.memory)
+            if method.write:
+                stream = WriteStream(call, self._meter, caller, self._arrivals, self._gate.memory)
+                self._write_streams[call] = caller
             try:
-                await methods.serve(method, CallStream(call, self._meter, caller.memory), caller)
+                await methods.serve(method, stream, caller)
             except RefusedError as error:
                 if error.refusal.error.field in (FILES_FIELD, MEMORY_FIELD):
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(FIRST_MESSAGE_S):
-                            await call.read()
+                    with suppress(TimeoutError, CrowdedOutError):
+                        await self._arrivals.wait_for(call.read(), FIRST_MESSAGE_S)
                 raise
+            finally:
+                self._write_streams.pop(call, None)
+                caller.end_upload()
         call.finish()
 
 
@@ -324,32 +333,6 @@ def token_in(metadata: Metadata) -> str:
             scheme, _, given = str(value).partition(" ")
             token = given.strip() if scheme.lower() == "bearer" else ""
     return token
-
-
-class CallStream:
-    """A call as a `Stream`."""
-
-    def __init__(self, call: PortCall, meter: Meter, memory: Account) -> None:
-        self._call = call
-        self._memory = memory
-        self._meter = meter
-
-    async def read(self) -> bytes | None:
-        """See `Stream.read`."""
-        raw = await self._call.read()
-        self._meter.received_bytes += len(raw or b"")
-        return raw
-
-    async def write(self, message: Message) -> None:
-        """See `Stream.write`."""
-        await self.write_serialized(message.SerializeToString())
-
-    async def write_serialized(self, raw: bytes) -> None:
-        """Do the same as `write` with a message's bytes."""
-        self._meter.sent_bytes += len(raw)
-        self._memory.add(len(raw))
-        await self._call.write(raw)
-        self._memory.add(-len(raw))
 
 
 def _refuse(call: PortCall, refusal: Refusal) -> None:

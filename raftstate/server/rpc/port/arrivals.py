@@ -1,0 +1,167 @@
+"""Limits the requests that are still arriving: their time, and their number if memory is short.
+
+gRPC tells a request's size only when it has all of it, and only the end of the call stops a request on its
+way. But gRPC takes just 128 KiB before the node asks for the request. So a small request is there at once,
+and only a *slow* one can be large.
+
+If the process has no room for the requests that it has asked for, the port is *crowded*. It ends the newest
+slow ones. It then asks for only a few requests at a time, and the others wait in a short line. A connection
+passes that line once it has sent a small request.
+
+All waits share one timer. `asyncio.timeout` would make small calls several percent slower.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict, deque
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from raftstate.protocol.framing import LARGE_BYTES
+from raftstate.server.machine.limits import VALUE_BYTES_MAX
+from raftstate.server.rpc.budgets.reservations import TRANSFER_S_MAX
+
+CHECK_S = 0.01
+"""The time between two checks. A wait may last this much longer than its timeout."""
+SLOW_CHECKS = 4
+"""A request is slow after this many checks. A small one takes up to three turns of the loop, however long."""
+STALLED_CHECKS = round(TRANSFER_S_MAX / CHECK_S)
+"""After this many, it loses its room before newer ones do."""
+CROWDED_CHECKS = 20
+"""The port stays crowded for this many checks after a lack of room, or after a large request."""
+SLOW_MIN = 2
+"""This many slow requests may arrive in any case."""
+PROBES_MAX = 2
+"""A crowded port asks for this many requests at a time, besides the slow ones."""
+LINE_MAX = 128
+"""gRPC holds up to 16 MiB of this many requests."""
+
+Raw = TypeVar("Raw", bytes, bytes | None)
+
+
+class CrowdedOutError(Exception):
+    """There is no memory for a request that may be large."""
+
+
+class Arrivals:
+    """The requests of one port. `room`: see `Heap.room`."""
+
+    def __init__(self, room: Callable[[], tuple[float, bool]]) -> None:
+        self._room = room
+        self.is_crowded = False
+        self._loop = asyncio.get_running_loop()
+        self._waits: dict[asyncio.Task[None], tuple[float | None, int]] = {}
+        """The requests that were asked for, oldest first: the deadline, and the number of earlier checks."""
+        self._ended: dict[asyncio.Task[None], type[Exception]] = {}
+        self._checks = self._crowded_until = 0
+        self._timer: asyncio.TimerHandle | None = None
+        self._line: OrderedDict[str, deque[asyncio.Future[None]]] = OrderedDict()
+        """The waiting calls of each connection. The connection whose turn is next comes first."""
+        self._probes: dict[asyncio.Future[None], int] = {}
+        """The calls that have their turn, each with the number of earlier checks."""
+        self._sends_small: dict[str, bool] = {}
+        """Whether a connection's last request was small, since the port became crowded."""
+
+    async def wait_for(self, request: Awaitable[Raw], timeout_s: float | None) -> Raw:
+        """Return a request. Raises `TimeoutError` after `timeout_s` seconds, and `CrowdedOutError`.
+
+        `timeout_s` None: the request may never come. It counts only until it is stalled.
+        """
+        task = asyncio.current_task(self._loop)
+        assert task is not None
+        self._waits[task] = None if timeout_s is None else self._loop.time() + timeout_s, self._checks
+        self._timer = self._timer or self._loop.call_later(CHECK_S, self._check)
+        try:
+            return await request
+        except asyncio.CancelledError:
+            error = self._ended.pop(task, None)
+            if error is None or task.uncancel():  # somebody else has cancelled the task
+                raise
+            raise error from None
+        finally:
+            self._waits.pop(task, None)
+
+    async def in_turn(self, read: Callable[[], Awaitable[Raw]], peer: str, timeout_s: float | None) -> Raw:
+        """Do the same as `wait_for`, in the turn of this connection. Use it if the port is crowded."""
+        turn: asyncio.Future[None] = self._loop.create_future()
+        began_s, is_small = self._loop.time(), False
+        try:
+            if not self._sends_small.get(peer):
+                self._join_line(peer, turn)
+                async with asyncio.timeout(timeout_s):
+                    await turn
+            left_s = None if timeout_s is None else began_s + timeout_s - self._loop.time()
+            raw = await self.wait_for(read(), left_s)
+            is_small = raw is None or len(raw) <= LARGE_BYTES
+            return raw
+        except TimeoutError:
+            raise CrowdedOutError from None
+        finally:
+            self._sends_small[peer] = is_small
+            if not is_small:
+                self._crowded_until = self._checks + CROWDED_CHECKS
+            self._probes.pop(turn, None)
+            self._give_turns()
+
+    def _join_line(self, peer: str, turn: asyncio.Future[None]) -> None:
+        if peer not in self._line:
+            self._line[peer] = deque()
+            # A new connection goes first. Otherwise its small request would wait for the whole flood.
+            self._line.move_to_end(peer, last=peer in self._sends_small)
+        self._line[peer].append(turn)
+        self._give_turns()
+        if sum(map(len, self._line.values())) > LINE_MAX:
+            longest = max(reversed(self._line), key=lambda each: len(self._line[each]))
+            last = self._line[longest].pop()
+            if not self._line[longest]:
+                del self._line[longest]
+            if not last.cancelled():
+                last.set_exception(CrowdedOutError())
+
+    def _give_turns(self) -> None:
+        while self._line and len(self._probes) < PROBES_MAX:
+            peer, turns = self._line.popitem(last=False)
+            turn = turns.popleft()
+            if turns:
+                self._line[peer] = turns
+            if not turn.cancelled():
+                turn.set_result(None)
+                self._probes[turn] = self._checks
+
+    def _check(self) -> None:
+        self._checks += 1
+        now_s = self._loop.time()
+        for task, (deadline_s, at) in list(self._waits.items()):
+            if deadline_s is None:
+                if self._checks - at > STALLED_CHECKS:
+                    del self._waits[task]
+            elif deadline_s <= now_s:
+                self._end(task, TimeoutError)
+        if len(self._waits) > SLOW_MIN:
+            self._make_room()
+        self.is_crowded = self._checks < self._crowded_until
+        if self._probes:
+            self._probes = {turn: at for turn, at in self._probes.items() if self._checks - at <= SLOW_CHECKS}
+            self._give_turns()
+        elif not self.is_crowded:
+            self._sends_small.clear()
+        is_needed = self._waits or self._probes or self.is_crowded
+        self._timer = self._loop.call_later(CHECK_S, self._check) if is_needed else None
+
+    def _make_room(self) -> None:
+        room_bytes, is_short = self._room()
+        if len(self._waits) * VALUE_BYTES_MAX <= room_bytes:
+            return
+        self._crowded_until = self._checks + CROWDED_CHECKS
+        if is_short:
+            ages = {task: self._checks - at for task, (_, at) in self._waits.items()}
+            slow = [task for task, age in ages.items() if age >= SLOW_CHECKS]
+            slow.sort(key=lambda task: ages[task] > STALLED_CHECKS)
+            for task in slow[max(SLOW_MIN, int(room_bytes // VALUE_BYTES_MAX)) :]:
+                self._end(task, CrowdedOutError)
+
+    def _end(self, task: asyncio.Task[None], error: type[Exception]) -> None:
+        del self._waits[task]
+        self._ended[task] = error
+        task.cancel()

@@ -1,0 +1,45 @@
+"""A node tells from the size of its process how much room is left for arriving requests."""
+
+import math
+from types import SimpleNamespace
+
+import pytest
+
+from raftstate.server.app import heap
+from raftstate.server.app.heap import FULL_BYTES, Heap
+from raftstate.server.rpc.budgets.memory import ClientMemory
+
+MIB = 1 << 20
+
+
+@pytest.fixture
+def process(monkeypatch):
+    process = SimpleNamespace(beyond_bytes=0, now_s=1.0, surges=[], clients=ClientMemory(128 * MIB))
+    monkeypatch.setattr(heap, "time", SimpleNamespace(monotonic=lambda: process.now_s))
+    monkeypatch.setattr(heap, "gc", SimpleNamespace(collect=lambda: None))
+    monkeypatch.setattr(Heap, "_trimmed_bytes", lambda _: process.beyond_bytes)
+    process.heap = Heap(process.clients, lambda: process.surges.append(process.beyond_bytes // MIB))
+    process.heap.ticked()
+    yield process
+    process.heap.stopped("")
+
+
+@pytest.mark.parametrize(
+    ("grown_mib", "counted_mib", "seconds", "room", "surges"),
+    [
+        (120, 0, 10, (math.inf, False), []),
+        (120, 100, 0.1, (math.inf, False), []),
+        (80, 0, 0.1, (FULL_BYTES - 80 * MIB, True), []),
+        (120, 0, 0.1, (FULL_BYTES - 120 * MIB, True), [120]),
+        (200, 0, 10, (FULL_BYTES - 200 * MIB, True), []),
+    ],
+)
+def test_only_a_full_process_or_a_quick_growth_that_nobody_counts_limits_requests(
+    process, grown_mib, counted_mib, seconds, room, surges
+):
+    process.beyond_bytes, process.clients.used_bytes = grown_mib * MIB, counted_mib * MIB
+    process.now_s += seconds
+    assert process.heap.room() == room
+    process.heap.ticked()
+    process.heap.ticked()
+    assert process.surges == surges
