@@ -9,6 +9,8 @@
     python -m bench native
     python -m bench native --cases put,lone-get --peers etcd --runs 1 --seconds 0.5
     python -m bench idle --peers etcd
+    python -m bench calls --against 445a29ab
+    python -m bench calls --cases put,watched-put --modules --trace out/calls
     python -m bench agents --json -
     python -m bench sessions
     python -m bench jobs --peers dramatiq
@@ -48,6 +50,7 @@ from rich.console import Console
 
 from bench import (
     agents,
+    calls,
     compare,
     durable,
     failover,
@@ -81,6 +84,7 @@ ALONE = {
     "lone": lone,
     "native": native,
     "idle": idle,
+    "calls": calls,
     "agents": agents,
     "sessions": sessions,
     "jobs": jobs,

@@ -1,0 +1,75 @@
+"""Holds the nodes' work for one operation within a budget, and tests the benchmark that counts it."""
+
+from __future__ import annotations
+
+import io
+
+import pytest
+from rich.console import Console
+
+from bench import calls
+from bench.__main__ import measure, parse_arguments
+
+BUDGETS = {
+    "put": 1_760,
+    "get": 400,
+    "idle": 7_290,
+    "watched-put": 2_280,
+    "single-put": 680,
+    "single-watched-put": 830,
+    "secure-put": 1_890,
+    "secure-get": 480,
+    "secure-watched-put": 2_440,
+    "etcd-put": 1_890,
+    "etcd-get": 400,
+    "etcd-watched-put": 2_530,
+}
+"""Python calls of all nodes: about a tenth more than `python -m bench calls` counts with Python 3.11. Later
+Pythons count fewer."""
+TRIES = 3
+"""On a busy machine, an election may add to a count."""
+
+
+def count(*options):
+    printed = io.StringIO()
+    figures = measure(Console(file=printed, width=200), parse_arguments(["calls", *options]))
+    return figures["systems"]["raftstate"], printed.getvalue()
+
+
+def test_each_case_has_a_budget():
+    assert list(BUDGETS) == list(calls.CASES)
+
+
+def test_an_unknown_case_is_wrong_usage(capsys):
+    with pytest.raises(SystemExit, match="2"):
+        parse_arguments(["calls", "--cases", "put,pot"])
+    assert "the cases are put, get" in capsys.readouterr().err
+
+
+@pytest.mark.gate
+@pytest.mark.processes
+@pytest.mark.timeout(900)
+def test_each_operation_stays_within_its_budget_of_calls():
+    """This is one test, because the gate runs only a sample of a test's parameters."""
+    over = list(BUDGETS)
+    for _ in range(TRIES):
+        counted, printed = count("--cases", ",".join(over), "--modules")
+        over = [case for case in over if counted[case]["calls"] > BUDGETS[case]]
+        if not over:
+            return
+    pytest.fail(f"over their budgets: { {case: BUDGETS[case] for case in over} }\n{printed}")
+
+
+@pytest.mark.gate
+@pytest.mark.processes
+@pytest.mark.timeout(200)
+@pytest.mark.parametrize("case", ["put", "watched-put"])
+def test_the_count_has_all_work_of_each_node(case, tmp_path):
+    counted, _ = count("--cases", case, "--trace", str(tmp_path))
+    assert list(counted[case]["nodes"]) == ["leader", "follower", "other"]
+    for role, node in counted[case]["nodes"].items():
+        trace = (tmp_path / "raftstate" / f"{case}-{role}.txt").read_text().splitlines()
+        assert len(trace) == node["calls"] == sum(node["modules"].values())
+        assert any(line.startswith("raftstate-log") for line in trace)
+        assert "server/machine/machine.py" in node["modules"]
+        assert ("server/rpc/watch.py" in node["modules"]) == (case == "watched-put")
