@@ -216,6 +216,10 @@ TITLES: dict[int, str] = {
     152: "a paused process doesn't blame its disk",
     # Lag
     136: "a real node that is cut off serves no bounded read that is older than it says",
+    # Watches
+    187: "no event leaves before a read shows it",
+    188: "an erased value reaches no watch from the changes that were kept in memory",
+    189: "a watch misses no change that was too large to keep in memory",
     # Memory
     182: "a transaction of the state ends when its answers get large",
     183: "an entry whose answers don't fit into memory gets the same digest",

@@ -109,7 +109,8 @@ class Serving:
             self.service.readers._short_ranges = ShortRanges(clock, per_turn=0)
         self.methods = methods_of(self.service)
         watches = self.service.watch_hub
-        node.events.changed, node.events.needs_before = watches.applied, watches.groups.needs_before
+        node.events.changed = lambda: watches.applied(node.machine.new_changes)
+        node.events.needs_before = watches.groups.needs_before
 
     def arrive(self, callback: Callable[[], None]) -> None:
         """Something arrives for the node. It is handled when the process runs, if the node is still alive."""

@@ -176,7 +176,7 @@ class Node(DriverPart):
             log_boundary=stores.log.first_index() - 1,
             # The parts that answer these calls are created later.
             events=ApplierEvents(
-                changed=lambda: self.service.watch_hub.applied(),
+                changed=lambda: self.service.watch_hub.applied(stores.machine.new_changes),
                 damaged=lambda error: self.integrity.damaged(error),
                 needs_before=lambda revision: self.service.watch_hub.groups.needs_before(revision),
                 log_needed_from=self._log_needed_from,

@@ -14,6 +14,9 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import islice, repeat
+from operator import itemgetter
+
+import msgspec
 
 from raftstate.protocol.wrapped_keys import PREFIX, REQUIRED
 from raftstate.server.machine.commands.budget import Budget
@@ -55,6 +58,21 @@ NEVER: IndexRow = (0, 0, 0, 0, 0, 0)
 """The index row of a missing key: no previous change, version 0, nothing to subtract from the sums."""
 _NEVER_ENCRYPTED = (b"\x07keys", b"raftstate/backup/")
 """The prefixes of wrapped keys, of notes about them, and of the notes of backups, which run without keys."""
+NEW_CHANGES_BYTES_MAX = 1 << 20
+"""A call of apply hands out its changes only if they take no more memory than this."""
+_ROW_OVERHEAD_BYTES = 150
+"""Memory for a row's objects, and for its key."""
+
+
+class NewChanges(msgspec.Struct, frozen=True):
+    """All rows that one call of apply has added to the history, in order, and where it has left the state."""
+
+    rows: Sequence[tuple[bytes, bytes]]
+    size_bytes: int
+    first_revision: int
+    revision: int
+    compacted_revision: int
+    applied_index: int
 
 
 class Keyspace:
@@ -90,6 +108,10 @@ class Keyspace:
         """Index rows; None: the key was deleted."""
         self.changes: dict[bytes, bytes] = {}
         self.milestones: list[tuple[bytes, bytes]] = []
+        self._first_revision = revision + 1
+        self._new_rows: list[tuple[bytes, bytes]] | None = []
+        """The flushed changes. None: they are too large to keep, or an erase has altered the history."""
+        self._new_bytes = 0
         self.erased: list[bytes] = []
         """Erased keys that stored answers must not contain, until `take_erased`."""
         self.to_erase: list[bytes] = []
@@ -228,7 +250,7 @@ class Keyspace:
             list(map(MILESTONE_BODY.pack, subs, repeat(_DELETE), repeat(0))),
         )
         self.tables.delete_many(_INDEX, keys)
-        self.tables.put_many(Table.CHANGES, changes, append=True)
+        self._append_changes(changes)
         self.tables.put_many(Table.MILESTONES, milestones)
         return len(found)
 
@@ -268,6 +290,7 @@ class Keyspace:
         self.changes[row_key] = row
         self.checksums.append(row_checksum)
         self.erased.append(key)
+        self._new_rows = None
         return live is not None
 
     def take_erased(self) -> set[bytes]:
@@ -290,13 +313,34 @@ class Keyspace:
         if rows:
             self.tables.put_many(Table.INDEX, rows)
         if self.changes:
-            self.tables.put_many(Table.CHANGES, list(self.changes.items()), append=True)
+            self._append_changes(list(self.changes.items()))
         if self.milestones:
             self.tables.put_many(Table.MILESTONES, sorted(self.milestones))
         self.live.clear()
         self.changes.clear()
         self.milestones.clear()
         self._found_in_table.clear()
+
+    def _append_changes(self, rows: list[tuple[bytes, bytes]]) -> None:
+        self.tables.put_many(Table.CHANGES, rows, append=True)
+        if self._new_rows is not None:
+            self._new_rows += rows
+            self._new_bytes += sum(map(len, map(itemgetter(1), rows))) + len(rows) * _ROW_OVERHEAD_BYTES
+            if self._new_bytes > NEW_CHANGES_BYTES_MAX:
+                self._new_rows = None
+
+    def new_changes(self, applied_index: int) -> NewChanges | None:
+        """Return all changes, after the last `flush`. None: only the tables have them."""
+        if self._new_rows is None:
+            return None
+        return NewChanges(
+            self._new_rows,
+            self._new_bytes,
+            self._first_revision,
+            self.revision,
+            self.compacted_revision,
+            applied_index,
+        )
 
     # -- reading
 

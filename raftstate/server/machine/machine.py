@@ -27,7 +27,7 @@ from raftstate.server.machine.commands.checked import CheckedBatches
 from raftstate.server.machine.commands.items import Items
 from raftstate.server.machine.compaction import Sweeper
 from raftstate.server.machine.digest import BUCKETS, EntryDigest, SumChanges, digest_head
-from raftstate.server.machine.keyspace import Keyspace
+from raftstate.server.machine.keyspace import Keyspace, NewChanges
 from raftstate.server.machine.leases import DUE_AT_ONCE_MAX, Lease, Leases
 from raftstate.server.machine.limits import ENTRY_ANSWERS_BYTES_MAX
 from raftstate.server.machine.rows.hot_rows import (
@@ -209,6 +209,8 @@ class Machine(Items):
         self._leases = Leases(tables)
         if self._sum_changes is not None:
             self._sum_changes.go_back_to(self.applied_index)
+        self.new_changes: NewChanges | None = None
+        """The changes of the last `apply`, for watches. None: only the tables have them."""
         self._matches_tables = True
 
     def record_sum_changes(self, changes: SumChanges | None) -> None:
@@ -334,6 +336,7 @@ class Machine(Items):
             tables.put(Table.HOT, META_KEY, meta_row(self._meta()))
         if self._sum_changes is not None and keyspace.sum_changes:
             self._sum_changes.add(self.applied_index, keyspace.sum_changes)
+        self.new_changes = keyspace.new_changes(self.applied_index)
         self._matches_tables = True
         return results
 

@@ -23,6 +23,7 @@ from tests.proofs.mutants import (
     slow_disks,
     steps,
     typed_jobs,
+    watches,
 )
 from tests.proofs.mutants.mutant import Mutant
 
@@ -45,6 +46,7 @@ MUTANTS: tuple[Mutant, ...] = tuple(
             *overload.MUTANTS,
             *steps.MUTANTS,
             *typed_jobs.MUTANTS,
+            *watches.MUTANTS,
         ),
         key=lambda mutant: mutant.case,
     )

@@ -92,7 +92,7 @@ class Rig:
             self.halts.append,
             log_margin_bytes=1 << 20,
             log_margin_entries=10_000,
-            events=ApplierEvents(changed=lambda: self.node.watch_hub.applied()),
+            events=ApplierEvents(changed=lambda: self.node.watch_hub.applied(machine.new_changes)),
         )
         config = Config(
             id=1,
@@ -412,7 +412,7 @@ async def test_a_node_that_halts_sends_its_watches_nothing_more(rig: Rig) -> Non
     rig.halts.clear()
     # The state may be replaced by one that lacks a part of the history, and the halted driver would not learn
     # of it.
-    rig.node.watch_hub.applied()
+    rig.node.watch_hub.applied(None)
     with pytest.raises(ClosedError):
         await asyncio.wait_for(watches.next(), 5)
 

@@ -26,6 +26,7 @@ from raftstate.server.node.environment import Clock, Timer
 from raftstate.server.node.service import WatchEnd, WatchSpec
 from raftstate.server.node.watch.match import Intervals
 from raftstate.server.node.watch.pending import Group, PendingMemory, Stream, WatchLimits
+from raftstate.server.node.watch.recent import Recent
 from raftstate.server.node.watch.scan import MatchedChange, Position, Slice, SliceLimits, read_slice
 from raftstate.server.node.watch.waiting import Later, Waiting, finder
 from raftstate.server.storage.waits import ColdError
@@ -77,7 +78,7 @@ class Groups:
 
     # -- the tail
 
-    def read_new(self, tables: ReadTables, meta: Meta, at_most: SliceLimits) -> bool:
+    def read_new(self, tables: ReadTables, meta: Meta | Recent, at_most: SliceLimits) -> bool:
         """Give a slice of new changes to the groups that are up to date. Return whether there are more."""
         limits: SliceLimits | None = at_most
         while limits is not None:
@@ -109,7 +110,7 @@ class Groups:
             limits = limits.less(new)
         return True
 
-    def _skip_unwanted(self, meta: Meta) -> bool:
+    def _skip_unwanted(self, meta: Meta | Recent) -> bool:
         """Skip changes that no group wants: move the tail to where the next group begins, or to the state's
         end. Return whether it is at the end."""
         first = self._later.first
@@ -141,6 +142,11 @@ class Groups:
         self.tail = _FIRST
 
     # -- groups that are behind
+
+    @property
+    def wait_for_history(self) -> bool:
+        """Whether any group waits for a slice of the history."""
+        return bool(self._waiting)
 
     def read_old(self, tables: ReadTables, meta: Meta) -> bool:
         """Give a slice of changes just before the tail to groups that are behind. Return whether others wait

@@ -1,10 +1,14 @@
-"""Reads changes once for all watches of a node.
+"""Matches each change once against all watches of a node.
 
-    a transaction is applied ──> WatchHub    reads the new changes in a pass, at most one every 2 ms
+    a transaction is applied ──> Recent      keeps its changes in memory
+                                 WatchHub    goes over the new changes in a pass, at most one every 2 ms
                                  Groups      gives them to the watches that want them and have room;
                                              the others are behind, and get them later
                                  Stream      holds the events that its client has yet to get
                                  Watches     hands them out when the client's service asks, in turns (`Turns`)
+
+A pass reads the state only if the recent changes don't suffice: a watch is behind or wants a previous value,
+the changes were too large to keep, or a key was erased.
 
 Watches that are behind get their changes from the history, one slice at a time. A slice serves all groups
 whose next change is in it, if their streams have room. Slices far before the tail are read on a thread.
@@ -22,12 +26,14 @@ from dataclasses import replace
 from typing import Any
 
 from raftstate.errors import ClosedError, DataLossError, RaftstateError, ResourceExhaustedError
+from raftstate.server.machine.keyspace import NewChanges
 from raftstate.server.machine.rows.hot_rows import read_meta
 from raftstate.server.machine.rows.tables import ReadTables
 from raftstate.server.node.environment import Clock, Timer
 from raftstate.server.node.service import WatchEnd, WatchSpec
 from raftstate.server.node.watch.groups import Groups
 from raftstate.server.node.watch.pending import Group, PendingMemory, Stream, WatchLimits
+from raftstate.server.node.watch.recent import NotRecentError, Recent
 from raftstate.server.node.watch.scan import Slice, read_slice
 from raftstate.server.node.watch.turns import Turns
 from raftstate.server.node.watch.waiting import finder
@@ -81,6 +87,8 @@ class WatchHub:
         self.memory = PendingMemory(self.limits, self.give_room)
         self.groups = Groups(self._streams, self.memory, self.limits, clock, on_damage)
         self.turns = Turns(self.limits, clock, self.end)
+        self._recent: Recent | None = None
+        """The changes since the last pass, up to the newest. None: there are none, or they were not kept."""
         self._pass_timer: Timer | None = None
         self._is_pass_scheduled = False
         self._last_pass_ns = 0
@@ -90,9 +98,15 @@ class WatchHub:
 
     # -- what the node calls
 
-    def applied(self) -> None:
-        """Take note that a transaction was committed. This is cheap: the work follows on a later turn of the
-        loop."""
+    def applied(self, changes: NewChanges | None) -> None:
+        """Take note that entries were applied, and that a read shows them from now on.
+
+        This is cheap: the work follows on a later turn of the loop. `changes`: see `Machine.new_changes`.
+        """
+        if changes is None or not self.watch_count:
+            self._recent = None
+        elif self._recent is None or not self._recent.extend(changes):
+            self._recent = Recent(changes)
         if self.watch_count:
             self._schedule(PASS_NS)
 
@@ -103,6 +117,7 @@ class WatchHub:
         deleted earlier changes that watches here have yet to get. These watches end with an error that says
         that the changes are compacted.
         """
+        self._recent = None
         if self._closed:
             return
         try:
@@ -132,7 +147,7 @@ class WatchHub:
     def withhold(self, error: RaftstateError) -> None:
         """Close all streams, drop their events, and open no stream until `show`, because the state can't be
         trusted or is far behind. Clients go on at other nodes."""
-        self._withheld = error
+        self._withheld, self._recent = error, None
         self._close_streams()
 
     def show(self) -> None:
@@ -157,8 +172,31 @@ class WatchHub:
     def _pass(self, warm_changes: int = 0) -> None:
         """`warm_changes`: how many changes from the tail on the thread has just read."""
         self._is_pass_scheduled, self._pass_timer = False, None
+        recent, self._recent = self._recent, None
         if self._closed or not self.watch_count or self._withheld is not None:
             return
+        if recent is None or not self._pass_over(recent):
+            self._pass_over_state(warm_changes)
+
+    def _pass_over(self, recent: Recent) -> bool:
+        """Make a pass without the state. Return False if it needs the state, to go on from the tail."""
+        groups = self.groups
+        if groups.wait_for_history or not recent.first_revision <= groups.tail[0] <= recent.revision + 1:
+            return False
+        groups.see_compaction(recent.compacted_revision)
+        try:
+            more = groups.read_new(recent, recent, self.limits.on_loop)
+        except NotRecentError:
+            return False
+        self._last_pass_ns = self.clock.monotonic_ns()
+        if more:
+            self._recent = recent
+            self._schedule(0)
+        elif groups.wait_for_history:  # some have just fallen behind
+            self._schedule(PASS_NS)
+        return True
+
+    def _pass_over_state(self, warm_changes: int) -> None:
         is_cold = warm_changes > 0
         if not is_cold and self._budget.is_cold():
             self._warm_tail()

@@ -24,6 +24,7 @@ from raftstate.server.machine.rows.layout import (
 from raftstate.server.machine.rows.tables import ReadTables
 from raftstate.server.machine.types import KeyValue
 from raftstate.server.node.service import WatchEvent, WatchSpec
+from raftstate.server.node.watch.recent import Recent
 
 Position = tuple[int, int]
 """(revision, sub) of a change: its revision, and its place among the revision's changes."""
@@ -110,7 +111,7 @@ class Slice(Generic[W]):
 
 def read_slice(
     tables: ReadTables,
-    meta: Meta,
+    meta: Meta | Recent,
     start: Position,
     until: Position | None,
     find: Callable[[bytes], list[W]],
@@ -119,14 +120,16 @@ def read_slice(
     """Read changes in order, and find those that are wanted.
 
     Args:
-        tables: the state to read.
+        tables: the state to read, or the recent changes.
         meta: the metadata of that state.
         start: the first change to read.
         until: the position to stop before. None: read to the end of the state.
         find: returns the watchers of a key.
         limits: how much to read at most.
     """
-    end = (meta.revision + 1, 0) if until is None else until
+    end = (meta.revision + 1, 0)
+    if until is not None and until < end:  # the state may be behind the tail, while entries are applied again
+        end = until
     result: Slice[W] = Slice(start)
     if start >= end:
         result.at_end = True
@@ -178,7 +181,7 @@ def read_slice(
 
 
 def _match_change(
-    tables: ReadTables, meta: Meta, position: Position, change: KeyChange, matching: list[W]
+    tables: ReadTables, meta: Meta | Recent, position: Position, change: KeyChange, matching: list[W]
 ) -> MatchedChange[W] | None:
     if change.kind is _ERASED:
         return None

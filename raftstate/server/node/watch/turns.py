@@ -144,6 +144,8 @@ class Turns:
         self._is_turn_scheduled = False
         self._turn_bytes = self._turn_streams = 0
         self._large_first = not self._large_first
+        if not (self._small_waiting or self._large_waiting):
+            return
         queues = (self._small_waiting, self._large_waiting)
         for queue in reversed(queues) if self._large_first else queues:
             self._admit(queue)

@@ -21,6 +21,9 @@ class Waiting:
         self._groups: dict[Position, dict[Group, None]] = {}
         """Groups by cursor. The cursor at which groups have waited the longest is first."""
 
+    def __bool__(self) -> bool:
+        return bool(self._groups)
+
     def add(self, group: Group) -> None:
         """Add a group that is behind."""
         if group.cursor is not None:

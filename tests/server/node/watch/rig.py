@@ -78,7 +78,9 @@ class WatchRig:
     """A watch hub over a machine in memory. `jobs` has the work for the hub's thread, and `run_job` runs one
     job."""
 
-    def __init__(self, limits: WatchLimits | None = None) -> None:
+    def __init__(self, limits: WatchLimits | None = None, *, hands_out_changes: bool = True) -> None:
+        self.hands_out_changes = hands_out_changes
+        """If not, the hub must read all changes from the state, as it does when they are large."""
         self.machine_rig = Rig()
         self.machine = self.machine_rig.machine
         self.clock = ManualClock()
@@ -129,10 +131,14 @@ class WatchRig:
 
     # -- changes of the state
 
+    def applied(self) -> None:
+        """Tell the hub that the machine has applied entries."""
+        self.hub.applied(self.machine.new_changes if self.hands_out_changes else None)
+
     def write(self, *commands: Command) -> None:
         """Apply one batch."""
         self.machine_rig.write(*commands)
-        self.hub.applied()
+        self.applied()
 
     def put(self, key: bytes, value: bytes = b"v") -> int:
         """Put one key; return the revision."""
@@ -146,7 +152,7 @@ class WatchRig:
 
     def compact(self, revision: int) -> None:
         self.machine_rig.run(CompactTo(revision))
-        self.hub.applied()
+        self.applied()
 
     def sweep(self) -> None:
         """Delete the compacted history, as far as the hub no longer needs it."""

@@ -63,7 +63,7 @@ async def test_one_slow_stream_does_not_delay_another() -> None:
 async def test_a_slice_reads_a_limited_number_of_changes_and_so_does_a_pass(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    rig = WatchRig(SMALL)
+    rig = WatchRig(SMALL, hands_out_changes=False)
     stream = rig.open()
     await created(stream, spec(1, b"none", prefix=True))
     read: list[int] = []

@@ -29,7 +29,7 @@ from tests.server.node.watch.rig import (
 
 
 async def test_a_damaged_change_ends_only_the_watches_that_would_pass_it() -> None:
-    rig = WatchRig()
+    rig = WatchRig(hands_out_changes=False)
     stream = rig.open()
     await created(stream, spec(1, b"k"), spec(2, b"other"), spec(3, b"k", start=5))
     rig.put(b"k", b"2")
@@ -53,7 +53,7 @@ async def test_a_damaged_change_ends_only_the_watches_that_would_pass_it() -> No
 
 
 async def test_a_missing_change_counts_as_damage() -> None:
-    rig = WatchRig()
+    rig = WatchRig(hands_out_changes=False)
     stream = rig.open()
     await created(stream, spec(1, b"k"))
     for revision in (2, 3, 4):
@@ -71,7 +71,7 @@ async def test_a_missing_change_counts_as_damage() -> None:
 
 
 async def test_damage_within_a_revision_ends_all_watches_that_it_may_concern() -> None:
-    rig = WatchRig()
+    rig = WatchRig(hands_out_changes=False)
     rig.write(put(1, b"a"), put(2, b"b"))
     stream = rig.open()
     await created(stream, spec(1, b"a"), spec(2, b"a", start=5), spec(3, b"a", start=6))
@@ -103,7 +103,7 @@ async def test_a_damaged_previous_pair_ends_only_the_watches_that_want_it() -> N
 
 
 async def test_a_watch_waits_while_no_reader_slot_is_free() -> None:
-    rig = WatchRig(SMALL)
+    rig = WatchRig(SMALL, hands_out_changes=False)
     for n in range(30):
         rig.put(b"k", b"%d" % n)
     stream = rig.open()
@@ -126,7 +126,7 @@ async def test_a_watch_waits_while_no_reader_slot_is_free() -> None:
 
 
 async def test_a_state_that_can_t_be_read_ends_all_watches() -> None:
-    rig = WatchRig(SMALL)
+    rig = WatchRig(SMALL, hands_out_changes=False)
     stream = rig.open()
     await created(stream, spec(1, b"k"))
     rig.put(b"k")

@@ -56,7 +56,7 @@ async def test_a_watch_receives_its_changes_once_they_are_applied_and_no_others(
 
 
 async def test_changes_of_one_turn_or_shortly_after_it_are_read_in_one_pass() -> None:
-    rig = WatchRig()
+    rig = WatchRig(hands_out_changes=False)
     stream = rig.open()
     await created(stream, spec(1, b"k"))
     rig.settle()

@@ -232,6 +232,7 @@ def write(rig: WatchRig, chronicle: Chronicle, rng: random.Random) -> None:
             end = rng.choice([b"", b"c", b"b5"])
             commands.append(delete(serial, key, end))
             chronicle.delete(key, end)
+    rig.hands_out_changes = rng.random() < 0.9
     rig.write(*commands)
     assert rig.machine.revision == chronicle.revision
 

@@ -40,7 +40,7 @@ async def test_watches_of_a_state_on_disk_miss_nothing_while_it_is_written_to(tm
         commands = [put(n, b"k%d" % n, b"x" * 100) for n in range(puts)]
         with state.write() as tables:
             machine.apply(tables, [entry(machine.applied_index + 1, batch(*commands))])
-        hub.applied()
+        hub.applied(machine.new_changes)
 
     for _ in range(10):
         write(250)
