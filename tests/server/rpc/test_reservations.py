@@ -159,3 +159,11 @@ async def test_an_etcd_answer_that_waits_for_its_own_connection_stops_no_other()
     done, _ = await asyncio.wait(calls, timeout=5, return_when=asyncio.FIRST_COMPLETED)
     calls[0].cancel()
     assert [call.result() for call in done] == ["other"]
+
+
+@pytest.mark.parametrize("unread_bytes", [1 << 20, 2 << 20, LARGE])
+async def test_unread_etcd_answers_of_one_connection_leave_room_for_the_largest_of_another(unread_bytes):
+    node, bytes_max = Node(), LargeAnswers(128 << 20).bytes_max
+    while (unread := node.new("slow")).take(bytes_max):
+        unread.hold(unread_bytes)
+    assert node.new("other").take(bytes_max)

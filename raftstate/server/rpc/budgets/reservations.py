@@ -4,11 +4,13 @@
       └── none: wait in line ────┘                                       └── too slow: its call is ended
 
 Small answers need no reservation, and medium ones pass the line, so both go on beside a flood of large ones.
-In the line, connections take turns. Each gets only a share, so one that reads nothing stops no other.
+In the line, connections take turns. Each gets only a share, so one that reads nothing stops no other. Several
+such connections can, and so can one unread message that is larger than the share. Their calls are then ended.
 
-A call that waits holds nothing: no reservation, no read transaction, and no part of its answer.
+A call that waits for its answer's memory holds no read transaction, and no part of that answer.
 
-A large request is reserved in the same way before it is parsed, because that copies it.
+A large request is reserved in the same way before it is parsed, because that copies it. It keeps that memory
+while its answer waits, so requests have a line of their own.
 
 A write's answer is reserved by an estimate. If it turns out larger, it is *overdrawn*. Then applying waits a
 moment for it to leave (`has_room`). If such answers pile up nevertheless, `ClientMemory` ends their calls.
@@ -215,8 +217,10 @@ class Reservations:
             return True  # nothing else would make room
         if size_bytes <= MEDIUM_BYTES_MAX:
             return memory.used_bytes + more_bytes <= memory.limit_bytes * MEDIUM_FILL
+        # etcd's answers reserve the worst case. In full, it would not fit beside one slow connection's share.
+        counted_bytes = min(more_bytes, memory.limit_bytes * CLIENT_SHARE)
         return (
-            self._reserved_bytes + more_bytes <= memory.limit_bytes * RESERVED_SHARE
+            self._reserved_bytes + counted_bytes <= memory.limit_bytes * RESERVED_SHARE
             and memory.used_bytes + more_bytes <= memory.limit_bytes * LARGE_FILL
         )
 
