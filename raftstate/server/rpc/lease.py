@@ -109,7 +109,7 @@ class LeaseHandlers:
     ) -> lease_pb2.LeaseListResponse:
         async with open_reader(self._service, request, timeout_s) as reader:
             limit = min(request.limit or LEASES_PAGE_MAX, LEASES_PAGE_MAX)
-            current_caller.get().answer.require(min(limit, self._service.lease_count) * _LEASE_BYTES)
+            current_caller.get().answer.require(list_bytes(min(limit, self._service.lease_count)))
             rights = await current_caller.get().rights()
             sees_all = rights is None or rights.has_all_keys or "backup" in rights.operations
             owner = None if rights is None or sees_all else rights.user
@@ -123,6 +123,11 @@ class LeaseHandlers:
         """Apply a grant or a renewal. Return the header of its reply, and the lease."""
         head, answer = await self._writes.apply(command, context, timeout_s)
         return head, outcome(answer.lease)
+
+
+def list_bytes(count: int) -> int:
+    """Return the memory to reserve for a list of this many leases."""
+    return count * _LEASE_BYTES
 
 
 def _fields(lease: LeaseStatus) -> dict[str, Any]:

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftstate.pb.etcd import rpc_pb2 as pb
-from raftstate.server.rpc.access import Caller, current_caller
+from raftstate.server.rpc.access import Caller, Proof, current_caller
 from raftstate.server.rpc.etcd import lease
 from tests.server.rpc.etcd.doors import TIMEOUT_S
 from tests.support.waiting import until_async
@@ -49,6 +49,25 @@ async def test_gets_share_a_reader(rig, monkeypatch, serializable):
     )
     assert [each.count for each in answers] == [1, 0]
     assert (len(readers), len(confirmations)) == (1, 0 if serializable else 1)
+
+
+async def test_a_list_of_leases_that_waits_for_its_own_connection_stops_no_other(rig, monkeypatch):
+    monkeypatch.setattr("raftstate.server.rpc.lease._LEASE_BYTES", 1 << 20)
+    await rig.grpc.call("LeaseGrant", ID=1, TTL=600)
+    gate, method = rig.server.gate, rig.methods["LeaseLeases"]
+    unread = Caller(gate, Proof(address="slow")).answer
+    assert unread.take(gate.memory.limit_bytes // 8)
+
+    async def listed(address):
+        current_caller.set(Caller(gate, Proof(address=address)))
+        answer = method.response.FromString(await method.handler(method.request(), TIMEOUT_S))
+        return [each.ID for each in answer.leases]
+
+    slow = asyncio.create_task(listed("slow"))
+    await until_async(lambda: gate.answers._line)
+    assert (await listed("other"), slow.done()) == ([1], False)
+    unread.close()
+    assert await slow == [1]
 
 
 class Stream:
