@@ -21,7 +21,7 @@ from raftstate.client.connection.tcp_streams import TcpStreams, should_reopen
 from raftstate.client.connection.transport import Method
 from raftstate.errors import ResourceExhaustedError
 from raftstate.pb.v1 import cluster_pb2, common_pb2, kv_pb2
-from raftstate.protocol.framing import Frame, Frames, Kind
+from raftstate.protocol.framing import LARGE_BYTES, Frame, Frames, Kind
 from raftstate.protocol.limits import MESSAGE_BYTES_MAX
 from raftstate.server.rpc import tcp_streams as served
 from raftstate.server.rpc.access import Gate
@@ -439,6 +439,26 @@ async def test_only_one_frame_is_read_of_somebody_who_was_not_admitted_yet() -> 
         assert await end.receive() is not None
         writer.close()
         assert await end.receive() is None
+
+
+@pytest.mark.parametrize("arrives_meanwhile", [False, True])
+async def test_each_large_frame_asks_for_its_memory_once(arrives_meanwhile: bool) -> None:
+    end, body, asked = Frames(2 * LARGE_BYTES), bytes(LARGE_BYTES + 1), []
+    head = bytes((Kind.MESSAGE,)) + len(body).to_bytes(4, "big")
+
+    async def before_large(size_bytes: int) -> None:
+        asked.append(size_bytes)
+        if arrives_meanwhile:  # TLS may deliver what it has read before the pause
+            end.data_received(body)
+        else:
+            for part in (body[:1], body[1:]):
+                asyncio.get_running_loop().call_later(0.001 * len(part[:2]), end.data_received, part)
+
+    end.before_large = before_large
+    for count in (1, 2):
+        end.data_received(head)
+        frame = await asyncio.wait_for(end.receive(), 60)
+        assert (frame and frame.body, asked) == (body, [len(body)] * count)
 
 
 @pytest.mark.parametrize(("body", "in_a_turn"), [(b"", 8), (bytes(16 << 10), 1)], ids=["small", "large"])
