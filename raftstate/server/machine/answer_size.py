@@ -44,17 +44,21 @@ class AnswerSizes:
             return ANSWERS_BYTES_MAX
 
     def _of_branch(self, operations: Sequence[RequestOp | Command]) -> int:
-        size_bytes = 0
+        size_bytes, puts = 0, []
         for each in operations[:]:
             if each.HasField("put"):
+                puts.append(each)
                 size_bytes += self._of_key(each.put.key) if each.put.prev_kv else 0
             elif each.HasField("delete"):
                 delete = each.delete
                 if delete.prev_kv:
                     size_bytes += self._of_range(RangeOp(key=delete.key, range_end=delete.range_end))
             elif isinstance(each, RequestOp):
+                read = each.range
+                if puts and not (read.count_only or read.revision):
+                    size_bytes += _of_own_puts(read, puts)
                 try:
-                    size_bytes += self._of_range(each.range)
+                    size_bytes += self._of_range(read)
                 except OutOfRangeError:
                     return 0  # the machine will refuse that revision, if it takes this branch
         return size_bytes
@@ -112,3 +116,13 @@ class AnswerSizes:
             value_bytes_max=0,
         )
         return [pair.key for pair in page.kvs]
+
+
+def _of_own_puts(read: RangeOp, puts: list[RequestOp | Command]) -> int:
+    """Return the size of the pairs that a range finds among the earlier puts of its transaction."""
+    size_bytes, (start, end) = 0, covers(read.key, read.range_end)
+    for each in puts:
+        key = each.put.key
+        if start <= key and (end is None or key < end):
+            size_bytes += len(key) + PAIR_OVERHEAD_BYTES_MAX + (0 if read.keys_only else len(each.put.value))
+    return size_bytes

@@ -46,7 +46,9 @@ from raftstate.server.machine.times import TimeFound, find_time
 from raftstate.server.machine.types import KeyValue
 
 SORT_VALUES_BYTES_MAX = 64 << 20
-"""The maximum size of the values in a range sorted by value, because all of them are held in memory."""
+"""The maximum size of the values in a range sorted by value, because all of them are held in memory. One
+thread does all sorts of reads, so a node holds them once.
+"""
 
 _INDEX = Table.INDEX  # looking up a member of an enum is slow
 _ROW_BYTES = 4 << 10
@@ -381,33 +383,36 @@ _SORT_POSITIONS = {
 """The position of each sort key in an index row."""
 
 
-def _sorted(tables: ReadTables, rows: Iterable[FoundRow], sort: Sort) -> Iterator[FoundRow]:
-    """Yield the rows in the order of `sort`. Only the sort keys are held in memory, not the changes."""
+def _sorted(tables: ReadTables, rows: Iterable[FoundRow], sort: Sort) -> list[FoundRow]:
+    """Return the rows in the order of `sort`. Only the sort keys are held in memory, not the changes."""
     sortable: list[tuple[bytes | int, bytes, IndexRow]] = []
     values_bytes = 0
-    for key, live, change in rows:
-        if len(sortable) == SORT_KEYS_MAX:
-            raise ResourceExhaustedError(
-                f"a range sorted otherwise than by ascending keys may hold {SORT_KEYS_MAX} keys, this one "
-                "holds more; read it in order of its keys, or in parts",
-                field="sort_target",
-            )
-        if sort.target is SortTarget.VALUE:
-            value = (change or _pair(tables, key, live)).value
-            values_bytes += len(value)
-            if values_bytes > SORT_VALUES_BYTES_MAX:
+    try:
+        for key, live, change in rows:
+            if len(sortable) == SORT_KEYS_MAX:
                 raise ResourceExhaustedError(
-                    f"the values of a range sorted by them may have {SORT_VALUES_BYTES_MAX} bytes, these "
-                    "have more; read it in order of its keys, or in parts",
+                    f"a range sorted otherwise than by ascending keys may hold {SORT_KEYS_MAX} keys, this"
+                    " one holds more; read it in order of its keys, or in parts",
                     field="sort_target",
                 )
-            sortable.append((value, key, live))
-        else:
-            sort_key = key if sort.target is SortTarget.KEY else live[_SORT_POSITIONS[sort.target]]
-            sortable.append((sort_key, key, live))
-    sortable.sort(key=lambda row: row[0], reverse=sort.descending)
-    for _, key, live in sortable:
-        yield key, live, None
+            if sort.target is SortTarget.VALUE:
+                value = (change or _pair(tables, key, live)).value
+                values_bytes += len(value)
+                if values_bytes > SORT_VALUES_BYTES_MAX:
+                    raise ResourceExhaustedError(
+                        f"the values of a range sorted by them may have {SORT_VALUES_BYTES_MAX} bytes,"
+                        " these have more; read it in order of its keys, or in parts",
+                        field="sort_target",
+                    )
+                sortable.append((value, key, live))
+            else:
+                sort_key = key if sort.target is SortTarget.KEY else live[_SORT_POSITIONS[sort.target]]
+                sortable.append((sort_key, key, live))
+        sortable.sort(key=lambda row: row[0], reverse=sort.descending)
+        ordered: list[FoundRow] = [(key, live, None) for _, key, live in sortable]
+    finally:
+        sortable, value = [], b""  # an error's traceback would keep them until the next collection
+    return ordered
 
 
 def _pair(tables: ReadTables, key: bytes, live: IndexRow) -> KeyValue:

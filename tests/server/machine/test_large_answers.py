@@ -144,6 +144,9 @@ COMMANDS = {
     "last of a range": txn(1, (), [op_range(b"a", b"p", limit=1, sort_order=2)]),
     "keys": txn(1, (), [op_range(b"a", b"z", keys_only=True)]),
     "count": txn(1, (), [op_range(b"a", b"z", count_only=True)]),
+    "get of its own put": txn(1, (), [op_put(b"new", VALUE), op_range(b"new"), op_range(b"other")]),
+    "range with its own put": txn(1, (), [op_put(b"new", VALUE), op_range(b"m", b"\0")]),
+    "keys with its own put": txn(1, (), [op_put(b"new", VALUE), op_range(b"m", b"z", keys_only=True)]),
     "missing key": txn(1, (), [op_range(b"none")]),
 }
 

@@ -134,6 +134,13 @@ def test_a_sort_by_values_that_are_too_large_in_total_is_refused(monkeypatch: py
     assert len(reader.range(b"a", None, sort=Sort(SortTarget.VERSION, False)).kvs) == 3
 
 
+def test_the_error_of_a_sort_keeps_none_of_its_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reader_module, "SORT_VALUES_BYTES_MAX", 3)
+    with pytest.raises(ResourceExhaustedError) as caught:
+        history().rig.reader.range(b"a", None, sort=Sort(SortTarget.VALUE, False))
+    assert caught.traceback[-1].locals["sortable"] == []
+
+
 def test_only_the_values_of_a_sorted_reply_are_read() -> None:
     chronicle = history()
     chronicle.rig.tables.delete(Table.CHANGES, change_key(4, 0))  # the value of b

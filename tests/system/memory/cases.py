@@ -70,6 +70,8 @@ CREATE_OR_READ = {
 }
 LEASED = {"key": b"leased/", "range_end": b"leased0"}
 LEASED_BYTES = LEASE_KEYS * 400
+BY_VALUE = {"key": b"spare/", "range_end": b"spare/16", "sort_target": "SORT_TARGET_VALUE", "limit": 1}
+"""Eight values, the most that can be sorted."""
 READ_LARGE, PUT_SMALL = {"request_range": {"key": LARGE}}, {"request_put": {"key": b"out"}}
 
 
@@ -96,6 +98,14 @@ LARGE_CASES = [
     own("KV/Get", lambda caller: kv_pb2.GetRequest(key=caller.spare), variant="many keys", uses="spare"),
     own("KV/Range", kv_pb2.RangeRequest(key=LARGE, range_end=b"m")),
     own("KV/Range", kv_pb2.RangeRequest(**LEASED), LEASED_BYTES, variant="many pairs"),
+    own("KV/Range", kv_pb2.RangeRequest(**BY_VALUE), variant="sorted by value", uses="spare"),
+    own(
+        "KV/Range",
+        kv_pb2.RangeRequest(**BY_VALUE | {"range_end": b"spare0"}),
+        0,
+        variant="too much to sort",
+        uses="spare",
+    ),
     own("KV/Read", read(get={"key": LARGE})),
     own("KV/Read", read(range={"key": LARGE}), variant="range"),
     own("KV/Put", lambda caller: kv_pb2.PutRequest(key=caller.spare, prev_kv=True), uses="spare"),
