@@ -178,6 +178,8 @@ TITLES: dict[int, str] = {
     133: "a follower's question confirms no other read",
     134: "the short way for a batch of puts runs no serial twice",
     135: "a checkpoint contains the changes that waited in memory",
+    190: "every view of the state has all answered writes, although their transaction stayed open",
+    191: "an aborted write leaves the open transaction as it was",
     # Schedules of the core
     171: "no schedule lets a restarted voter elect a second leader",
     172: "no schedule lets a follower's crash take an acknowledged entry",

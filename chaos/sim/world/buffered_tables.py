@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from chaos.sim.world.memory_tables import MemoryTables
 from raftstate.server.machine.rows.tables import Table
-from raftstate.server.storage.state.buffer import BufferedWrites, Buffers
+from raftstate.server.storage.state.buffer import BufferedWrites, Buffers, BufferVersion
 
 ROWS_MAX = 12
 """So few that buffers also overflow between two checkpoints."""
@@ -17,26 +17,35 @@ class BufferedTables(BufferedWrites[MemoryTables]):
     """Offers the same as `MemoryTables`. `stored` lacks the buffered rows."""
 
     def __init__(self, stored: MemoryTables, buffers: Buffers | None = None) -> None:
-        super().__init__(stored, buffers or {}, ROWS_MAX)
+        super().__init__(stored, BufferVersion((buffers or {}, {})), ROWS_MAX)
         self.stored = stored
         self.writes = 0
         """Rows put or deleted so far."""
 
     @contextmanager
     def write(self) -> Iterator[BufferedTables]:
-        """A transaction. An exception restores all rows."""
-        before = self.freeze()
+        """A write. An exception drops its rows. Like a real one, it may leave the transaction open."""
+        before = self._end_write()
+        self._continue(before)
         try:
             with self.stored.write():
                 yield self
         except BaseException:
-            self.freeze()
-            self._buffers = before
+            self._continue(before)
             raise
 
     def view(self) -> BufferedTables:
         """Return the tables as they are now. Like a real reader, they share the buffers with the writer."""
-        return BufferedTables(self.stored.copy(), self.freeze())
+        version = self._end_write()
+        view = BufferedTables(self.stored.copy(), version.commit())
+        self._continue(version)
+        return view
+
+    def _end_write(self) -> BufferVersion:
+        return self.leave_open() or BufferVersion((self.freeze(), {}))
+
+    def _continue(self, version: BufferVersion) -> None:
+        super().__init__(self.stored, version, ROWS_MAX)
 
     def copy(self) -> MemoryTables:
         """Return a copy with the same rows."""

@@ -332,8 +332,7 @@ class Machine(Items):
             self._leases.flush(tables)
             self._sessions.flush(tables)
             self._times.flush(tables)
-            tables.put(Table.HOT, SUMS_KEY, sums_row(self._sums))
-            tables.put(Table.HOT, META_KEY, meta_row(self._meta()))
+            tables.put_many(Table.HOT, [(SUMS_KEY, sums_row(self._sums)), (META_KEY, meta_row(self._meta()))])
         if self._sum_changes is not None and keyspace.sum_changes:
             self._sum_changes.add(self.applied_index, keyspace.sum_changes)
         self.new_changes = keyspace.new_changes(self.applied_index)

@@ -16,25 +16,29 @@ MUTANTS = (
             "                for table in set(Table) - {Table.INDEX}:\n"
             "                    tables._flush(table)\n",
         ),
-        Edit(_GENERATION, "self._written_bytes + self._version.flush_bytes", "self._written_bytes"),
+        Edit(_GENERATION, " + self._version.flush_bytes + self._version.open_bytes", ""),
         caught_by="test_a_checkpoint_has_the_buffered_rows_and_none_that_came_later",
     ),
     Mutant(
         101,
         "a transaction changes the buffer that readers see",
-        Edit("raftstate/server/storage/state/buffer.py", "            buffer = buffer.copy()\n", ""),
+        Edit(
+            "raftstate/server/storage/state/buffer.py",
+            "self._buffers.get(table, _EMPTY).copy()",
+            "self._buffers.get(table) or Buffer()",
+        ),
         caught_by="test_old_and_new_readers_see_their_commit_through_aborts_and_flushes",
     ),
     Mutant(
         102,
         "a reader takes the newest buffers, whichever commit it reads",
-        Edit(_GENERATION, "version.at(transaction.id())", "self._version.buffers"),
+        Edit(_GENERATION, "version.at(transaction.id())", "self._version"),
         caught_by="test_a_reader_that_begins_in_the_middle_of_a_commit_sees_one_state",
     ),
     Mutant(
         103,
         "rows are buffered although there may be no room to flush them",
-        Edit(_GENERATION, " or not self._target._has_room(written_bytes)", ""),
+        Edit(_GENERATION, "has_room and ", ""),
         caught_by="test_a_full_map_still_allows_the_checkpoint_that_frees_its_pages",
     ),
     Mutant(
@@ -116,9 +120,21 @@ MUTANTS = (
         "a checkpoint leaves the appended changes in memory",
         Edit(
             "raftstate/server/storage/state/buffer.py",
-            "for table in list(self._buffers):",
-            "for table in self._buffers.keys() - {APPENDED}:",
+            "for table in [*self._buffers, *self._open]:",
+            "for table in {*self._buffers, *self._open} - {APPENDED}:",
         ),
         caught_by="test_a_checkpoint_stores_appended_changes_even_if_nothing_else_has_changed",
+    ),
+    Mutant(
+        190,
+        "a view is given out without a commit of the open transaction",
+        Edit(_GENERATION, "version.at(transaction.id()).commit()", "version.at(transaction.id()).rows[0]"),
+        caught_by="test_a_view_right_after_an_answer_has_the_write",
+    ),
+    Mutant(
+        191,
+        "a write changes the open rows in place, so an abort can't take it back",
+        Edit("raftstate/server/storage/state/buffer.py", "open_rows.copy()", "open_rows"),
+        caught_by="test_an_abort_and_a_thread_that_hangs_hide_no_answered_write",
     ),
 )

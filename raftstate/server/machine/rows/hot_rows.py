@@ -279,8 +279,14 @@ def read_users(tables: ReadTables) -> Directory:
 
 def write_rows(tables: WriteTables, rows: Mapping[bytes, bytes | None]) -> None:
     """Write rows of HOT; None: delete the row."""
-    tables.put_many(Table.HOT, [(key, row) for key, row in sorted(rows.items()) if row is not None])
-    deleted = sorted(key for key, row in rows.items() if row is None)
+    written, deleted = [], []
+    for key, row in sorted(rows.items()):
+        if row is None:
+            deleted.append(key)
+        else:
+            written.append((key, row))
+    if written:
+        tables.put_many(Table.HOT, written)
     if deleted:
         tables.delete_many(Table.HOT, deleted)
 

@@ -1,9 +1,10 @@
 """Applies committed entries to the state.
 
-Entries are applied on the event loop. All that wait at a time share one LMDB transaction. A thread would be
+Entries are applied on the event loop. All that wait at a time share one transaction. A thread would be
 slower, because it would compete with the loop for the interpreter at each call of LMDB. It takes over only if
 a transaction is long, if pages are cold (`storage.waits`), or if the disk is slow. All other users of the
-state take turns with these transactions: see `state_queue`.
+state take turns with these transactions: see `state_queue`. Answers leave when the state has taken a
+transaction's rows. It commits those of a small one later, but before any view (`storage.state.buffer`).
 
 **A transaction ends early if its answers get large**, so a node never holds more than those of one entry and
 `ANSWERS_BYTES_MAX`. The next one begins when these answers are dropped, or counted by their callers.
@@ -76,8 +77,11 @@ class _Transaction:
     def __init__(self, batches: list[_Batch]) -> None:
         self.batches = batches
         self.waited_ns = 0
-        self.entries = [entry for batch in batches for entry in batch.entries]
-        self.conf_states = {index: state for batch in batches for index, state in batch.conf_states.items()}
+        self.entries: list[Entry] = []
+        self.conf_states: dict[int, ConfState] = {}
+        for batch in batches:
+            self.entries += batch.entries
+            self.conf_states.update(batch.conf_states)
 
     def cut(self, index: int) -> list[_Batch]:
         """Remove the entries after `index`, and return them in their batches."""
@@ -97,8 +101,8 @@ class ApplierEvents:
     """Functions by which the applier informs and asks the rest of its node, all on the event loop."""
 
     changed: Callable[[], None] = lambda: None
-    """Called when a transaction has made a revision or moved the compacted revision. The transaction is
-    committed by then, and its answers have left."""
+    """Called when a transaction has made a revision or moved the compacted revision. Readers see it by
+    then, and its answers have left."""
     damaged: Callable[[DataLossError], bool] = lambda _: False
     """Called when a transaction finds damage. Returns whether another state will replace this one (see
     `replace`). If so, the applier waits for it when it can't go on. If not, the node halts."""
@@ -192,8 +196,8 @@ class StateApplier:
         self._waiting: list[_Batch] = []
         self._lazy_timer: Timer | None = None
         self._is_yielding = False
-        self._is_wanted = False
-        """Whether a transaction was put off, because the applier yields."""
+        self._yield_until_ns = 0
+        """A transaction that is wanted before this time leaves some turns to others first."""
         self.answers_bytes_max = ANSWERS_BYTES_MAX
         self._waits_for_answers = False
         self._are_answers_stuck = False
@@ -260,14 +264,15 @@ class StateApplier:
         if self._lazy_timer is not None:
             self._lazy_timer.cancel()
             self._lazy_timer = None
-        if not self._waiting or self._waits_for_answers or not self._may_write():
+        if not self._waiting or self._waits_for_answers or self._is_yielding or not self._may_write():
             return
-        if self._is_yielding:
-            self._is_wanted = True
+        began_ns = self._clock.monotonic_ns()
+        if began_ns < self._yield_until_ns:
+            self._yield(YIELDED_TURNS)
             return
         transaction = _Transaction(self._waiting)
         self._waiting = []
-        began_ns, cpu_ns = self._clock.monotonic_ns(), self._clock.cpu_ns()
+        cpu_ns = self._clock.cpu_ns()
         if self._budget.is_cold() or self.checkpoints.is_slow():
             self._apply_on_thread(transaction, began_ns, was_tried=False)
             return
@@ -326,7 +331,7 @@ class StateApplier:
     def _finish(
         self, transaction: _Transaction, began_ns: int, result: list[EntryResult] | BaseException
     ) -> None:
-        """Handle the end of a transaction. If it was committed, send its answers: readers see it by now.
+        """Handle the end of a transaction. If the state has its rows, send its answers: readers see them.
         Otherwise, its entries wait until they can be applied."""
         if isinstance(result, BaseException):
             self._waiting[:0] = transaction.batches
@@ -335,38 +340,39 @@ class StateApplier:
             else:
                 self._wait_for_room(result)
             return
-        took_ns = self._clock.monotonic_ns() - began_ns
-        self.apply_seconds.observe_ns(took_ns)
+        now_ns = self._clock.monotonic_ns()
+        took_ns = now_ns - began_ns
+        self.apply_seconds.observe(took_ns / 1e9)
         if took_ns >= LONG_NS:
-            self._yield(YIELDED_TURNS, began_ns + took_ns + YIELDED_NS_MAX)
-        if sum([each.made_bytes for each in result]) >= self.answers_bytes_max:
+            self._yield_until_ns = now_ns + YIELDED_NS_MAX
+        commands, made_bytes = _measure(result)
+        if made_bytes >= self.answers_bytes_max:
             self._waiting[:0] = transaction.cut(result[-1].index)
-            self._let_answers_leave(COUNTING_TURNS, began_ns + took_ns + ROOM_WAIT_NS)
-        self._clear_full()
-        commands = sum(map(_count_commands, result))
+            self._let_answers_leave(COUNTING_TURNS, now_ns + ROOM_WAIT_NS)
+        if self.full is not None:
+            self._clear_full()
         self.commands_applied += commands
         size_bytes = payload_bytes(transaction.entries)
         self.log.applied(transaction.entries[-1].index, size_bytes)
         # If the state was replaced, the new one may already contain the first entries. These have no results.
-        start = len(result) - len(transaction.entries)
+        start, is_shared = len(result) - len(transaction.entries), len(transaction.batches) > 1
         for batch in transaction.batches:
             end = start + len(batch.entries)
-            share = payload_bytes(batch.entries) / max(1, size_bytes)
+            share = (payload_bytes(batch.entries) if is_shared else size_bytes) / max(1, size_bytes)
             self.apply_time = ApplyTime(int(share * took_ns), int(share * transaction.waited_ns))
             batch.done(result[max(0, start) : max(0, end)])
             start = end
-        self._sweep.applied()
         self._notify()
-        self._sweep.resume()
+        self._sweep.applied()
         self.checkpoints.applied(commands)
 
-    def _yield(self, turns: int, until_ns: int) -> None:
-        """Leave the event loop to others: see `YIELDED_TURNS`."""
-        self._is_yielding = turns > 0 and self._clock.monotonic_ns() < until_ns
+    def _yield(self, turns: int) -> None:
+        """Leave the event loop to others, and then apply: see `YIELDED_TURNS`."""
+        self._is_yielding = turns > 0 and self._clock.monotonic_ns() < self._yield_until_ns
         if self._is_yielding:
-            self._clock.call_soon(lambda: self._yield(turns - 1, until_ns))
-        elif self._is_wanted:
-            self._is_wanted = False
+            self._clock.call_soon(lambda: self._yield(turns - 1))
+        else:
+            self._yield_until_ns = 0
             self.apply_now()
 
     def _let_answers_leave(self, turns: int, until_ns: int) -> None:
@@ -541,7 +547,11 @@ class StateApplier:
         return not self._failed
 
 
-def _count_commands(result: EntryResult) -> int:
-    return sum(
-        len(item.serials) + len(item.answers) if isinstance(item, BatchResult) else 1 for item in result.items
-    )
+def _measure(results: list[EntryResult]) -> tuple[int, int]:
+    """Return the number of commands, and the size of their answers."""
+    commands = made_bytes = 0
+    for result in results:
+        made_bytes += result.made_bytes
+        for item in result.items:
+            commands += len(item.serials) + len(item.answers) if isinstance(item, BatchResult) else 1
+    return commands, made_bytes

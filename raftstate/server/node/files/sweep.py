@@ -90,8 +90,10 @@ class Sweep:
         """The number of changes in the state after the last slice. None: no sweep is under way."""
 
     def applied(self) -> None:
-        """Take note that entries were applied."""
+        """Take note that entries were applied. They may have left something to sweep."""
         self._is_busy = True
+        if self._is_pending or self.machine.sweep_pending:
+            self.resume()
 
     def compacted(self) -> None:
         """Take note of a compaction."""

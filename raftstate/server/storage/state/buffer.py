@@ -5,11 +5,16 @@ commit could use them again before the next checkpoint. Rows that are flushed to
 a row that is deleted soon never reaches the disk. So most commits write nothing. That loses nothing, because
 a start opens the last checkpoint anyway, and replays the log.
 
-The classes here put the buffers over the stored tables, so that their users see one state. The stored tables
+A small write doesn't even commit. Its rows stay in the *open transaction*, which the next writes continue.
+They are neither sorted nor measured there. Whoever takes a view commits them to the buffers first
+(`BufferVersion.commit`). That can't fail or wait, on any thread, because the write has already read all that
+it needs from the disk. So answers may leave as soon as their write has ended.
+
+The classes here put these rows over the stored tables, so that their users see one state. The stored tables
 alone are a state only after a flush. This module must not use LMDB, because the simulator uses it, too.
 
-Threads: a transaction copies a buffer before it changes it. So a buffer that readers can see never changes,
-and an abort only has to drop the copy.
+Threads: a write copies a buffer or the open rows before it changes them. So what others can see never
+changes. An abort only drops the copies, and the rows of earlier writes stay.
 """
 
 from __future__ import annotations
@@ -18,9 +23,11 @@ import heapq
 from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import chain
-from operator import lt
-from typing import Generic, TypeVar
+from itertools import chain, filterfalse
+from operator import itemgetter, lt
+from typing import Any, Generic, TypeVar
+
+import msgspec
 
 from raftstate.errors import InvariantError
 from raftstate.server.machine.rows.tables import ReadTables, Table, TwoWayTables, WriteTables
@@ -29,53 +36,59 @@ ROWS_MAX = 4_096
 """The most rows in one table's buffer. Flushing this many holds the event loop for some milliseconds."""
 BYTES_MAX = 256 << 10
 """The same limit for their size."""
+OPEN_BYTES_MAX = 2 << 20
+"""A transaction stays open until its rows may need pages of this size. That is about 30 lone puts."""
+_ROW_BYTES = 8 << 10
+"""The pages that an open row may need, besides twice its size: a leaf and a branch."""
 APPENDED = Table.CHANGES
 """This table's buffer takes only appended rows, and is flushed by appending, which fills the pages."""
+
+ChangedRows = dict[bytes, bytes | None]
+"""Rows by key. None: the row is deleted."""
+OpenRows = dict[Table, tuple[ChangedRows, int]]
+"""For each table, the rows of the open transaction, and the size of all that it has written there."""
+_NO_ROWS: tuple[ChangedRows, int] = {}, 0
 
 Readable = TypeVar("Readable", bound=ReadTables)
 TwoWay = TypeVar("TwoWay", bound=TwoWayTables)
 Writable = TypeVar("Writable", bound=WriteTables)
 
 
-class Buffer:
+class Buffer(msgspec.Struct):
     """The rows of one table that differ from the stored ones."""
 
-    __slots__ = ("added", "is_mixed", "keys", "removed", "rows", "size_bytes")
-
-    def __init__(self) -> None:
-        self.rows: dict[bytes, bytes | None] = {}
-        """None: the stored row is deleted."""
-        self.keys: list[bytes] = []
-        """The keys of `rows` in order."""
-        self.added: list[bytes] = []
-        """The keys that have no stored row, in order."""
-        self.removed: list[bytes] = []
-        """The keys whose stored row is deleted, in order."""
-        self.size_bytes = 0
-        """About the size of the rows."""
-        self.is_mixed = False
-        """Whether it has taken a kind of write that its table usually stores at once: see `APPENDED`."""
+    rows: ChangedRows = {}
+    keys: list[bytes] = []
+    """The keys of `rows` in order."""
+    added: list[bytes] = []
+    """The keys that have no stored row, in order."""
+    removed: list[bytes] = []
+    """The keys whose stored row is deleted, in order."""
+    size_bytes: int = 0
+    """About the size of the rows."""
+    is_mixed: bool = False
+    """Whether it has taken a kind of write that its table usually stores at once: see `APPENDED`."""
 
     def copy(self) -> Buffer:
         """Return a buffer with the same rows."""
-        copy = Buffer()
-        copy.rows, copy.size_bytes, copy.is_mixed = self.rows.copy(), self.size_bytes, self.is_mixed
-        copy.keys, copy.added, copy.removed = self.keys.copy(), self.added.copy(), self.removed.copy()
-        return copy
+        keys = self.keys.copy(), self.added.copy(), self.removed.copy()
+        return Buffer(self.rows.copy(), *keys, self.size_bytes, self.is_mixed)
 
-    def put(
-        self,
-        stored: ReadTables,
-        table: Table,
-        rows: Sequence[tuple[bytes, bytes]],
-        known: Mapping[bytes, bool],
-    ) -> None:
-        """Insert or replace rows. `known`: for some keys, whether they have a stored row."""
+    def change(self, table: Table, rows: ChangedRows, is_stored: Mapping[bytes, bool]) -> None:
+        """Take a table's rows. `is_stored`: whether they have stored rows, for those that are new here."""
         buffered, keys, size_bytes = self.rows, self.keys, self.size_bytes
-        for key, row in rows:
+        if table is APPENDED and not self.is_mixed:
+            buffered.update(rows)
+            keys += rows
+            self.added += rows
+            self.size_bytes += sum(map(len, chain(rows, filter(None, rows.values()))))
+            return
+        for key, row in rows.items():
+            if row is None:
+                self._delete(key, is_stored)
+                continue
             if key not in buffered:
-                is_stored = known[key] if key in known else stored.get(table, key) is not None
-                if not is_stored:
+                if not is_stored[key]:
                     insort(self.added, key)
                 insort(keys, key)
                 size_bytes += len(key) + len(row)
@@ -86,30 +99,19 @@ class Buffer:
             buffered[key] = row
         self.size_bytes = size_bytes
 
-    def append(self, rows: Sequence[tuple[bytes, bytes]], size_bytes: int) -> None:
-        """Add rows whose keys follow all others, in order."""
-        keys = [key for key, _ in rows]
-        self.rows.update(rows)
-        self.keys += keys
-        self.added += keys
-        self.size_bytes += size_bytes
-
-    def delete(self, stored: ReadTables, table: Table, keys: Sequence[bytes]) -> None:
-        """Delete rows. Missing ones are ignored."""
-        buffered = self.rows
-        for key in keys:
-            if key not in buffered:
-                if stored.get(table, key) is None:
-                    continue
-                insort(self.keys, key)
-            elif buffered[key] is None:
-                continue
-            elif _discard(self.added, key):
-                _discard(self.keys, key)
-                del buffered[key]
-                continue
-            insort(self.removed, key)
-            buffered[key] = None
+    def _delete(self, key: bytes, is_stored: Mapping[bytes, bool]) -> None:
+        if key not in self.rows:
+            if not is_stored[key]:
+                return
+            insort(self.keys, key)
+        elif self.rows[key] is None:
+            return
+        elif _discard(self.added, key):
+            _discard(self.keys, key)
+            del self.rows[key]
+            return
+        insort(self.removed, key)
+        self.rows[key] = None
 
     def count_between(self, start: bytes, end: bytes | None) -> int:
         """Return how many more rows than stored ones have start <= key < end (None: no end)."""
@@ -145,6 +147,7 @@ class Buffer:
 
 
 Buffers = dict[Table, Buffer]
+_EMPTY = Buffer()
 
 
 def _discard(keys: list[bytes], key: bytes) -> bool:
@@ -207,102 +210,140 @@ class BufferedReads(Generic[Readable]):
 
 
 class BufferedWrites(BufferedReads[Writable]):
-    """`WriteTables` that change copies of the buffers. After an error, abort the stored tables' transaction,
-    and drop this.
+    """`WriteTables` for one write, which continues a version and doesn't change it. The write ends with
+    `leave_open` or `freeze`. After an error, abort the stored tables' transaction, and drop this.
     """
 
-    __slots__ = ("_copied", "_known", "_rows_max", "in_memory")
+    __slots__ = ("_copied", "_is_stored", "_open", "_open_bytes", "_rows_max", "in_memory")
 
-    def __init__(self, stored: Writable, buffers: Buffers, rows_max: int = ROWS_MAX) -> None:
-        super().__init__(stored, dict(buffers))
+    def __init__(self, stored: Writable, version: BufferVersion, rows_max: int = ROWS_MAX) -> None:
+        buffers, open_rows = version.rows
+        self._stored, self._buffers, self._open = stored, buffers.copy(), open_rows.copy()
+        self._open_bytes = version.open_bytes
         self._rows_max = rows_max
         self.in_memory = False
         """Set this before the first write to buffer all rows, of any number and kind. The commit then needs
         no disk space."""
         self._copied: set[Table] = set()
         """The tables whose buffers nobody else sees."""
-        self._known: dict[Table, dict[bytes, bool]] = defaultdict(dict)
-        """Whether the keys that were read have a stored row. That saves their writes a second look."""
+        self._is_stored = defaultdict(dict, version.is_stored)
 
     def get(self, table: Table, key: bytes) -> bytes | None:
         """See `ReadTables.get`."""
-        buffer = self._buffers.get(table)
-        if buffer is not None and key in buffer.rows:
-            return buffer.rows[key]
+        rows, _ = self._open.get(table, _NO_ROWS)
+        if key in rows or key in (rows := self._buffers.get(table, _EMPTY).rows):
+            return rows[key]
+        is_stored = self._is_stored[table]
+        if is_stored.get(key) is False:
+            return None
         row = self._stored.get(table, key)
-        self._known[table][key] = row is not None
+        is_stored[key] = row is not None
         return row
+
+    def scan(
+        self, table: Table, start: bytes = b"", end: bytes | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """See `BufferedReads.scan`."""
+        self._buffer_open_rows(table)
+        return super().scan(table, start, end)
+
+    def scan_back(
+        self: BufferedWrites[Any], table: Table, start: bytes, end: bytes | None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """See `TwoWayTables.scan_back`."""
+        self._buffer_open_rows(table)
+        return super().scan_back(table, start, end)
+
+    def _more_between(self, table: Table, start: bytes, end: bytes | None) -> int:
+        self._buffer_open_rows(table)
+        return super()._more_between(table, start, end)
 
     def put(self, table: Table, key: bytes, value: bytes) -> None:
         """See `WriteTables.put`."""
-        buffer = self._buffer_for(table, 1, len(value))
-        if buffer is None:
+        if not self._keep(table, {key: value}, len(value)):
             self._stored.put(table, key, value)
-        else:
-            buffer.put(self._stored, table, ((key, value),), self._known[table])
 
     def put_many(self, table: Table, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
         """See `WriteTables.put_many`."""
-        size_bytes = sum(map(len, chain.from_iterable(rows)))
         if append and rows and not self._follow(table, rows):
             raise InvariantError(f"rows appended to {table.name} do not follow its last key")
-        buffer = self._buffer_for(table, len(rows), size_bytes, append=append)
-        if buffer is None:
+        if not self._keep(table, dict(rows), sum(map(len, chain.from_iterable(rows))), append=append):
             self._stored.put_many(table, rows, append=append)
-        elif append and not buffer.is_mixed:
-            buffer.append(rows, size_bytes)
-        else:
-            buffer.put(self._stored, table, rows, self._known[table])
 
     def delete_many(self, table: Table, keys: Sequence[bytes]) -> None:
         """See `WriteTables.delete_many`."""
-        buffer = self._buffer_for(table, len(keys))
-        if buffer is None:
+        if not self._keep(table, dict.fromkeys(keys), 0):
             self._stored.delete_many(table, keys)
-        else:
-            buffer.delete(self._stored, table, keys)
 
     def delete(self, table: Table, key: bytes) -> bool:
         """See `WriteTables.delete`."""
-        buffer = self._buffer_for(table, 1)
-        if buffer is None:
-            return self._stored.delete(table, key)
         was_there = self.get(table, key) is not None
-        buffer.delete(self._stored, table, (key,))
+        if was_there and not self._keep(table, {key: None}, 0):
+            self._stored.delete(table, key)
         return was_there
 
     def _follow(self, table: Table, rows: Sequence[tuple[bytes, bytes]]) -> bool:
-        keys = [key for key, _ in rows]
-        return all(map(lt, keys, keys[1:])) and next(self.scan(table, keys[0]), None) is None
+        keys: list[bytes] = list(map(itemgetter(0), rows))
+        if not all(map(lt, keys, keys[1:])):
+            return False
+        buffer = self._buffers.get(table, _EMPTY)
+        appended = self._open.get(table, _NO_ROWS)[0] or buffer.rows
+        if appended and table is APPENDED and not buffer.is_mixed:
+            return next(reversed(appended)) < keys[0]
+        return next(self.scan(table, keys[0]), None) is None
 
-    def _buffer_for(
-        self, table: Table, rows: int, size_bytes: int = 0, *, append: bool = False
-    ) -> Buffer | None:
-        """Return the buffer that takes this many rows. None: write them to the stored table, which is up to
-        date.
-        """
-        buffer = self._buffers.get(table) or Buffer()
-        is_full = len(buffer.rows) + rows > self._rows_max or buffer.size_bytes + size_bytes > BYTES_MAX
-        is_wrong_kind = append != (
-            table is APPENDED
-        )  # only that table's buffer takes appends, and only those
-        if (is_full or is_wrong_kind) and not self.in_memory:
+    def _keep(self, table: Table, rows: ChangedRows, size_bytes: int, *, append: bool = False) -> bool:
+        """Keep rows in memory. False: write them to the stored table instead, which is up to date."""
+        buffer = self._buffers.get(table, _EMPTY)
+        before, before_bytes = self._open.get(table, _NO_ROWS)
+        is_wrong_kind = append != (table is APPENDED)
+        is_full = not self.in_memory and (
+            len(buffer.rows) + len(before) + len(rows) > self._rows_max
+            or buffer.size_bytes + before_bytes + size_bytes > BYTES_MAX
+        )
+        if before and (is_full or is_wrong_kind):
+            self._buffer_open_rows(table)  # rows that replace others count only once from then on
+            return self._keep(table, rows, size_bytes, append=append)
+        if is_full or (is_wrong_kind and not self.in_memory):
             self._flush(table)
-            return None
+            return False
+        if is_wrong_kind:
+            buffer = self._own_buffer(table)
+            buffer.is_mixed = True
+        if not append or buffer.is_mixed:
+            # The commit needs these facts, and must not read the disk.
+            is_stored = self._is_stored[table]
+            for key in filterfalse(is_stored.__contains__, rows):
+                if key not in buffer.rows:
+                    is_stored[key] = self._stored.get(table, key) is not None
+        self._open[table] = before | rows, before_bytes + size_bytes
+        self._open_bytes += len(rows) * _ROW_BYTES + 2 * size_bytes
+        if self._open_bytes > OPEN_BYTES_MAX:
+            self._buffer_open_rows(table)
+        return True
+
+    def _buffer_open_rows(self, table: Table) -> None:
+        if table in self._open:
+            rows, _ = self._open.pop(table)
+            self._own_buffer(table).change(table, rows, self._is_stored[table])
+
+    def _own_buffer(self, table: Table) -> Buffer:
         if table not in self._copied:
             self._copied.add(table)
-            buffer = buffer.copy()
-        buffer.is_mixed |= is_wrong_kind
-        self._buffers[table] = buffer
-        return buffer
+            self._buffers[table] = self._buffers.get(table, _EMPTY).copy()
+        return self._buffers[table]
 
     def flush(self) -> None:
-        """Move all buffered rows into the stored tables."""
-        for table in list(self._buffers):
+        """Move all rows from memory into the stored tables."""
+        for table in [*self._buffers, *self._open]:
             self._flush(table)
 
     def _flush(self, table: Table) -> None:
-        self._known.pop(table, None)  # every change of a stored table begins here
+        """Every change of a stored table begins here."""
+        self._buffer_open_rows(table)
+        self._open_bytes = OPEN_BYTES_MAX + 1  # only a commit keeps such a change
+        self._is_stored.pop(table, None)
+        self._copied.discard(table)
         buffer = self._buffers.pop(table, None)
         if buffer is not None:
             buffered = buffer.rows
@@ -310,46 +351,67 @@ class BufferedWrites(BufferedReads[Writable]):
             rows = [(key, row) for key in buffer.keys if (row := buffered[key]) is not None]
             self._stored.put_many(table, rows, append=table is APPENDED and not buffer.is_mixed)
 
+    def leave_open(self, flush_bytes: int = 0) -> BufferVersion | None:
+        """Return the version with this write's rows in the open transaction. None: the write must commit,
+        because it has changed a stored table, or the transaction has grown too large.
+
+        `flush_bytes`: those of the version that it continues.
+        """
+        if self._open_bytes > OPEN_BYTES_MAX or sum(map(len, self._is_stored.values())) > ROWS_MAX:
+            return None
+        return BufferVersion((self._buffers, self._open), flush_bytes, self._open_bytes, self._is_stored)
+
     def freeze(self) -> Buffers:
-        """Return the buffers, for readers and later transactions. They will not change any more."""
+        """Return the buffers with all rows, for readers and later writes. They will not change any more."""
+        for table in list(self._open):
+            self._buffer_open_rows(table)
         self._copied.clear()
         return {table: buffer for table, buffer in self._buffers.items() if buffer.rows}
 
 
-class BufferVersion:
-    """The buffers of one commit, and a link to those of the next one.
+class BufferVersion(msgspec.Struct):
+    """The rows in memory after one write, and a link to those after the next one.
 
     A reader on another thread can't begin a transaction and take the buffers in one step, and a lock would
     make it wait for long commits. So it takes the newest version first, then begins its transaction, and
     then follows the links up to the commit that it sees. The writer links a version before it commits.
 
-    A commit that writes no page gets no id from LMDB, so its link has the id of the next one that does. A
+    A write that changes no page gets no id from LMDB, so its link has the id of the next one that does. A
     reader of the earlier id stops before it, at a version that was the newest while the reader began.
-
-    Args:
-        buffers: frozen ones.
-        flush_bytes: the estimated size of the pages that their flush will write.
     """
 
-    __slots__ = ("_next", "buffers", "flush_bytes")
-
-    def __init__(self, buffers: Buffers, flush_bytes: int) -> None:
-        self.buffers = buffers
-        self.flush_bytes = flush_bytes
-        self._next: tuple[int, BufferVersion] | None = None
+    rows: tuple[Buffers, OpenRows]
+    """One attribute, so that other threads see both parts as they were before `commit`, or after it."""
+    flush_bytes: int = 0
+    """The estimated size of the pages that a flush will write, when a writer last committed."""
+    open_bytes: int = 0
+    """The same for the rows that were written since. This is rough, and tends to be too high."""
+    is_stored: dict[Table, dict[bytes, bool]] = {}
+    """Whether keys have a stored row. Writes share and extend these facts until they flush the table."""
+    _next: tuple[int, BufferVersion] | None = None
 
     def link(self, transaction_id: int, following: BufferVersion) -> None:
-        """Name the version of the commit that is about to be made. If that commit fails, no reader gets its
-        id, and the next attempt replaces the link.
+        """Name the version of the write that is about to end. If its commit fails, no reader gets its id,
+        and the next attempt replaces the link.
         """
         self._next = transaction_id, following
 
-    def at(self, transaction_id: int) -> Buffers:
-        """Return the buffers for a reader that began after this version was the newest."""
+    def at(self, transaction_id: int) -> BufferVersion:
+        """Return the version for a reader that began after this one was the newest."""
         version = self
-        while (link := version._next) is not None:
-            next_id, following = link
-            if next_id > transaction_id:
-                break
-            version = following
-        return version.buffers
+        while (link := version._next) is not None and link[0] <= transaction_id:
+            _, version = link
+        return version
+
+    def commit(self) -> Buffers:
+        """Commit the open transaction, and return the buffers for a view. Threads need no lock for this,
+        because they would all make the same buffers.
+        """
+        buffers, open_rows = self.rows
+        if open_rows:
+            buffers = buffers.copy()
+            for table, (rows, _) in open_rows.items():
+                buffer = buffers[table] = buffers.get(table, _EMPTY).copy()
+                buffer.change(table, rows, self.is_stored.get(table, {}))
+            self.rows = buffers, {}
+        return buffers

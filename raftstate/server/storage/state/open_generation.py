@@ -1,6 +1,6 @@
 """An open generation of the state: its transactions, checkpoints and readers.
 
-A commit may leave rows in memory (`buffer`). Every transaction sees them, and a checkpoint flushes them
+A write may leave rows in memory (`buffer`). Every transaction sees them, and a checkpoint flushes them
 before it begins. Only checkpoints are ever opened again, so the files always hold a whole state.
 
 Threads: `write`, `begin_checkpoint`, the checkpoint's `finish` and `close` belong to the thread that applies.
@@ -152,19 +152,17 @@ class ReadTransaction(BufferedReads[_CommittedRows]):
 
 
 class WriteTransaction(BufferedWrites[WritableRows]):
-    """`WriteTables`. A context manager that commits, or aborts if its body raises."""
+    """`WriteTables`. A context manager that keeps its rows, or drops them if its body raises. A small write
+    leaves them in the open transaction, and any other commits.
+    """
 
     __slots__ = ("_target", "_transaction")
 
     def __init__(
-        self,
-        target: OpenGeneration,
-        transaction: lmdb.Transaction[bytes],
-        buffers: Buffers,
-        budget: WaitBudget | None,
+        self, target: OpenGeneration, transaction: lmdb.Transaction[bytes], budget: WaitBudget | None
     ) -> None:
         stored = WritableRows(transaction, target.handles, target.path, budget, target._value_offset)
-        super().__init__(stored, buffers)
+        super().__init__(stored, target._version)
         self._transaction = transaction
         self._target = target
 
@@ -177,15 +175,20 @@ class WriteTransaction(BufferedWrites[WritableRows]):
         target, transaction = self._target, self._transaction
         try:
             if kind is None:
-                version, written_bytes = self._next_version()
-                target._version.link(transaction.id(), version)
-                target._commit(transaction, written_bytes)
+                version = self.leave_open(target._version.flush_bytes)
+                if version is not None and target._may_keep(version.flush_bytes + version.open_bytes, 0):
+                    target._require_protection()
+                    target._version.link(transaction.id(), version)
+                else:
+                    version, written_bytes = self._committed_version()
+                    target._version.link(transaction.id(), version)
+                    target._commit(transaction, written_bytes)
                 target._version = version
         finally:
-            self._buffers = {}
+            self._buffers, self._open = {}, {}
             target._abort(transaction)
 
-    def _next_version(self) -> tuple[BufferVersion, int]:
+    def _committed_version(self) -> tuple[BufferVersion, int]:
         """Return what stays in memory after the commit, and about how many bytes the commit writes. Flush
         first if too much would stay.
         """
@@ -199,11 +202,10 @@ class WriteTransaction(BufferedWrites[WritableRows]):
             rows = 1 if table is APPENDED else rows
             pages, page_bytes = self._stored.pages_for(table, rows, buffer.size_bytes)
             flush_bytes += pages * page_bytes
-        is_too_much = flush_bytes > FLUSH_BYTES_MAX or not self._target._has_room(written_bytes)
-        if buffers and is_too_much and not self.in_memory:
+        if buffers and not self.in_memory and not self._target._may_keep(flush_bytes, written_bytes):
             self.flush()
-            return BufferVersion({}, 0), self._stored.dirtied_bytes()
-        return BufferVersion(buffers, flush_bytes), written_bytes
+            return BufferVersion(({}, {})), self._stored.dirtied_bytes()
+        return BufferVersion((buffers, {}), flush_bytes), written_bytes
 
 
 class OpenGeneration:
@@ -223,8 +225,8 @@ class OpenGeneration:
         """The last log entry that a crash can't remove from it."""
         self._written_bytes = 0
         """The estimated size of the pages written since the last durable checkpoint began."""
-        self._version = BufferVersion({}, 0)
-        """The buffers of the last commit."""
+        self._version = BufferVersion(({}, {}))
+        """The rows in memory after the last write."""
         self._room_bytes = 0
         """How much the file could grow when the last checkpoint began."""
         self.failure: RaftstateError | None = None
@@ -294,7 +296,7 @@ class OpenGeneration:
     @property
     def dirtied_bytes(self) -> int:
         """See `StateStore.dirtied_bytes`."""
-        return self._written_bytes + self._version.flush_bytes
+        return self._written_bytes + self._version.flush_bytes + self._version.open_bytes
 
     @property
     def is_idle(self) -> bool:
@@ -330,7 +332,7 @@ class OpenGeneration:
             return os.fstat(self._data_fd).st_size
 
     def read(self, budget: WaitBudget | None = None) -> ReadTransaction:
-        """Begin to read the last commit.
+        """Commit the open transaction, and begin to read. All views of the state come from here.
 
         Raises:
             ClosedError: it is closed, or will close with its last reader.
@@ -348,7 +350,7 @@ class OpenGeneration:
         except lmdb.Error as error:
             self._reader_left()
             raise lmdb_failure("beginning to read", self.path, error) from error
-        return ReadTransaction(self, transaction, version.at(transaction.id()), budget)
+        return ReadTransaction(self, transaction, version.at(transaction.id()).commit(), budget)
 
     def write(self, budget: WaitBudget | None = None) -> WriteTransaction:
         """See `StateStore.write`."""
@@ -361,12 +363,13 @@ class OpenGeneration:
         except lmdb.Error as error:
             raise self._write_failure("beginning to write", error, 0) from error
         self._writing = True
-        return WriteTransaction(self, transaction, self._version.buffers, budget)
+        return WriteTransaction(self, transaction, budget)
 
     def begin_checkpoint(self, applied_index: int) -> Checkpoint:
         """See `StateStore.begin_checkpoint`."""
         self._require_open()
-        self._require_no_failure()
+        if self.failure is not None:
+            raise _stopped_error(self.failure) from self.failure
         if not self.is_idle:
             raise InvariantError(
                 "a checkpoint is begun within a transaction, or while another checkpoint is in progress"
@@ -376,7 +379,7 @@ class OpenGeneration:
                 f"a checkpoint at index {applied_index}, behind the last one's {self.durable_applied_index}"
             )
         self._measure_room()
-        if self._version.buffers:
+        if any(self._version.rows):
             with self.write() as tables:
                 tables.flush()
         pin = Pin(self.environment, self._data_fd, self.page_bytes, self.path)
@@ -457,18 +460,14 @@ class OpenGeneration:
         if self._closed or self._on_last_reader_left is not None:
             raise ClosedError(f"the state in {self.path} is closed")
 
-    def _require_no_failure(self) -> None:
-        if self.failure is not None:
-            message = f"the state takes no writes until the node is started again: {self.failure.message}"
-            raise StorageError(message, detail=self.failure.detail) from self.failure
-
     def _require_protection(self) -> None:
         """Raise if the pages of the last durable checkpoint could be overwritten.
 
-        This is checked before a transaction, which may spill pages, and before it commits. At 0.3 us each,
+        This is checked before a write, which may spill pages, and at its end. At 0.3 us each,
         this covers everything but the moment of the write itself.
         """
-        self._require_no_failure()
+        if self.failure is not None:
+            raise _stopped_error(self.failure) from self.failure
         if self._pin is None:
             raise InvariantError("a transaction before the checkpoint that every start begins with")
         if not self._pin.is_registered():
@@ -481,9 +480,10 @@ class OpenGeneration:
         map_left_bytes = info["map_size"] - (info["last_pgno"] + 1) * self.page_bytes
         self._room_bytes = min(map_left_bytes, file_system(self.path).free_bytes)
 
-    def _has_room(self, written_bytes: int) -> bool:
-        """Return whether rows may stay in memory after a commit of this many bytes."""
-        return self._written_bytes + written_bytes + BUFFER_ROOM_BYTES <= self._room_bytes
+    def _may_keep(self, flush_bytes: int, written_bytes: int) -> bool:
+        """Return whether rows that need this much may stay in memory after a commit of `written_bytes`."""
+        has_room = self._written_bytes + written_bytes + BUFFER_ROOM_BYTES <= self._room_bytes
+        return has_room and flush_bytes <= FLUSH_BYTES_MAX
 
     def _commit(self, transaction: lmdb.Transaction[bytes], written_bytes: int) -> None:
         try:
@@ -541,6 +541,11 @@ def remove_closed(opened: OpenGeneration) -> None:
     if opened.close():
         remove_large(opened.generation.data_file)
         remove(opened.path)
+
+
+def _stopped_error(failure: RaftstateError) -> StorageError:
+    message = f"the state takes no writes until the node is started again: {failure.message}"
+    return StorageError(message, detail=failure.detail)
 
 
 def _open(generation: Generation, former_bytes: int, map_bytes: int) -> lmdb.Environment:

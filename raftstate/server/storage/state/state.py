@@ -1,14 +1,14 @@
 """The state's environment. Its transactions don't wait for the disk; checkpoints make them durable.
 
     store = StateStore.open(directory)          goes back to the last checkpoint after a crash, and takes one
-    with store.write() as tables: ...           commits at the end, aborts on an exception
-    with store.read() as tables: ...
+    with store.write() as tables: ...           keeps its rows at the end, drops them on an exception
+    with store.read() as tables: ...            sees every write that has ended
     checkpoint = store.begin_checkpoint(index)  between two writes
     checkpoint.sync()                           on another thread
     checkpoint.finish()                         between two writes
     store.close(clean=True)                     if all is checkpointed: the next open is quick
 
-A commit is visible at once, and durable with the next checkpoint. The log has everything since the last one.
+A write is visible at once, and durable with the next checkpoint. The log has everything since the last one.
 The module `checkpoint` explains checkpoints, and `start` explains how a start works.
 
 Threads: `write`, `begin_checkpoint`, `finish` and `close` belong to the thread that applies. Any thread may
@@ -203,7 +203,7 @@ class StateStore:
         return self._opened.size_bytes()
 
     def read(self, budget: WaitBudget | None = None) -> ReadTransaction:
-        """Begin to read the last commit. With a `budget`, reads on the event loop may raise `ColdError`.
+        """Begin to read all writes so far. With a `budget`, reads on the event loop may raise `ColdError`.
 
         Use it as a context manager, and end it soon: it keeps pages from being reused, and a replaced
         generation from being removed.
@@ -228,7 +228,7 @@ class StateStore:
                     raise
 
     def write(self, budget: WaitBudget | None = None) -> WriteTransaction:
-        """Begin a write transaction. As a context manager, it commits at the end, or aborts if the body
+        """Begin a write. As a context manager, it keeps its rows at the end, or drops them if the body
         raises. With a `budget`, its methods and its end may raise `ColdError` on the event loop.
 
         Raises:

@@ -22,6 +22,7 @@ from raftstate.server.node.files import applier as applier_module
 from raftstate.server.node.files import checkpoints, log_compaction
 from raftstate.server.node.files.applier import KEYS_ON_LOOP_MAX
 from raftstate.server.storage.files import durable_write
+from raftstate.server.storage.state import buffer
 from raftstate.server.storage.state import checkpoint as checkpoint_module
 from raftstate.server.storage.state.state import ReadTransaction, StateStore
 from raftstate.server.storage.state.transactions import WritableRows
@@ -142,6 +143,7 @@ class FullDisk:
         for module in (applier_module, checkpoints):
             monkeypatch.setattr(module, "FULL_RETRY_S", 0.001)
         monkeypatch.setattr(opened, "_commit", self.commit)
+        monkeypatch.setattr(buffer, "OPEN_BYTES_MAX", 0)  # so that each write needs a commit
         monkeypatch.setattr(checkpoint_module, "durable_write", self.durable_write)
 
     def check(self) -> None:
@@ -169,6 +171,8 @@ class FullDisk:
 async def test_no_answer_is_sent_before_its_transaction_has_committed(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """This holds for transactions that can't stay open, because only their commit can fail."""
+    monkeypatch.setattr(buffer, "OPEN_BYTES_MAX", 0)
     answered: list[int] = []
     answered_at_commits: list[list[int]] = []
     opened = rig.state._opened

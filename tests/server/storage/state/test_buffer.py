@@ -20,6 +20,7 @@ from raftstate.server.storage.state import open_generation
 from raftstate.server.storage.state.buffer import BYTES_MAX, ROWS_MAX
 from raftstate.server.storage.state.open_generation import ReadTransaction, WriteTransaction
 from raftstate.server.storage.state.state import StateStore
+from raftstate.server.storage.state.transactions import Rows
 from tests.server.storage.state_model import Model, copy_model, empty_model, rows_in
 
 KEYS = [b"%02d" % number for number in range(30)]
@@ -103,6 +104,37 @@ def test_old_and_new_readers_see_their_commit_through_aborts_and_flushes(
                 compare(reader, expected, random)
 
 
+@pytest.mark.gate
+@pytest.mark.parametrize("rows_max", [20, ROWS_MAX])
+def test_a_transaction_that_is_seldom_looked_at_keeps_all_writes_that_have_ended(
+    state: StateStore, rows_max: int
+) -> None:
+    random, model, open_count = Random(rows_max), empty_model(), 0
+    readers: list[tuple[ReadTransaction, Model]] = []
+    with ExitStack() as stack:
+        for index in range(1, 1_500):
+            changed = copy_model(model)
+            with suppress(InterruptedError), state.write() as tables:
+                tables._rows_max, tables.in_memory = rows_max, index % 100 > 90
+                for _ in range(random.randint(1, 2)):
+                    change(tables, changed, random)
+                table, key = random.choice(list(Table)), random.choice(KEYS)
+                assert tables.get(table, key) == changed[table].get(key)
+                if random.random() < 0.1:
+                    assert list(tables.scan(table)) == sorted(changed[table].items())
+                if random.random() < 0.2:
+                    raise InterruptedError
+                model = changed
+            open_count += bool(state._opened._version.rows[1])
+            if index % 150 == 0:
+                state.checkpoint(index)
+            if random.random() < 0.1:
+                readers.append((stack.enter_context(state.read()), model))
+                for reader, expected in (readers[-1], random.choice(readers)):
+                    compare(reader, expected, random)
+    assert open_count > 500
+
+
 @pytest.mark.case(100)
 def test_a_checkpoint_has_the_buffered_rows_and_none_that_came_later(tmp_path: Path) -> None:
     store = StateStore.create(tmp_path, map_bytes=1 << 28)
@@ -159,6 +191,37 @@ def test_a_crash_keeps_the_changes_of_the_last_checkpoint_and_no_later_ones(tmp_
     with again.read() as tables:
         assert last_appended(tables) == 5
     again.close(clean=False)
+
+
+def test_a_view_commits_without_the_disk(state: StateStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    append(state, 1)
+    state.checkpoint(1)
+    append(state, 2)
+    with state.write() as tables:
+        tables.put(Table.MILESTONES, b"new", b"v")
+        tables.delete_many(Table.INDEX, [b"missing"])
+    with monkeypatch.context() as patched:
+        for name in ("get", "scan", "count"):
+            patched.delattr(Rows, name)
+        patched.setattr(state._opened, "_commit", None)
+        view = state.read()
+    with view:
+        assert (last_appended(view), view.count(Table.INDEX), view.count(Table.MILESTONES)) == (2, 1, 1)
+
+
+def test_the_open_transaction_stays_small_if_nobody_looks(state: StateStore) -> None:
+    state.checkpoint(0)
+    rows, facts = [], []
+    for number in range(1, 300):
+        with state.write() as tables:
+            tables.put(Table.INDEX, b"%d" % number, b"v")
+            for other in range(100 if number < 60 else 0):
+                tables.get(Table.MILESTONES, b"%d/%d" % (number, other))
+        version = state._opened._version
+        rows.append(sum(len(each) for each, _ in version.rows[1].values()))
+        facts.append(sum(map(len, version.is_stored.values())))
+    assert 200 < max(rows) <= 256
+    assert ROWS_MAX // 2 < max(facts) <= ROWS_MAX
 
 
 def test_small_commits_write_no_page_until_their_buffer_is_full(state: StateStore) -> None:
@@ -344,6 +407,9 @@ def test_nothing_is_buffered_while_the_disk_is_almost_full(
     state.checkpoint(1)
     write_both(state, b"1")
     assert stored_index_rows(state) == 1
+    with state.write() as tables:
+        tables.put(Table.INDEX, b"small", b"v")
+    assert stored_index_rows(state) == 2
 
 
 def test_a_buffer_is_flushed_at_its_limit_of_rows_or_pages(
