@@ -65,10 +65,12 @@ _TABLE = """
     models.queue.limits                    models.queue.stored.limits
     models.queue.log                       models.queue.stored.log
     models.queue.record                    models.queue.stored.record
+    models.queue.run.journal.pacer         models.queue.run.journal.settling
     models.queue.waits                     models.queue.run
     models.queue.waits.escaping            models.queue.run.escaping
     models.queue.waits.record              models.queue.stored.wait_record
     models.queue.waits.timeline            models.queue.timeline.events
+    models.queue.worker.pace               models.queue.worker.store_speed
     models.remembered                      models.memory.item
     models.reports                         models.workflow.reports
     models.rows                            models.workflow.rows

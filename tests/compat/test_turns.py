@@ -21,7 +21,7 @@ import raftstate
 from chaos.live.released import released_command
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.queue.run import journal
-from raftstate.models.queue.run.journal.pacer import Pacer
+from raftstate.models.queue.run.journal.settling import Pacer
 from raftstate.models.queue.stored.wait_keys import StepRow, below
 from tests.compat import turns
 from tests.compat.releases import NEWEST, UNHELD, UNORDERED, UNTIMED, UNTYPED

@@ -18,7 +18,7 @@ from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.records import now_ms
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.wait_record import HELD
-from raftstate.models.queue.worker import agenda, finder, pace, peers
+from raftstate.models.queue.worker import agenda, finder, peers, store_speed
 from raftstate.models.queue.worker.finder import ON_DUTY
 from tests.models.queue import queues
 from tests.models.queue.queues import echo, queue_on
@@ -247,7 +247,7 @@ async def test_a_crowd_looks_within_half_a_second_unless_the_store_was_slow(stor
         return await call(*arguments, **named)
 
     monkeypatch.setattr(queue._rows, slow_call, slowly)
-    monkeypatch.setattr(finder, "Pace", lambda _: pace.Pace(lambda: time.now_s))
+    monkeypatch.setattr(finder, "Pace", lambda _: store_speed.Pace(lambda: time.now_s))
     async with queue.worker(echo, tasks=1, ttl=600) as worker:
         await (await store.queue("q").add()).result()
         idle = worker._runners.each[0]._finder
@@ -257,7 +257,7 @@ async def test_a_crowd_looks_within_half_a_second_unless_the_store_was_slow(stor
         return sum(idle._delay_s(b"%d" % rank, 1) <= within_s for rank in range(300))
 
     assert [count_looks(each) for each in (0, 0.05, 0.5)] == [1, 16, 21]
-    time.now_s += pace.SLOW_FOR_S
+    time.now_s += store_speed.SLOW_FOR_S
     assert [count_looks(each) for each in (0, 0.05, 0.151, 0.5)] == [1, 16, 32, 300]
 
 

@@ -40,7 +40,7 @@ MUTANTS = (
     Mutant(
         128,
         "an outcome is delivered before the last one has reached its code",
-        Edit(f"{_RUN}/journal/pacer.py", "TURNS = 12", "TURNS = 1"),
+        Edit(f"{_RUN}/journal/settling.py", "TURNS = 12", "TURNS = 1"),
         caught_by="test_results_come_back_in_their_order",
     ),
     Mutant(

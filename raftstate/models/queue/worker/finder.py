@@ -41,14 +41,14 @@ from raftstate.models.queue.stored.record import WHOLE_QUEUE, JobRecord
 from raftstate.models.queue.stored.rows import BY_KEY, JOBS_AT_ONCE, WAITING, JobRows, in_batches
 from raftstate.models.queue.stored.wait_record import HELD
 from raftstate.models.queue.worker.agenda import Agenda
-from raftstate.models.queue.worker.pace import Pace
+from raftstate.models.queue.worker.store_speed import Pace
 from raftstate.protocol.compare import where
 from raftstate.protocol.types import RangeResult
 
 OTHERS_S = 0.05
 """How long a worker leaves a job in another worker's share alone, counted from when it first sees it."""
 CROWD = 16
-"""So many workers look for a job after `OTHERS_S`. Then their number doubles again and again; see `pace`."""
+"""So many workers look for a job after `OTHERS_S`. Then their number doubles again and again; see `Pace`."""
 ON_DUTY = 4
 """So many workers of a queue do its periodic work; see `peers`."""
 OWN_FIRST_S = 1.0

@@ -25,8 +25,8 @@ from raftstate.models.queue.run.introspection import awaits_race
 from raftstate.models.queue.run.journal import decisions
 from raftstate.models.queue.run.journal.open_call import Call
 from raftstate.models.queue.run.journal.order import OTHER, OWN, Entry, name_in, short_name
-from raftstate.models.queue.run.journal.pacer import TURNS, Pacer
 from raftstate.models.queue.run.journal.record import Record
+from raftstate.models.queue.run.journal.settling import TURNS, Pacer
 from raftstate.models.queue.run.journal.writer import Writer
 from raftstate.models.queue.run.raised import Caller, Kind, Made, RaisedErrors
 from raftstate.models.queue.run.tasks import LINGER_S
