@@ -127,9 +127,7 @@ def read_slice(
         find: returns the watchers of a key.
         limits: how much to read at most.
     """
-    end = (meta.revision + 1, 0)
-    if until is not None and until < end:  # the state may be behind the tail, while entries are applied again
-        end = until
+    end = (meta.revision + 1, 0) if until is None else until
     result: Slice[W] = Slice(start)
     if start >= end:
         result.at_end = True

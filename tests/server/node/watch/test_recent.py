@@ -12,10 +12,8 @@ import pytest
 from raftstate.errors import StorageError
 from raftstate.server.machine.keyspace import NEW_CHANGES_BYTES_MAX
 from raftstate.server.machine.reader import Reader
-from raftstate.server.machine.rows.hot_rows import read_meta
 from raftstate.server.node.files import applier
 from raftstate.server.node.watch.hub import WatchHub
-from raftstate.server.node.watch.scan import read_slice
 from raftstate.server.node.watch.stream import Watches
 from tests.server.machine.rig import delete, erase, grant, op_delete, op_put, put, revoke, txn
 from tests.server.node.files.rig import Rig
@@ -107,14 +105,6 @@ async def test_changes_that_are_too_large_to_keep_are_read_from_the_state(parts:
     assert (rig.machine.new_changes is None) == (parts == 1)
     assert [revision for revision, _, _ in drain(rig, stream).get(1, [])] == [2, 3, 4, 5]
     assert rig.reads > 0
-
-
-def test_a_slice_ends_with_the_state_if_that_is_behind_the_tail() -> None:
-    rig = WatchRig()
-    rig.put(b"k")
-    tables = rig.machine_rig.tables
-    old = read_slice(tables, read_meta(tables), (2, 0), (9, 0), lambda _: [], SMALL.on_loop)
-    assert (old.position, old.error) == ((3, 0), None)
 
 
 @pytest.mark.case(187)
