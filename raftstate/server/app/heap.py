@@ -18,34 +18,46 @@ import gc
 import math
 import mmap
 import os
+import threading
 import time
-from collections.abc import Callable
 from contextlib import suppress
+from typing import Protocol
 
+from raftstate._util.threads import OwnThread
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.rpc.budgets.memory import ClientMemory
 
-SHORT_BYTES, TRIM_BYTES, FULL_BYTES = 32 << 20, 96 << 20, 160 << 20
-"""This far beyond `client_memory_bytes`: slow requests may be ended; freed blocks are returned; there is no
-room left, and cycles are collected. The rest of the bound is for what arrives before the node reacts.
+SHORT_BYTES, TRIM_BYTES, STREAMS_BYTES, FULL_BYTES = 32 << 20, 96 << 20, 128 << 20, 160 << 20
+"""This far beyond `client_memory_bytes`: slow requests may be ended; freed blocks are returned; a surge ends
+streams; there is no room left. The rest of the bound is for what arrives before the node reacts.
 """
 SURGE_BYTES, CALM_BYTES_A_SECOND = 48 << 20, 64 << 20
 """The process *surges* if it grows by this much more than that rate and the clients' budget explain."""
 COLLECT_GROWTH_BYTES = 64 << 20
 """A collection may hold the event loop for a tenth of a second. So the next waits for this much growth."""
 TRIM_GAP_S = 0.05
+WATCH_S = 0.02
+
+
+class Port(Protocol):
+    """The gRPC port. Any of its open streams of writes may begin to receive megabytes at any time."""
+
+    def has_many_write_streams(self) -> bool:
+        """Return whether they could take the process beyond its bound. Any thread may call this."""
+
+    def end_write_streams(self) -> None:
+        """End those that may be receiving. Any thread may call this."""
 
 
 class Heap(DriverPart):
-    """Looks at the process at each tick.
+    """Looks at the process at each tick. `clients`: their budget.
 
-    Args:
-        clients: the clients' budget.
-        on_surge: called near the bound. It ends what may be growing without being counted.
+    While the port has many streams, a thread looks more often. gRPC's threads go on receiving during a long
+    turn of the event loop, and they make its turns longer.
     """
 
-    def __init__(self, clients: ClientMemory, on_surge: Callable[[], None]) -> None:
-        self._clients, self._on_surge = clients, on_surge
+    def __init__(self, clients: ClientMemory, port: Port) -> None:
+        self._clients, self._port = clients, port
         self._trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
         self._trimmed_s = 0.0
         self._least_bytes = 0
@@ -55,6 +67,9 @@ class Heap(DriverPart):
         self._statm: int | None = None
         with suppress(FileNotFoundError):  # it stays open, because descriptors may be short later
             self._statm = os.open("/proc/self/statm", os.O_RDONLY)
+        self._wanted, self._is_stopped = threading.Event(), False
+        self._thread = OwnThread("raftstate-heap", self._watch)
+        self._thread.start()
 
     def room(self) -> tuple[float, bool]:
         """Return how many bytes arriving requests may take, and whether memory is short already.
@@ -69,16 +84,30 @@ class Heap(DriverPart):
     def ticked(self) -> None:
         """See `DriverPart.ticked`."""
         beyond_bytes = self._trimmed_bytes()
-        if self._surges(beyond_bytes) and beyond_bytes > TRIM_BYTES:
-            self._on_surge()
-            self._calm_bytes = beyond_bytes - self._clients.used_bytes
+        self._surges(beyond_bytes)
+        if self._port.has_many_write_streams():
+            self._wanted.set()
+        else:
+            self._wanted.clear()
         self._least_bytes = min(self._least_bytes, beyond_bytes)
         if beyond_bytes > max(FULL_BYTES, self._least_bytes + COLLECT_GROWTH_BYTES):
             gc.collect()
             self._trimmed_s = 0.0
             self._least_bytes = self._trimmed_bytes()
 
+    def _watch(self) -> None:
+        while self._wanted.wait() and not self._is_stopped:
+            self._end_surge()
+            time.sleep(WATCH_S)
+
+    def _end_surge(self) -> None:
+        beyond_bytes = self._beyond_bytes()  # trimming would wait for the threads that receive
+        if self._surges(beyond_bytes) and beyond_bytes > STREAMS_BYTES:
+            self._port.end_write_streams()
+            self._calm_bytes = beyond_bytes - self._clients.used_bytes
+
     def _surges(self, beyond_bytes: int) -> bool:
+        """Take a sample, and return whether it shows a surge."""
         now_s, uncounted_bytes = time.monotonic(), beyond_bytes - self._clients.used_bytes
         calm_bytes = self._calm_bytes + (now_s - self._calm_s) * CALM_BYTES_A_SECOND
         self._calm_bytes, self._calm_s = min(uncounted_bytes, calm_bytes), now_s
@@ -106,6 +135,9 @@ class Heap(DriverPart):
 
     def stopped(self, _reason: str) -> None:
         """See `DriverPart.stopped`."""
+        self._is_stopped = True
+        self._wanted.set()
+        self._thread.join()
         if self._statm is not None:
             os.close(self._statm)
             self._statm = None

@@ -359,7 +359,7 @@ class Node(DriverPart):
     def watch_heap(self) -> None:
         """Watch the memory of the process, which must belong to this node alone. Call it after `start`."""
         if self._rpc is not None:
-            heap = Heap(self._rpc.gate.memory, self._rpc.end_write_streams)
+            heap = Heap(self._rpc.gate.memory, self._rpc.handlers)
             self._rpc.gate.heap_room = heap.room
             self.driver.add(heap)
 

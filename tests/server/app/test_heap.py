@@ -1,6 +1,7 @@
 """A node tells from the size of its process how much room is left for arriving requests."""
 
 import math
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from raftstate.server.app import heap
 from raftstate.server.app.heap import FULL_BYTES, Heap
 from raftstate.server.rpc.budgets.memory import ClientMemory
+from tests.support.waiting import until
 
 MIB = 1 << 20
 
@@ -15,10 +17,13 @@ MIB = 1 << 20
 @pytest.fixture
 def process(monkeypatch):
     process = SimpleNamespace(beyond_bytes=0, now_s=1.0, surges=[], clients=ClientMemory(128 * MIB))
-    monkeypatch.setattr(heap, "time", SimpleNamespace(monotonic=lambda: process.now_s))
-    monkeypatch.setattr(heap, "gc", SimpleNamespace(collect=lambda: None))
-    monkeypatch.setattr(Heap, "_trimmed_bytes", lambda _: process.beyond_bytes)
-    process.heap = Heap(process.clients, lambda: process.surges.append(process.beyond_bytes // MIB))
+    monkeypatch.setattr(heap, "time", SimpleNamespace(monotonic=lambda: process.now_s, sleep=time.sleep))
+    monkeypatch.setattr(Heap, "_beyond_bytes", lambda _: process.beyond_bytes)
+    process.port = SimpleNamespace(
+        has_many_write_streams=lambda: False,
+        end_write_streams=lambda: process.surges.append(process.beyond_bytes // MIB),
+    )
+    process.heap = Heap(process.clients, process.port)
     process.heap.ticked()
     yield process
     process.heap.stopped("")
@@ -27,10 +32,10 @@ def process(monkeypatch):
 @pytest.mark.parametrize(
     ("grown_mib", "counted_mib", "seconds", "room", "surges"),
     [
-        (120, 0, 10, (math.inf, False), []),
-        (120, 100, 0.1, (math.inf, False), []),
+        (140, 0, 10, (math.inf, False), []),
+        (140, 100, 0.1, (math.inf, False), []),
         (80, 0, 0.1, (FULL_BYTES - 80 * MIB, True), []),
-        (120, 0, 0.1, (FULL_BYTES - 120 * MIB, True), [120]),
+        (140, 0, 0.1, (FULL_BYTES - 140 * MIB, True), [140]),
         (200, 0, 10, (FULL_BYTES - 200 * MIB, True), []),
     ],
 )
@@ -40,6 +45,13 @@ def test_only_a_full_process_or_a_quick_growth_that_nobody_counts_limits_request
     process.beyond_bytes, process.clients.used_bytes = grown_mib * MIB, counted_mib * MIB
     process.now_s += seconds
     assert process.heap.room() == room
-    process.heap.ticked()
-    process.heap.ticked()
+    process.heap._end_surge()
+    process.heap._end_surge()
     assert process.surges == surges
+
+
+def test_a_surge_ends_many_streams_without_another_tick(process):
+    process.port.has_many_write_streams = lambda: True
+    process.heap.ticked()
+    process.beyond_bytes = 140 * MIB
+    until(lambda: process.surges == [140])

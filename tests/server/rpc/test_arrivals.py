@@ -184,13 +184,14 @@ async def test_a_surge_ends_many_idle_streams_but_none_whose_large_write_is_unde
         return stream
 
     busy, *idle = [await opened() for _ in range(FEW_STREAMS_MAX)]
-    served.server.end_write_streams()
-    assert served.server.gate.memory.refused == 0
+    served.server.handlers.end_write_streams()
+    assert (served.server.gate.memory.refused, served.server.handlers.has_many_write_streams()) == (0, False)
     idle += [await opened(), await opened()]
     held = served.node.on_write = Gate()
     await busy.write(batch(LARGE))
     await take(held.entered, 1)
-    served.server.end_write_streams()
+    assert served.server.handlers.has_many_write_streams()
+    await asyncio.to_thread(served.server.handlers.end_write_streams)
     held.open()
     assert {await stream.code() for stream in idle} == {grpc.StatusCode.CANCELLED}
     assert len((await busy.read()).revisions) == 1

@@ -140,9 +140,10 @@ class Call:
             self._start(operations, _ignore)
 
     def cancel(self) -> None:
-        """See `PortCall`."""
-        if self._core is not None:
-            self._core.cancel()
+        """See `PortCall`. Any thread may call this."""
+        core = self._core
+        if core is not None:
+            core.cancel()
 
     def abort(self, status: grpc.StatusCode, details: str) -> None:
         """See `PortCall`."""

@@ -156,23 +156,26 @@ class Handlers:
         if self._tasks:
             await asyncio.wait(self._tasks.values())
 
-    def end_write_streams(self) -> None:
-        """End the streams of writes that may be receiving a large request. gRPC doesn't tell which do.
+    def has_many_write_streams(self) -> bool:
+        """See `heap.Port`."""
+        return len(self._write_streams) > FEW_STREAMS_MAX
 
-        Those that hold a large one go on, because the budget limits their number.
+    def end_write_streams(self) -> None:
+        """See `heap.Port`. gRPC doesn't tell which streams are receiving. Those that hold a large request go
+        on, because the budget limits their number.
         """
         streams = [
             call
-            for call, caller in self._write_streams.items()
+            for call, caller in self._write_streams.copy().items()
             if caller.upload is None and caller.memory.held_bytes <= UPLOAD_BYTES
         ]
         if len(streams) > FEW_STREAMS_MAX:
+            for call in streams:
+                call.cancel()
+            self._gate.memory.refused += len(streams)
             log.warning(
                 f"the node is far beyond its {MEMORY_FIELD}, so streams are closed", count=len(streams)
             )
-            self._gate.memory.refused += len(streams)
-            for call in streams:
-                call.cancel()
 
     def _start(self, call: PortCall) -> None:
         handler = self._routes[call.path].handler
