@@ -296,6 +296,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of the clients that its open files allow."
           action: "Raise the limit (ulimit -n, LimitNOFILE=), and restart the nodes one by one."
+      - alert: RaftstateShortOfMemory
+        expr: increase(raftstate_server_clients_refused_total{limit="client_memory_bytes"}[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps refusing calls or closing streams, because clients fill its memory."
+          action: "Make fewer calls with large values at once, or raise client_memory_bytes. See docs/reference/limits.md."
       - alert: RaftstateCertificateExpires
         expr: raftstate_tls_certificate_remaining_seconds < 14 * 86400
         for: 5m

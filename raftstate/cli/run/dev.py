@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import socket
 import time
@@ -18,11 +19,13 @@ from raftstate._util.address import split_address
 from raftstate.admin.local_directory import EtcdMode
 from raftstate.cli._shared.common import JsonOption, console, interrupted_once, print_json, program
 from raftstate.config.folder import CLIENT_PORT_DEFAULT
+from raftstate.config.settings import ENV_PREFIX, NodeSettings
 from raftstate.protocol.limits import TIMEOUT_S_MAX
 from raftstate.supervisor import NODES_DEFAULT, START_TIMEOUT_S, Death, LocalCluster
 
 _POLL_S = 0.1
 _CONNECT_S = 1.0
+_CLIENT_VARIABLES = {f"{ENV_PREFIX}TLS"}
 
 
 def dev(
@@ -48,6 +51,7 @@ def dev(
             keep the last choice of --etcd, --etcd-json and --no-etcd.
         etcd_json: Like --etcd, and serve etcd's JSON gateway 400 ports higher.
     """
+    _warn_of_ignored_variables()
     place = TemporaryDirectory(prefix="raftstate-dev-") if data is None else nullcontext(str(data))
     try:
         with interrupted_once(), place as folder:
@@ -74,6 +78,20 @@ def dev(
         return
     typer.echo("raftstate: all nodes have ended", err=True)
     raise typer.Exit(1)
+
+
+def _warn_of_ignored_variables() -> None:
+    """Leave out the variables that clients read, too, because people set those for their other commands."""
+    settings = {ENV_PREFIX + name.upper() for name in NodeSettings.model_fields} - _CLIENT_VARIABLES
+    ignored = sorted(
+        name for name, text in os.environ.items() if text and name.upper().partition("__")[0] in settings
+    )
+    if ignored:
+        typer.echo(
+            f"raftstate: dev ignores {', '.join(ignored)}; to change a setting, use --data DIR, and edit each"
+            " node's file, such as DIR/n1/node.toml",
+            err=True,
+        )
 
 
 def _etcd_mode(*, etcd: bool | None, etcd_json: bool) -> EtcdMode | None:

@@ -18,6 +18,7 @@ from raftstate.client.connection.methods import GET, RANGE, READ
 from raftstate.client.connection.tcp_streams import should_reopen
 from raftstate.client.connection.transport import Method, Request, Response, Stream, Transport, reconnect
 from raftstate.pb.v1 import common_pb2, kv_pb2
+from raftstate.protocol.limits import MEMORY_FIELD
 
 READS_MAX = 128
 """The maximum number of reads in a batch."""
@@ -31,6 +32,8 @@ IDLE_S = 5.0
 """A stream is closed after this long without reads, like that of writes (`pipeline.IDLE_S`)."""
 OLD_S = 60.0
 """How long a node is assumed to run an older release."""
+SHORT_S = 10.0
+"""For how long a refusal for lack of memory explains why other reads get no answer."""
 ANSWER_PART = 0.9
 """The fraction of the remaining time that the node may use."""
 
@@ -159,6 +162,8 @@ class _NodeReads:
         """The number of batches in progress."""
         self._heard_at_s = 0.0
         """When the node last answered."""
+        self._short_at_s = -math.inf
+        """When it last refused a read for lack of memory."""
         self._timer: asyncio.TimerHandle | None = None
         """One timer serves all reads, because making and cancelling one for each is slow."""
         self._timer_at_s = math.inf
@@ -197,8 +202,10 @@ class _NodeReads:
                 self._schedule_expiry(due_s)
                 continue
             waited_s = round(read.timeout_s if now_s >= read.deadline else read.silent_s, 3)
-            status = StatusCode.DEADLINE_EXCEEDED
-            self._fail(read, RpcFailure(self._address, status, f"no answer within {waited_s:g} s", None))
+            text = f"no answer within {waited_s:g} s"
+            if now_s - self._short_at_s < SHORT_S:
+                text += f"; large answers fill the node's {MEMORY_FIELD}, so it has refused other reads"
+            self._fail(read, RpcFailure(self._address, StatusCode.DEADLINE_EXCEEDED, text, None))
 
     def _fail(self, read: _Read, error: BaseException) -> None:
         if not read.answer.done():
@@ -301,11 +308,12 @@ class _NodeReads:
         while (reply := await stream.read()) is not None:
             self._heard_at_s = self._loop.time()
             for answer in reply.answers:
-                read = self._sent.get(answer.serial)
+                read, result = self._sent.get(answer.serial), answer.WhichOneof("result")
+                if result == "error" and answer.error.field == MEMORY_FIELD:
+                    self._short_at_s = self._heard_at_s
                 if read is None:
                     continue
                 self.finish(read)
-                result = answer.WhichOneof("result")
                 if result == "error":
                     self._fail(read, _refusal(self._address, answer.error))
                 elif not read.answer.done():

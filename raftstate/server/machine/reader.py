@@ -47,7 +47,7 @@ from raftstate.server.machine.types import KeyValue
 
 SORT_VALUES_BYTES_MAX = 64 << 20
 """The maximum size of the values in a range sorted by value, because all of them are held in memory. One
-thread does all sorts of reads, so a node holds them once.
+thread sorts for all reads, so a node holds them only once.
 """
 
 _INDEX = Table.INDEX  # looking up a member of an enum is slow

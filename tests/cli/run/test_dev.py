@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from raftstate.admin.local_directory import EtcdMode
-from raftstate.cli.run.dev import _introduce
+from raftstate.cli.run.dev import _introduce, _warn_of_ignored_variables
 from raftstate.supervisor import LocalCluster
 
 
@@ -40,3 +40,13 @@ def test_the_output_says_where_etcds_clients_are_served(tmp_path: Path, mode: Et
     said = introduction(cluster)
     assert (f"etcdctl --endpoints {host}:{port} get" in said) is (mode is not None)
     assert (f"gateway is at {host}:{int(port) + 400}" in said) is (mode == "json")
+
+
+def test_settings_in_the_environment_are_not_ignored_in_silence(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for name in ("URL", "TLS", "CLIENT_MEMORY_BYTES", "CLUSTER__HEARTBEAT_MS"):
+        monkeypatch.setenv(f"RAFTSTATE_{name}", "1")
+    _warn_of_ignored_variables()
+    said = capsys.readouterr().err
+    assert "dev ignores RAFTSTATE_CLIENT_MEMORY_BYTES, RAFTSTATE_CLUSTER__HEARTBEAT_MS;" in said

@@ -67,6 +67,7 @@ tests:
       - {series: 'process_max_fds{instance="n1:7201", job="raftstate-RaftstateOpenFiles"}', values: '1000x60'}
       - {series: 'raftstate_server_clients{instance="n1:7201", job="raftstate-RaftstateManyClients"}', values: '810x60'}
       - {series: 'raftstate_server_clients_max{instance="n1:7201", job="raftstate-RaftstateManyClients"}', values: '1000x60'}
+      - {series: 'raftstate_server_clients_refused_total{instance="n1:7201", job="raftstate-RaftstateShortOfMemory", limit="client_memory_bytes"}', values: '0+3x60'}
     promql_expr_test:
       - expr: ALERTS{alertname="RaftstateMemberDown", alertstate="firing", job="raftstate-RaftstateMemberDown"}
         eval_time: 30m
@@ -208,6 +209,10 @@ tests:
         eval_time: 30m
         exp_samples:
           - {labels: 'ALERTS{alertname="RaftstateManyClients", alertstate="firing", instance="n1:7201", job="raftstate-RaftstateManyClients", severity="warning"}', value: 1}
+      - expr: ALERTS{alertname="RaftstateShortOfMemory", alertstate="firing", job="raftstate-RaftstateShortOfMemory"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="RaftstateShortOfMemory", alertstate="firing", instance="n1:7201", job="raftstate-RaftstateShortOfMemory", limit="client_memory_bytes", severity="warning"}', value: 1}
       - expr: ALERTS{alertname="RaftstateCertificateExpires", alertstate="firing", job="raftstate-RaftstateCertificateExpires"}
         eval_time: 30m
         exp_samples:
@@ -276,6 +281,7 @@ tests:
       - {series: 'process_max_fds{instance="n1:7201", job="raftstate-RaftstateOpenFiles"}', values: '1000x60'}
       - {series: 'raftstate_server_clients{instance="n1:7201", job="raftstate-RaftstateManyClients"}', values: '700x60'}
       - {series: 'raftstate_server_clients_max{instance="n1:7201", job="raftstate-RaftstateManyClients"}', values: '1000x60'}
+      - {series: 'raftstate_server_clients_refused_total{instance="n1:7201", job="raftstate-RaftstateShortOfMemory", limit="client_memory_bytes"}', values: '5x60'}
     promql_expr_test:
       - expr: ALERTS{alertname="RaftstateMemberDown", alertstate="firing", job="raftstate-RaftstateMemberDown"}
         eval_time: 30m
@@ -380,6 +386,9 @@ tests:
         eval_time: 30m
         exp_samples: []
       - expr: ALERTS{alertname="RaftstateManyClients", alertstate="firing", job="raftstate-RaftstateManyClients"}
+        eval_time: 30m
+        exp_samples: []
+      - expr: ALERTS{alertname="RaftstateShortOfMemory", alertstate="firing", job="raftstate-RaftstateShortOfMemory"}
         eval_time: 30m
         exp_samples: []
       - expr: ALERTS{alertname="RaftstateCertificateExpires", alertstate="firing", job="raftstate-RaftstateCertificateExpires"}

@@ -9,12 +9,14 @@ import grpc
 import pytest
 
 import raftstate
+from raftstate.client.batching.shared_reads import SharedReads
 from raftstate.client.connection.channels import Channels
 from raftstate.client.connection.errors import RpcFailure
-from raftstate.client.connection.methods import READ, WATCH, WRITE
+from raftstate.client.connection.methods import GET, READ, WATCH, WRITE
 from raftstate.client.connection.tcp_streams import FramedStream, open_stream
 from raftstate.pb.v1 import cluster_pb2, kv_pb2, kv_pb2_grpc, pipeline_pb2, watch_pb2
 from raftstate.protocol.framing import Kind, opening
+from raftstate.server.rpc.access import Caller, Proof
 from raftstate.server.rpc.budgets import reservations
 from raftstate.server.rpc.budgets.memory import STREAM_BYTES
 from tests.support.waiting import until_async
@@ -172,6 +174,22 @@ async def test_a_client_beyond_the_budget_gets_a_definite_error_that_names_it(se
                 assert caught.value.definite
         await until_async(lambda: not served.server.gate.memory.used_bytes)
         assert (await late.put("k", b"")).revision == 2
+
+
+async def test_a_read_that_times_out_after_refusals_for_memory_names_the_setting(served, monkeypatch):
+    await served.kv.Put(kv_pb2.PutRequest(key=b"large", value=LARGE))
+    gate, address, transport = served.server.gate, f"127.0.0.1:{served.server.port}", SharedReads(Channels())
+    for other in "ab":
+        assert Caller(gate, Proof(address=other)).answer.take(gate.memory.limit_bytes // 12)
+    request = kv_pb2.GetRequest(key=b"large")
+    monkeypatch.setattr(reservations, "WAIT_FRACTION", 0)
+    with pytest.raises(RpcFailure, match="got no turn"):
+        await transport.unary(address, GET, request, 60)
+    monkeypatch.setattr(reservations, "WAIT_FRACTION", 1)
+    monkeypatch.setattr("raftstate.client.batching.shared_reads.SHORT_S", 600)
+    with pytest.raises(RpcFailure, match=r"no answer within 0.01 s; .* client_memory_bytes"):
+        await transport.unary(address, GET, request, 60, silent_s=0.01)
+    await transport.close()
 
 
 @pytest.mark.parametrize("field", ["client_memory_bytes", "open_files"])
