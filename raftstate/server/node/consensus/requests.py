@@ -349,6 +349,11 @@ class Requests:
             f"{self.held.size_bytes} bytes of writes wait at this node, and this one's turn did not "
             "come in time; write less at once, or give it more time"
         )
+        if request.answer_bytes > max(request.size_bytes, LARGE_WRITE_BYTES):
+            message = (
+                f"this write would return about {request.answer_bytes:,} bytes, and its turn did not come in"
+                " time; make fewer writes at once that return large values, or give it more time"
+            )
         request.answer(refused(Code.RESOURCE_EXHAUSTED, message))
 
     def _propose(self, requests: Sequence[Request]) -> None:

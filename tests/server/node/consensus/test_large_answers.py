@@ -66,6 +66,15 @@ def test_a_follower_forwards_only_as_much_as_its_link_can_bring_back():
     assert max(forwarded - answered for forwarded, answered in enumerate(sent, 1)) == 2
 
 
+def test_a_write_that_waits_too_long_behind_large_answers_says_so():
+    cluster, leader = cluster_with_value()
+    follower, outcomes = next(node for node in cluster.nodes.values() if node is not leader), []
+    submit(follower, 100, answer_bytes=8_000_000)
+    follower.driver.submit(READ, 1, 1 * MS, outcomes.append, "last", 1, 8_000_000)
+    cluster.run_until(lambda: outcomes)
+    assert "would return about 8,000,000 bytes" in outcomes[0].fault.message
+
+
 def test_applying_waits_once_for_answers_that_do_not_leave():
     cluster, leader = cluster_with_value()
     leader.applier.answers_bytes_max, leader.events.has_room = 1, lambda: False
