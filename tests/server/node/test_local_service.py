@@ -391,6 +391,40 @@ async def test_the_node_measures_each_field_of_its_status(rig: Rig, monkeypatch:
     assert vars(rig.node.status()).keys() | of_the_call == {*fields}
 
 
+async def test_each_kind_of_call_sees_a_write_whose_transaction_is_still_open(rig: Rig) -> None:
+    async def answer(key: bytes) -> None:
+        rig.applier.between_transactions(rig.applier.checkpoints.take)  # it measures the room
+        await until_async(lambda: not rig.applier.checkpoints.is_under_way)
+        await rig.put(key, bytes(1_000), lease=5)
+
+    batch = CommandBatch()
+    grant = batch.commands.add(serial=1).lease_grant
+    grant.id, grant.ttl_ms = 5, 60_000
+    await rig.write(batch)
+    for mode in MODES:
+        await answer(mode.name.encode())
+        async with reader(rig, mode) as found:
+            assert await found.get(mode.name.encode()) is not None
+    await answer(b"status")
+    assert rig.node.status().keys == len(MODES) + 1
+    await answer(b"lease")
+    async with reader(rig, ReadConsistency.LOCAL) as found:
+        lease = await found.lease(5, keys_bytes_max=100)
+        assert lease is not None
+        assert b"lease" in lease[1]
+    await answer(b"estimate")
+    batch = puts("estimate")
+    batch.commands[0].put.prev_kv = True
+    assert min(rig.node.answer_sizes(batch.commands[:]) or [0]) >= 1_000
+    await answer(b"watch")
+    watches = rig.node.watches()
+    await watches.create(WatchSpec(1, b"watch", None, 2), timeout_s=5)
+    while not (news := await watches.next()).events:
+        pass
+    assert [event.kv.key for _, events in news.events for event in events] == [b"watch"]
+    watches.close()
+
+
 async def test_watches_are_counted_and_receive_applied_changes(rig: Rig) -> None:
     watches = rig.node.watches()
     await watches.create(WatchSpec(1, b"a", None, 0), timeout_s=5)

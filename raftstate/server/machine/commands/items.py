@@ -184,8 +184,8 @@ class Items:
 
     def _erase(self, keyspace: Keyspace, index: int) -> None:
         """Remove the keys erased by a batch from all stored answers."""
-        keys = keyspace.take_erased()
-        if keys:
+        if keyspace.erased:
+            keys = keyspace.take_erased()
             erases_all = keyspace.requires_needs and CLEAR_TEXT in keys
             self._sessions.erase(keyspace.tables, None if erases_all else keys, keyspace.budget)
             self.last_erase_index = index

@@ -23,17 +23,15 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-import msgspec
-from msgspec.structs import replace
-
 from raftstate._util.histogram import Histogram
 from raftstate._util.logs import get_logger
 from raftstate._util.shortages import is_shortage
 from raftstate._util.threads import Workers
 from raftstate.errors import DataLossError, RaftstateError
 from raftstate.server.machine.machine import Machine
-from raftstate.server.machine.types import BatchResult, EntryResult, LongApply
+from raftstate.server.machine.types import EntryResult, LongApply
 from raftstate.server.node.environment import LAZY_S, ApplyTime, Clock, Done, StateSync, Thread, Timer
+from raftstate.server.node.files.batches import EntryBatch, Transaction, measure
 from raftstate.server.node.files.checkpoints import FULL_RETRY_S, WAIT_BYTES, Checkpoints
 from raftstate.server.node.files.log_compaction import LogCompaction
 from raftstate.server.node.files.state_queue import StateQueue
@@ -63,37 +61,6 @@ that time, applying goes on without such waits, so that a client that reads noth
 IN_MEMORY_BYTES_MAX = WAIT_BYTES
 """The limit for applying in memory, in dirtied bytes. A start may have to replay this much. A follower whose
 log still has room would otherwise fill its memory; beyond the limit, it sends its clients away (`pace`)."""
-
-
-class _Batch(msgspec.Struct, frozen=True):
-    entries: Sequence[Entry]
-    conf_states: Mapping[int, ConfState]
-    done: Callable[[list[EntryResult]], None]
-
-
-class _Transaction:
-    """Batches of entries that are applied together."""
-
-    def __init__(self, batches: list[_Batch]) -> None:
-        self.batches = batches
-        self.waited_ns = 0
-        self.entries: list[Entry] = []
-        self.conf_states: dict[int, ConfState] = {}
-        for batch in batches:
-            self.entries += batch.entries
-            self.conf_states.update(batch.conf_states)
-
-    def cut(self, index: int) -> list[_Batch]:
-        """Remove the entries after `index`, and return them in their batches."""
-        kept, rest = [], []
-        for batch in self.batches:
-            count = max(0, index + 1 - batch.entries[0].index)
-            if count:
-                kept.append(replace(batch, entries=batch.entries[:count]))
-            if count < len(batch.entries):
-                rest.append(replace(batch, entries=batch.entries[count:]))
-        self.batches, self.entries = kept, [entry for entry in self.entries if entry.index <= index]
-        return rest
 
 
 @dataclass(slots=True)
@@ -193,7 +160,7 @@ class StateApplier:
             on_slice=self.checkpoints.take_if_due,
             failed=self._sweep_failed,
         )
-        self._waiting: list[_Batch] = []
+        self._waiting: list[EntryBatch] = []
         self._lazy_timer: Timer | None = None
         self._is_yielding = False
         self._yield_until_ns = 0
@@ -249,7 +216,7 @@ class StateApplier:
         lazily: bool,
     ) -> None:
         """See `environment.Applier.apply`."""
-        self._waiting.append(_Batch(entries, conf_states, done))
+        self._waiting.append(EntryBatch(entries, conf_states, done))
         if not lazily:
             self.apply_now()
         elif self._lazy_timer is None:
@@ -270,7 +237,7 @@ class StateApplier:
         if began_ns < self._yield_until_ns:
             self._yield(YIELDED_TURNS)
             return
-        transaction = _Transaction(self._waiting)
+        transaction = Transaction(self._waiting)
         self._waiting = []
         cpu_ns = self._clock.cpu_ns()
         if self._budget.is_cold() or self.checkpoints.is_slow():
@@ -287,7 +254,7 @@ class StateApplier:
             transaction.waited_ns = self._clock.monotonic_ns() - began_ns - (self._clock.cpu_ns() - cpu_ns)
             self._finish(transaction, began_ns, results)
 
-    def _apply_on_thread(self, transaction: _Transaction, began_ns: int, *, was_tried: bool) -> None:
+    def _apply_on_thread(self, transaction: Transaction, began_ns: int, *, was_tried: bool) -> None:
         def apply() -> list[EntryResult]:
             if was_tried:
                 # This undoes the attempt on the loop. With many leases, that takes long, too.
@@ -300,7 +267,7 @@ class StateApplier:
 
         self._queue.end_on_thread(apply, lambda result: self._finish(transaction, began_ns, result))
 
-    def _write(self, transaction: _Transaction, keys_at_once_max: int | None = None) -> list[EntryResult]:
+    def _write(self, transaction: Transaction, keys_at_once_max: int | None = None) -> list[EntryResult]:
         with self._state.write(self._budget) as tables:
             tables.in_memory = self._memory_limit_bytes is not None
             return self._machine.apply(
@@ -329,7 +296,7 @@ class StateApplier:
         self._sweep.resume()
 
     def _finish(
-        self, transaction: _Transaction, began_ns: int, result: list[EntryResult] | BaseException
+        self, transaction: Transaction, began_ns: int, result: list[EntryResult] | BaseException
     ) -> None:
         """Handle the end of a transaction. If the state has its rows, send its answers: readers see them.
         Otherwise, its entries wait until they can be applied."""
@@ -345,7 +312,7 @@ class StateApplier:
         self.apply_seconds.observe(took_ns / 1e9)
         if took_ns >= LONG_NS:
             self._yield_until_ns = now_ns + YIELDED_NS_MAX
-        commands, made_bytes = _measure(result)
+        commands, made_bytes = measure(result)
         if made_bytes >= self.answers_bytes_max:
             self._waiting[:0] = transaction.cut(result[-1].index)
             self._let_answers_leave(COUNTING_TURNS, now_ns + ROOM_WAIT_NS)
@@ -545,13 +512,3 @@ class StateApplier:
                     return False
                 self._fail(error)
         return not self._failed
-
-
-def _measure(results: list[EntryResult]) -> tuple[int, int]:
-    """Return the number of commands, and the size of their answers."""
-    commands = made_bytes = 0
-    for result in results:
-        made_bytes += result.made_bytes
-        for item in result.items:
-            commands += len(item.serials) + len(item.answers) if isinstance(item, BatchResult) else 1
-    return commands, made_bytes

@@ -18,12 +18,13 @@ for it. Erasures that come during the steps wait for the next round, and share i
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from raftstate._util.logs import get_logger
 from raftstate.errors import RaftstateError
 from raftstate.server.machine.machine import Machine
+from raftstate.server.machine.types import EntryResult
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.environment import Clock, Timer
 from raftstate.server.node.files.defragment import Rewritten
@@ -34,7 +35,7 @@ from raftstate.server.storage.state.erased import read_erased
 log = get_logger("raftstate.node.files.erase")
 
 POLL_S = 0.25
-"""Interval between checks for the next step."""
+"""Interval between checks for the next step, while there is something to erase."""
 QUIET_NS = 1_000_000_000
 """The steps begin when there was no new erase for this long, so that erases in a row share them."""
 QUIET_NS_MAX = 10_000_000_000
@@ -84,11 +85,16 @@ class Eraser(DriverPart):
         self._closing = False
 
     def start(self) -> None:
-        """Begin the regular checks. They also continue what an earlier run has left."""
-        self._timer = self._clock.call_later(POLL_S, self._poll)
+        """Continue what an earlier run has left."""
+        self._check_later()
+
+    def applied(self, results: Sequence[EntryResult]) -> None:
+        """See `DriverPart.applied`."""
+        if self._machine.last_erase_index > self.erased_index:
+            self._check_later()
 
     def close(self) -> None:
-        """Stop the regular checks."""
+        """Stop the checks."""
         self._closing = True
         if self._timer is not None:
             self._timer.cancel()
@@ -106,6 +112,7 @@ class Eraser(DriverPart):
         """See `DriverPart.state_exchanged`."""
         if self._is_rewriting:
             self.erased_index = read_erased(self._files.generation())
+            self._check_later()
         else:
             self._state_replaced()
 
@@ -115,13 +122,19 @@ class Eraser(DriverPart):
         self.erased_index = read_erased(self._files.generation())
         # If the log was replayed on the new state, an erase in it has left the values in free pages.
         self._clean_index = 0
+        self._check_later()
+
+    def _check_later(self) -> None:
+        if self._timer is None and not self._closing:
+            self._timer = self._clock.call_later(POLL_S, self._poll)
 
     def _poll(self) -> None:
-        if self._closing:
+        self._timer = None
+        if self._closing or self._machine.last_erase_index <= self.erased_index:
             return
-        self._timer = self._clock.call_later(POLL_S, self._poll)
+        self._check_later()
         now_ns = self._clock.monotonic_ns()
-        if self._machine.last_erase_index > self.erased_index and not self._busy and now_ns >= self._retry_ns:
+        if not self._busy and now_ns >= self._retry_ns:
             try:
                 self._advance(now_ns)
             except RaftstateError as error:

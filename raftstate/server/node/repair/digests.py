@@ -112,6 +112,8 @@ class DigestExchange:
 
     def __post_init__(self) -> None:
         self._theirs: dict[int, DigestHistory] = {}
+        self._their_last_index = -1
+        """No peer has sent a digest of a later index."""
         self._lives: dict[int, int] = {}
         self._last_sent: dict[int, int] = {}
         """For each peer, the last index whose digest was sent to it."""
@@ -140,6 +142,8 @@ class DigestExchange:
         self._recent.add(index, digest)
         if index % POINT_INDEXES == 0:
             self._own.add(index, digest)
+        if index > self._their_last_index:
+            return
         for peer, history in self._theirs.items():
             theirs = history.get(index)
             if theirs is not None:
@@ -155,6 +159,7 @@ class DigestExchange:
         history = self._theirs[sender]
         for index, theirs in digests.points:
             history.add(index, theirs)
+            self._their_last_index = max(self._their_last_index, index)
             own = self._own_digest_at(index)
             if own is not None:
                 self._compare(sender, index, own, theirs)
@@ -162,11 +167,14 @@ class DigestExchange:
     def broadcast(self, applied_index: int, digest: int) -> None:
         """Send new digests to the peers. The present one is included, so that nodes are compared even if
         there are few writes."""
-        self.note(applied_index, digest)
+        if self._recent.get(applied_index) != digest:
+            self.note(applied_index, digest)
         for peer in self.peers():
             last_sent = self._last_sent.get(peer, -1)
+            if last_sent >= applied_index:
+                continue
             points = self._own.after(last_sent)[-SEND_POINTS_MAX:]
-            if applied_index > max(last_sent, points[-1][0] if points else 0):
+            if applied_index > (points[-1][0] if points else 0):
                 points.append((applied_index, digest))
             if points and self.send(peer, Digests(self.life, points)):
                 self._last_sent[peer] = points[-1][0]

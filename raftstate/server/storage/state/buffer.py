@@ -74,15 +74,20 @@ class Buffer(msgspec.Struct):
         keys = self.keys.copy(), self.added.copy(), self.removed.copy()
         return Buffer(self.rows.copy(), *keys, self.size_bytes, self.is_mixed)
 
-    def change(self, table: Table, rows: ChangedRows, is_stored: Mapping[bytes, bool]) -> None:
-        """Take a table's rows. `is_stored`: whether they have stored rows, for those that are new here."""
-        buffered, keys, size_bytes = self.rows, self.keys, self.size_bytes
+    def change(
+        self, table: Table, rows: ChangedRows, size_bytes: int, is_stored: Mapping[bytes, bool]
+    ) -> None:
+        """Take a table's open rows. `is_stored`: whether those that are new here have stored rows."""
         if table is APPENDED and not self.is_mixed:
-            buffered.update(rows)
-            keys += rows
+            self.rows.update(rows)
+            self.keys += rows
             self.added += rows
-            self.size_bytes += sum(map(len, chain(rows, filter(None, rows.values()))))
-            return
+            self.size_bytes += size_bytes
+        else:
+            self._replace(rows, is_stored)
+
+    def _replace(self, rows: ChangedRows, is_stored: Mapping[bytes, bool]) -> None:
+        buffered, keys, size_bytes = self.rows, self.keys, self.size_bytes
         for key, row in rows.items():
             if row is None:
                 self._delete(key, is_stored)
@@ -316,7 +321,7 @@ class BufferedWrites(BufferedReads[Writable]):
             for key in filterfalse(is_stored.__contains__, rows):
                 if key not in buffer.rows:
                     is_stored[key] = self._stored.get(table, key) is not None
-        self._open[table] = before | rows, before_bytes + size_bytes
+        self._open[table] = (before | rows if before else rows), before_bytes + size_bytes
         self._open_bytes += len(rows) * _ROW_BYTES + 2 * size_bytes
         if self._open_bytes > OPEN_BYTES_MAX:
             self._buffer_open_rows(table)
@@ -324,8 +329,7 @@ class BufferedWrites(BufferedReads[Writable]):
 
     def _buffer_open_rows(self, table: Table) -> None:
         if table in self._open:
-            rows, _ = self._open.pop(table)
-            self._own_buffer(table).change(table, rows, self._is_stored[table])
+            self._own_buffer(table).change(table, *self._open.pop(table), self._is_stored[table])
 
     def _own_buffer(self, table: Table) -> Buffer:
         if table not in self._copied:
@@ -410,8 +414,8 @@ class BufferVersion(msgspec.Struct):
         buffers, open_rows = self.rows
         if open_rows:
             buffers = buffers.copy()
-            for table, (rows, _) in open_rows.items():
+            for table, (rows, size_bytes) in open_rows.items():
                 buffer = buffers[table] = buffers.get(table, _EMPTY).copy()
-                buffer.change(table, rows, self.is_stored.get(table, {}))
+                buffer.change(table, rows, size_bytes, self.is_stored.get(table, {}))
             self.rows = buffers, {}
         return buffers

@@ -227,6 +227,9 @@ class OpenGeneration:
         """The estimated size of the pages written since the last durable checkpoint began."""
         self._version = BufferVersion(({}, {}))
         """The rows in memory after the last write."""
+        self._commit_count = 0
+        self._space: tuple[int, Space | None] = 0, None
+        """The last measurement, after how many commits. Only a commit changes the file."""
         self._room_bytes = 0
         """How much the file could grow when the last checkpoint began."""
         self.failure: RaftstateError | None = None
@@ -315,10 +318,13 @@ class OpenGeneration:
 
     def space(self) -> Space:
         """Return the used and free space of the file. Any thread may ask. Raises as `StateStore.space`."""
-        with self.read() as tables:
-            tables_bytes = sum(map(tables.stored_bytes, Table))
-            with lmdb_errors("measuring the state", self.path):
-                return environment_space(self.environment, tables_bytes)
+        self._require_open()
+        commit_count, (measured_count, space) = self._commit_count, self._space
+        if space is None or measured_count != commit_count:
+            with self.read() as tables, lmdb_errors("measuring the state", self.path):
+                space = environment_space(self.environment, sum(map(tables.stored_bytes, Table)))
+            self._space = commit_count, space
+        return space
 
     def readers(self) -> tuple[list[Reader], int]:
         """Return the current readers. Any thread may ask. Raises as `StateStore.readers`."""
@@ -498,6 +504,7 @@ class OpenGeneration:
         finally:
             self._abort(transaction)
         self._written_bytes += written_bytes
+        self._commit_count += 1
 
     def _abort(self, transaction: lmdb.Transaction[bytes]) -> None:
         transaction.abort()

@@ -21,7 +21,7 @@ class Node:
         self.directory = directory
         self.number = 1
         self.generation().mkdir()
-        self.last_erase_index = 0
+        self._last_erase_index = 0
         self.sweep_pending = False
         self.durable = 100
         self.boundary = 0
@@ -33,6 +33,15 @@ class Node:
         self.time = SimTime()
         self.eraser = self.restart()
 
+    @property
+    def last_erase_index(self) -> int:
+        return self._last_erase_index
+
+    @last_erase_index.setter
+    def last_erase_index(self, index: int) -> None:
+        self._last_erase_index = index
+        self.eraser.applied([])
+
     def restart(self) -> Eraser:
         self.running.clear()
         self.eraser = Eraser(self, self, self.time, self.directory)
@@ -41,6 +50,7 @@ class Node:
 
     def wait(self, seconds: float) -> None:
         until_ns = self.time.now_ns + int(seconds * 1e9)
+        self.time.call_later(seconds, lambda: None)
         while self.time.now_ns < until_ns:
             self.time.step()
 
@@ -125,6 +135,15 @@ def test_the_steps_run_in_order_and_then_the_erased_index_is_set(node: Node) -> 
     assert node.eraser.erased_index == 7
     assert read_erased(node.generation()) == 7
     assert node.alarms[-1] == ""
+
+
+def test_no_timer_runs_while_there_is_nothing_to_erase(node: Node) -> None:
+    node.wait(1)
+    assert node.eraser._timer is None
+    node.last_erase_index = 7
+    assert node.finish_all()[-1] == "write 7"
+    node.wait(1)
+    assert node.eraser._timer is None
 
 
 def test_the_steps_wait_for_the_end_of_a_sweep(node: Node) -> None:
