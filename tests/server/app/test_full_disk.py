@@ -50,8 +50,8 @@ class Disk:
 
             monkeypatch.setattr(owner, name, write)
 
-        def entries_kind(_log, entries):
-            return "entries" if any(len(entry.data) >= SIZES[1] for entry in entries) else None
+        def entries_kind(_log, size_bytes):
+            return "entries" if size_bytes >= SIZES[1] else None
 
         watch(LogStore, "require_room", entries_kind)
         watch(LogStore, "_commit", lambda *_: "log commit", is_allocated=True)
