@@ -53,8 +53,7 @@ class WatchSpec:
     no_delete: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class WatchEvent:
+class WatchEvent(msgspec.Struct, frozen=True):
     """A change to a key. `kv`: the new pair; for a deletion, only the key and, as `mod_revision`, the
     revision. `prev_kv`: the previous pair, if it was requested, existed and is not compacted.
     """

@@ -7,8 +7,10 @@ any shared object.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from dataclasses import dataclass
+from typing import Generic, Protocol, TypeVar
+
+import msgspec
 
 from raftstate.errors import DataLossError
 from raftstate.server.machine.history import change_rows, key_value, previous_pair
@@ -60,7 +62,7 @@ class Held:
         self.size_bytes = size
 
 
-class MatchedChange(NamedTuple, Generic[W]):
+class MatchedChange(msgspec.Struct, Generic[W], frozen=True):
     """A change that somebody wants."""
 
     position: Position
@@ -90,13 +92,12 @@ class SliceLimits:
         return left if min(left.changes, left.size_bytes, left.matches) > 0 else None
 
 
-@dataclass(slots=True)
-class Slice(Generic[W]):
+class Slice(msgspec.Struct, Generic[W]):
     """The result of `read_slice`."""
 
     position: Position
     """The next change to read."""
-    found: list[MatchedChange[W]] = field(default_factory=list)
+    found: list[MatchedChange[W]] = []
     at_end: bool = False
     """Whether the slice has everything that was asked for."""
     error: DataLossError | None = None
