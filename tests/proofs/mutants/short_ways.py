@@ -127,8 +127,13 @@ MUTANTS = (
     ),
     Mutant(
         190,
-        "a view is given out without a commit of the open transaction",
-        Edit(_GENERATION, "version.at(transaction.id()).commit()", "version.at(transaction.id()).rows[0]"),
+        "another thread gets its view without a commit of the open transaction",
+        Edit(_GENERATION, "import Lock\n", "import Lock, current_thread, main_thread\n"),
+        Edit(
+            _GENERATION,
+            ".commit(), budget",
+            ".commit() if current_thread() is main_thread() else version.rows[0], budget",
+        ),
         caught_by="test_a_view_right_after_an_answer_has_the_write",
     ),
     Mutant(

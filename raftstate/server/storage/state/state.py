@@ -21,7 +21,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from threading import Condition
-from typing import TypeVar
+from typing import TypeVar, TypeVarTuple
 
 from raftstate._util.histogram import Histogram
 from raftstate.errors import (
@@ -52,6 +52,7 @@ from raftstate.server.storage.state.start import (
 from raftstate.server.storage.waits import WaitBudget
 
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 Run = Callable[[Callable[[], None]], object]
 """Runs a function soon on a thread that may block, like `Executor.submit`."""
@@ -213,16 +214,16 @@ class StateStore:
             StorageError: LMDB failed.
             ClosedError: the store is closed.
         """
-        return self._call_on_open_generation(lambda opened: opened.read(budget))
+        return self._call_on_open_generation(OpenGeneration.read, budget)
 
-    def _call_on_open_generation(self, call: Callable[[OpenGeneration], T]) -> T:
+    def _call_on_open_generation(self, call: Callable[[OpenGeneration, *Ts], T], *arguments: *Ts) -> T:
         """Call a function with the open generation. Any thread may do so, even while another generation is
         being adopted and the old one closed.
         """
         while True:
             opened = self._opened
             try:
-                return call(opened)
+                return call(opened, *arguments)
             except (ClosedError, StorageError):
                 if opened is self._opened:
                     raise
