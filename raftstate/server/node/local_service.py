@@ -257,10 +257,12 @@ class LocalService(DriverPart):
 
         Raises `NoLeaderError` if that can't be confirmed in time, and `ClosedError` if the node stops.
         """
+        if max_age_ms and self.freshness.is_young(max_age_ms):
+            return
         timeout_s = timeout_s * self.timing.stretch + self.driver.round_trips.confirmation_ns() / 1e9
         try:
             if max_age_ms:
-                await self.freshness.confirm_unless_young(max_age_ms, timeout_s)
+                await self.freshness.confirm_young(max_age_ms, timeout_s)
             else:
                 await self.freshness.confirm(timeout_s)
         except NoLeaderError as error:

@@ -145,7 +145,8 @@ class Caller:
         """
         if self._gate is None or self._gate.service.users.is_open:
             return None
-        return self.name, self._gate.service.users.mark_of(self.name)
+        name = self.name
+        return name, self._gate.service.users.mark_of(name)
 
     async def rights(
         self, *, max_age_ms: int | None = RIGHTS_MS_MAX, confirm_s: float = CONFIRM_S

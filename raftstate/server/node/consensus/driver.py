@@ -30,7 +30,7 @@ from raftstate.server.node.consensus.lag import LagMeter
 from raftstate.server.node.consensus.leadership import Leadership
 from raftstate.server.node.consensus.meters import Meters
 from raftstate.server.node.consensus.pace import Pace
-from raftstate.server.node.consensus.read_index import ReadDone, Reads
+from raftstate.server.node.consensus.read_index import ROUND_NS_MAX, ReadDone, Reads
 from raftstate.server.node.consensus.ready import ReadyWork
 from raftstate.server.node.consensus.replication import LogAges
 from raftstate.server.node.consensus.request import Request
@@ -62,7 +62,9 @@ log = get_logger("raftstate.node.consensus.driver")
 Ts = TypeVarTuple("Ts")
 
 DEADLINES_NS = 20_000_000
-"""The time between two checks of the deadlines, while requests or reads are waiting."""
+"""The time between two checks of the deadlines, once requests or reads have to wait. Most are answered long
+before their deadline, so they get no timer unless a tick finds them.
+"""
 
 
 class Driver:
@@ -78,6 +80,7 @@ class Driver:
         history_retention_ns: int = 0,
     ) -> None:
         self.timing = timing
+        self._tick_ns = timing.heartbeat_ms * 1_000_000
         self.history_retention_ns = history_retention_ns
         """The age from which a revision's history may be deleted; 0: never."""
         self.raw = raw
@@ -269,7 +272,7 @@ class Driver:
             return
         self.requests.admission.has_readers = True
         self.reads.submit(timeout_ns, done)
-        self.watch_deadlines()
+        self.watch_deadlines(min(timeout_ns, ROUND_NS_MAX))
         self.schedule_turn()
 
     def wait_for(self, index: int, timeout_ns: int, done: ReadDone) -> None:
@@ -281,7 +284,7 @@ class Driver:
         self.reads.wait_for(index, timeout_ns, self.applied_index, done)
         if index > self.committed_index:
             self.ask_for_commits()
-        self.watch_deadlines()
+        self.watch_deadlines(timeout_ns)
 
     def _apply_now(self) -> None:
         self.lag.note_due(lazily=False)
@@ -290,7 +293,7 @@ class Driver:
     def ask_for_commits(self) -> None:
         """As a follower, ask the leader to send each new commit index at once for a while; see `Appends`."""
         if self.running and self.raw.raft.state is not Role.LEADER and self.reads.ask():
-            self.watch_deadlines()
+            self.watch_deadlines(ROUND_NS_MAX)
             self.schedule_turn()
 
     def _refusal(self) -> Rejected:
@@ -375,15 +378,19 @@ class Driver:
 
     # -- time
 
-    def watch_deadlines(self) -> None:
-        """Look at the deadlines soon, because something has begun to wait. An idle node needs no timer."""
-        if not self._deadline_check_scheduled:
+    def watch_deadlines(self, within_ns: int = 0) -> None:
+        """Check the deadlines from now on, unless a tick comes before one that is `within_ns` away."""
+        if not self._deadline_check_scheduled and within_ns < self._tick_ns:
             self._deadline_check_scheduled = True
-            self._clock.call_later(DEADLINES_NS / 1e9, self._check_deadlines)
+            self._clock.call_later(DEADLINES_NS / 1e9, self._deadline_timer)
 
-    def _check_deadlines(self) -> None:
+    def _deadline_timer(self) -> None:
         self._deadline_check_scheduled = False
-        if self.running:
+        self.check_deadlines()
+
+    def check_deadlines(self) -> None:
+        """Answer the requests and reads that have waited too long, and keep checking while others wait."""
+        if self.running and (self.requests.has_deadlines or self.reads.is_waiting):
             self.requests.expire()
             self.reads.expire(self.applied_index)
             if self.requests.needs_flush or self.reads.needs_round:
@@ -444,8 +451,12 @@ class Driver:
             self._note_leader()  # first: a new leader must set its lease clock before it stamps entries
         if self.requests.needs_flush:
             self.guard(self.requests.flush)
+            if self.requests.held:
+                self.watch_deadlines()  # each check tries again
         if self.reads.needs_round:
             self.guard(self.reads.flush)
+            if self.reads.unasked:
+                self.watch_deadlines()
         applied_before = self.applied_index
         while self.running and raw.has_ready():
             if self.applied_index != applied_before:

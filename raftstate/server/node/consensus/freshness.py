@@ -140,15 +140,18 @@ class Freshness:
             raise self.error_of(outcome)
         return outcome
 
-    async def confirm_unless_young(self, age_ms_max: int, timeout_s: float) -> None:
-        """Do the same as `confirm`, unless the state is known to be at most this old.
+    def is_young(self, age_ms_max: int) -> bool:
+        """Return whether the state is known to be at most this old. If so, a caller was spared a wait."""
+        is_young = self._young_enough(age_ms_max) is not None
+        self.young += is_young
+        return is_young
+
+    async def confirm_young(self, age_ms_max: int, timeout_s: float) -> None:
+        """Do the same as `confirm`, until the state is known to be at most this old.
 
         A new confirmation may be older by the time that distance alone makes it take. One that is older than
         that doesn't count, because this node or the answer has stalled.
         """
-        if self._young_enough(age_ms_max) is not None:
-            self.young += 1
-            return
         self.waited += 1
         deadline_ns = self.clock.boot_ns() + int(timeout_s * 1e9)
         while True:

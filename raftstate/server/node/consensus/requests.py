@@ -202,7 +202,7 @@ class Requests:
             self._gathering.end()
         self.held.append(request)
         heapq.heappush(self._deadlines, (request.hold_until_ns, next(self._sequence), request))
-        self._driver.watch_deadlines()
+        self._driver.watch_deadlines(hold_until_ns - now_ns)
         return request
 
     def _waits_for_turns(self) -> bool:
@@ -518,6 +518,7 @@ class Requests:
             if request.sent_to != leader and request.deadline_ns > soon_ns:
                 request.deadline_ns = soon_ns
                 heapq.heappush(self._deadlines, (soon_ns, next(self._sequence), request))
+                self._driver.watch_deadlines()
 
     def expire(self) -> None:
         """Answer the requests that have waited too long."""

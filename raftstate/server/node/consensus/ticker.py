@@ -86,6 +86,7 @@ class Ticker:
             driver.ask_for_commits()
         for part in driver.parts.ticking:
             driver.guard(part.ticked)
+        driver.check_deadlines()
         self._schedule_tick()
         driver.turn()
 

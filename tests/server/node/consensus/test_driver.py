@@ -15,6 +15,7 @@ from raftstate.server.machine.types import ChangeUsers, Code, Register
 from raftstate.server.metrics import probes
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.consensus.heartbeat_codec import HeartbeatAnswer
+from raftstate.server.node.environment import Timing
 from raftstate.server.node.files import applier
 from raftstate.server.node.peers.frames import FrameError
 from raftstate.server.node.peers.messages import Announce, Executed, Outcome, Rejected, TransferLeader
@@ -595,10 +596,27 @@ def test_under_constant_reads_each_tick_brings_one_report_from_each_follower() -
     assert all(leader.driver.lag.highest_ns(peer) is not None for peer in leader.driver.raw.raft.peers)
 
 
-def test_a_node_stops_checking_deadlines_when_all_is_answered() -> None:
+def test_calls_that_are_answered_at_once_need_no_timer() -> None:
     cluster = SimCluster(3, 1)
     leader = cluster.elect()
-    outcomes = cluster.put(leader.id, "x")
-    cluster.run_until(lambda: outcomes)
-    cluster.run_for(0.05)
+    cluster.run_for(1)
+    ticked_ns = leader.driver.ticked_ns
+    cluster.run_until(lambda: leader.driver.ticked_ns != ticked_ns)
+    cluster.tamper = lambda *_: [0.0001]
+    outcomes, reads = cluster.put(leader.id, "x"), cluster.read(leader.id)
+    cluster.run_until(lambda: outcomes and reads)
     assert not leader.driver._deadline_check_scheduled
+    cluster.run_for(TIMING.heartbeat_ms / 1_000)
+    assert not leader.driver._deadline_check_scheduled
+
+
+@pytest.mark.parametrize("timeout_s", [0.005, 0.03, 0.079, 0.081, 0.17, 0.3])
+@pytest.mark.parametrize("heartbeat_ms", [80, 600])
+def test_calls_end_soon_after_their_deadline_whatever_the_ticks(timeout_s: float, heartbeat_ms: int) -> None:
+    cluster = SimCluster(3, 1, timing=Timing(heartbeat_ms, 5 * heartbeat_ms))
+    cluster.run_for(15)
+    leader = cluster.elect()
+    cluster.isolate(leader.id)
+    answers = [cluster.put(leader.id, "x", timeout_s=timeout_s), cluster.read(leader.id, timeout_s)]
+    cluster.run_for(timeout_s + 0.021)
+    assert all(isinstance(outcome, Rejected) for (outcome,) in answers)
