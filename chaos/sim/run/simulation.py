@@ -479,7 +479,7 @@ class Simulation:
             node.driver.applied_index == ahead
             and node.driver.applied.birth is not None
             and not node.driver.health.why_not_read()
-            and not node.driver.pace.why_stuck
+            and not node.driver.stalls.why_stuck
             and not node.is_odd
             and not missing(node)
             for node in self.operators.expected(leader)

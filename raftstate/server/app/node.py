@@ -43,7 +43,6 @@ from raftstate.server.node.members.member_cache import MemberCache
 from raftstate.server.node.members.membership import Membership
 from raftstate.server.node.members.peer_access import OwnMember
 from raftstate.server.node.members.wiped_peers import WipedPeers
-from raftstate.server.node.pacer import Pacer
 from raftstate.server.node.peers.links import LinkEvents, LocalPeer, PeerLinks
 from raftstate.server.node.repair.copied_state import NodeRepair
 from raftstate.server.node.repair.integrity import Integrity
@@ -51,6 +50,7 @@ from raftstate.server.node.repair.log_repair import LOST, Refill
 from raftstate.server.node.repair.scrub import Scrubber
 from raftstate.server.node.snapshots.disk import StateSnapshots
 from raftstate.server.node.startup import StartStorage, core_config
+from raftstate.server.node.throttle import Throttle
 from raftstate.server.node.watch.pending import WatchLimits
 from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.replication import maybe_send_append
@@ -161,9 +161,9 @@ class Node(DriverPart):
             release=stores.reserve.release,
         )
         floors = (SOFT_FLOOR_BYTES_MAX, settings.disk_soft_floor_bytes, settings.disk_hard_floor_bytes)
-        self._pacer = Pacer(max(floor or 0 for floor in floors))
+        self._throttle = Throttle(max(floor or 0 for floor in floors))
         self._snapshot_disk = StateSnapshots(
-            stores.state, stores.directory.path, stores.machine.cluster_id, self._pacer
+            stores.state, stores.directory.path, stores.machine.cluster_id, self._throttle
         )
         self._applier = StateApplier(
             stores.machine,
@@ -182,7 +182,7 @@ class Node(DriverPart):
                 log_needed_from=self._log_needed_from,
                 is_logged=lambda index: index <= stores.log.last_index(),
                 may_cut=lambda: self._scrubber.may_cut_log(),
-                sleep_s=self._pacer.sleep_s,
+                sleep_s=self._throttle.sleep_s,
                 has_room=self._has_room_for_answers,
             ),
         )
@@ -210,7 +210,7 @@ class Node(DriverPart):
         self.driver.requests.admission.pauses_for_contention = settings.contention_pause
         self._directory_watch = DirectoryWatch(self.driver, self._stores.directory)
         LeaderLogging(self.driver)
-        self.driver.lag.on_peak = self._pacer.note_lag
+        self.driver.lag.on_peak = self._throttle.note_lag
         self._stores.log.budget = WaitBudget()
         self._log_reads = Workers("raftstate-log-read")
         old = OldEntries(self._stores.log, self._log_reads, raw.raft.max_message_bytes, self._send_entries)
@@ -301,7 +301,7 @@ class Node(DriverPart):
             self._rebuilder,
             self._clock,
             stores.directory.path,
-            pacer=self._pacer,
+            throttle=self._throttle,
             why_not=self._why_not_copied,
             on_halt=self._halt,
             bytes_min=self._settings.defragment_bytes_min,
@@ -331,7 +331,7 @@ class Node(DriverPart):
             defragmenter=self._defragmenter,
             eraser=self._eraser,
             snapshot_disk=self._snapshot_disk,
-            sleep_s=self._pacer.sleep_s,
+            sleep_s=self._throttle.sleep_s,
             begins_alone=self._settings.begins_alone,
             watch_limits=WatchLimits.within(self._settings.client_memory_bytes),
             name=self._settings.name,

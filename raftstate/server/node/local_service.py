@@ -96,7 +96,7 @@ class LocalService(DriverPart):
     watch_limits: WatchLimits | None = None
     before_read: Callable[[], None] = lambda: None
     sleep_s: Callable[[float], float] = lambda _: 0.0
-    """See `Pacer.sleep_s`."""
+    """See `Throttle.sleep_s`."""
 
     def __post_init__(self) -> None:
         self._clock = clock = self.driver.world.clock
@@ -354,8 +354,8 @@ class LocalService(DriverPart):
 
     def health_changed(self) -> None:
         """See `DriverPart.health_changed`."""
-        if self.driver.pace.why_stuck:
-            self.watch_hub.withhold(ClosedError(self.driver.pace.why_stuck))
+        if self.driver.stalls.why_stuck:
+            self.watch_hub.withhold(ClosedError(self.driver.stalls.why_stuck))
         elif self.driver.health.may_read:
             self.watch_hub.show()
         else:

@@ -20,7 +20,7 @@ from raftstate.server.node.peers.messages import (
 from raftstate.server.node.service import member_message
 from raftstate.server.rpc.access import current_caller
 from raftstate.server.rpc.conversion import present_header, write_header
-from raftstate.server.rpc.pace import Pace
+from raftstate.server.rpc.loop_budget import LoopBudget
 from raftstate.server.rpc.refusals import raise_if_fault
 
 _NEEDED_BY_CLIENTS = frozenset(
@@ -63,7 +63,7 @@ class ClusterHandlers:
         self._election: asyncio.Task[None] | None = None
         self._held = 0
         self._shared: cluster_pb2.StatusResponse | None = None
-        self._pace = Pace(HELD_A_TURN)
+        self._loop_budget = LoopBudget(HELD_A_TURN)
         service.peer_status.own_status = lambda: self._shared_status().SerializeToString()
 
     async def status(
@@ -105,7 +105,7 @@ class ClusterHandlers:
             await asyncio.wait([self._election], timeout=timeout_s)
         finally:
             self._held -= 1
-        await self._pace.spend(1)
+        await self._loop_budget.spend(1)
 
     async def _until_elected(self) -> None:
         service = self._service

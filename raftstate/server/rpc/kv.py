@@ -22,7 +22,7 @@ from raftstate.server.rpc.access import current_caller
 from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX, NoRoomError, Reservation
 from raftstate.server.rpc.call_groups import CallGroups
 from raftstate.server.rpc.conversion import fill_kv, fill_kvs, fill_txn, open_reader, pair_count, read_header
-from raftstate.server.rpc.pace import Pace
+from raftstate.server.rpc.loop_budget import LoopBudget
 from raftstate.server.rpc.plain_writes import PlainWrites
 from raftstate.server.rpc.validation import check_get, check_range, check_sort
 from raftstate.server.rpc.writing import outcome
@@ -59,11 +59,11 @@ def confirm_s(request: kv_pb2.GetRequest | kv_pb2.RangeRequest, timeout_s: float
 class KVHandlers:
     """Answers for one node."""
 
-    def __init__(self, service: LocalService, pace: Pace, writes: PlainWrites) -> None:
+    def __init__(self, service: LocalService, loop_budget: LoopBudget, writes: PlainWrites) -> None:
         self._service = service
         self._writes = writes
-        self._pace = pace
-        self._large_pace = Pace()  # small answers don't wait in this line
+        self._loop_budget = loop_budget
+        self._large_budget = LoopBudget()  # small answers don't wait in this line
         self._usual_gets = CallGroups(self._get_together, write=False)
         self._other_gets = CallGroups(self._get_together, write=False)
 
@@ -88,7 +88,7 @@ class KVHandlers:
         )
         head, answer = await self._writes.apply(command, request.context, timeout_s)
         response = kv_pb2.DeleteResponse(header=head, deleted=answer.deleted)
-        await self._pace.spend(len(answer.prev_kvs))
+        await self._loop_budget.spend(len(answer.prev_kvs))
         fill_kvs(response.prev_kvs, answer.prev_kvs)
         return response
 
@@ -102,7 +102,7 @@ class KVHandlers:
         head, answer = await self._writes.apply(command, request.context, timeout_s)
         done = outcome(answer.txn)
         response = kv_pb2.TxnResponse(header=head)
-        await self._pace.spend(pair_count(done))
+        await self._loop_budget.spend(pair_count(done))
         fill_txn(response.result, done)
         return response
 
@@ -196,7 +196,7 @@ class KVHandlers:
 
     async def _pace_if_large(self, size_bytes: int) -> None:
         if size_bytes >= LARGE_BYTES_MIN:
-            await self._large_pace.spend(size_bytes // PAIR_BYTES)
+            await self._large_budget.spend(size_bytes // PAIR_BYTES)
 
     async def range(self, request: kv_pb2.RangeRequest, timeout_s: float) -> kv_pb2.RangeResponse:
         """Return the pairs of a range, in the requested order."""
@@ -212,7 +212,7 @@ class KVHandlers:
         answer.hold(size_bytes)
         response = kv_pb2.RangeResponse(header=head, more=found.more, count=found.count)
         await self._pace_if_large(size_bytes)
-        await self._pace.spend(len(found.kvs))
+        await self._loop_budget.spend(len(found.kvs))
         fill_kvs(response.kvs, found.kvs)
         return response
 

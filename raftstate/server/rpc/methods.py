@@ -19,7 +19,7 @@ from raftstate.server.rpc.audit import MANAGING, note
 from raftstate.server.rpc.cluster import ClusterHandlers
 from raftstate.server.rpc.kv import KVHandlers
 from raftstate.server.rpc.lease import LeaseHandlers
-from raftstate.server.rpc.pace import Pace
+from raftstate.server.rpc.loop_budget import LoopBudget
 from raftstate.server.rpc.pipeline import PipelineHandlers
 from raftstate.server.rpc.plain_writes import PlainWrites
 from raftstate.server.rpc.read_stream import ReadHandlers
@@ -59,20 +59,20 @@ Method = UnaryMethod | StreamMethod
 
 def methods_of(service: LocalService) -> dict[str, Method]:
     """Return a node's methods by name, grouped by service."""
-    pace, writes = Pace(), PlainWrites(service)
-    kv, lease = KVHandlers(service, pace, writes), LeaseHandlers(service, writes)
+    loop_budget, writes = LoopBudget(), PlainWrites(service)
+    kv, lease = KVHandlers(service, loop_budget, writes), LeaseHandlers(service, writes)
     session, cluster, users = SessionHandlers(service), ClusterHandlers(service), UserHandlers(service)
     methods: tuple[Method, ...] = (
         UnaryMethod("KV/Put", kv_pb2.PutRequest, kv.put, write=True),
         UnaryMethod("KV/Get", kv_pb2.GetRequest, kv.get, write=False),
         UnaryMethod("KV/Delete", kv_pb2.DeleteRequest, kv.delete, write=True),
         UnaryMethod("KV/Range", kv_pb2.RangeRequest, kv.range, write=False),
-        StreamMethod("KV/Read", ReadHandlers(service, kv, pace).read, write=False),
+        StreamMethod("KV/Read", ReadHandlers(service, kv, loop_budget).read, write=False),
         UnaryMethod("KV/Txn", kv_pb2.TxnRequest, kv.txn, write=True),
         UnaryMethod("KV/Compact", kv_pb2.CompactRequest, kv.compact, write=True),
         UnaryMethod("KV/Erase", kv_pb2.EraseRequest, kv.erase, write=True),
         UnaryMethod("KV/RevisionAt", kv_pb2.RevisionAtRequest, kv.revision_at, write=False),
-        StreamMethod("Pipeline/Write", PipelineHandlers(service, pace).write, write=True),
+        StreamMethod("Pipeline/Write", PipelineHandlers(service, loop_budget).write, write=True),
         UnaryMethod("Session/Register", session_pb2.RegisterRequest, session.register, write=True),
         UnaryMethod("Session/Cancel", session_pb2.CancelRequest, session.cancel, write=True),
         UnaryMethod("Session/Close", session_pb2.CloseRequest, session.close, write=True),

@@ -34,7 +34,7 @@ from raftstate.server.rpc.access import current_caller, denied_commands
 from raftstate.server.rpc.audit import note_commands, note_refused
 from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX, Reservation
 from raftstate.server.rpc.conversion import answer_message, write_header
-from raftstate.server.rpc.pace import Pace
+from raftstate.server.rpc.loop_budget import LoopBudget
 from raftstate.server.rpc.refusals import RefusedError, refusal_of_error, refusal_of_fault
 from raftstate.server.rpc.stream import Stream
 from raftstate.server.rpc.validation import check_cluster
@@ -68,13 +68,13 @@ such answers fits into a turn.
 class PipelineHandlers:
     """Answers for one node."""
 
-    def __init__(self, service: LocalService, pace: Pace) -> None:
+    def __init__(self, service: LocalService, loop_budget: LoopBudget) -> None:
         self._service = service
-        self._pace = pace
+        self._loop_budget = loop_budget
 
     async def write(self, stream: Stream) -> None:
         """Serve one stream to its end. Raises `RefusedError` if a message is not a batch."""
-        await _Pipeline(self._service, self._pace, stream).serve()
+        await _Pipeline(self._service, self._loop_budget, stream).serve()
 
 
 class _Window:
@@ -118,9 +118,9 @@ class _Done(msgspec.Struct):
 class _Pipeline:
     """A stream: a reader, and a task for each batch."""
 
-    def __init__(self, service: LocalService, pace: Pace, stream: Stream) -> None:
+    def __init__(self, service: LocalService, loop_budget: LoopBudget, stream: Stream) -> None:
         self._service = service
-        self._pace = pace
+        self._loop_budget = loop_budget
         self._stream = stream
         self._window = _Window()
         self._ready: list[_Done] = []
@@ -252,7 +252,7 @@ class _Pipeline:
         answers = refused
         for answer, count in zip(result.answers, counts, strict=True):
             if count > _FEW_PAIRS:
-                await self._pace.spend(count)
+                await self._loop_budget.spend(count)
             answers.append(answer_message(answer))
         if answers:
             note_commands(current_caller.get(), answers, batch)

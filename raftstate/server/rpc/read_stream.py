@@ -27,7 +27,7 @@ from raftstate.server.rpc.access import current_caller, missing_right
 from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX, Reservation
 from raftstate.server.rpc.conversion import fill_kv, read_header
 from raftstate.server.rpc.kv import KVHandlers, confirm_s
-from raftstate.server.rpc.pace import Pace
+from raftstate.server.rpc.loop_budget import LoopBudget
 from raftstate.server.rpc.refusals import refusal_of_error, refusal_of_fault
 from raftstate.server.rpc.required_rights import METHODS
 from raftstate.server.rpc.stream import Stream
@@ -68,10 +68,10 @@ class _Times(NamedTuple):
 class ReadHandlers:
     """Answers for one node. `kv` answers ranges."""
 
-    def __init__(self, service: LocalService, kv: KVHandlers, pace: Pace) -> None:
+    def __init__(self, service: LocalService, kv: KVHandlers, loop_budget: LoopBudget) -> None:
         self._service = service
         self._kv = kv
-        self._pace = pace
+        self._loop_budget = loop_budget
 
     async def read(self, stream: Stream) -> None:
         """Serve one stream to its end. Raises `InvalidArgumentError` if a message is not a batch."""
@@ -178,7 +178,7 @@ class ReadHandlers:
         consistency = check_consistency(first.consistency)
         is_bounded = consistency is ReadConsistency.BOUNDED
         if is_bounded:  # the data must not grow old while it waits for its turn
-            await self._pace.spend(GET_PAIRS * len(waiting))
+            await self._loop_budget.spend(GET_PAIRS * len(waiting))
         async with self._service.reader(
             consistency,
             max_staleness_ms=first.max_staleness_ms or STALENESS_MS_DEFAULT,
@@ -186,7 +186,7 @@ class ReadHandlers:
             min_applied_index=max([get.min_applied_index for _, get in waiting]),
         ) as reader:
             if not is_bounded:
-                await self._pace.spend(GET_PAIRS * len(waiting))
+                await self._loop_budget.spend(GET_PAIRS * len(waiting))
             return await self._fill(reply, waiting, reader, memory)
 
     async def _fill(

@@ -25,7 +25,7 @@ MUTANTS = (
         147,
         "a slow leader hands over to a node that is no faster",
         Edit(
-            "raftstate/server/node/consensus/pace.py",
+            "raftstate/server/node/consensus/stalls.py",
             "has_more and FASTER_FACTOR * report.log_write_ns < log_stalled_ns",
             "has_more",
         ),
@@ -46,7 +46,7 @@ MUTANTS = (
         "a leader that applies nothing keeps its lead",
         Edit(
             "raftstate/server/node/consensus/leadership.py",
-            "if not stalled_ns and not pace.is_apply_stalled:",
+            "if not stalled_ns and not stalls.is_apply_stalled:",
             "if not stalled_ns:",
         ),
         caught_by="test_a_leader_that_can_t_apply_hands_over",
@@ -54,14 +54,14 @@ MUTANTS = (
     Mutant(
         150,
         "a follower with a hung disk keeps its watches",
-        Edit("raftstate/server/node/local_service.py", "if self.driver.pace.why_stuck:", "if False:"),
+        Edit("raftstate/server/node/local_service.py", "if self.driver.stalls.why_stuck:", "if False:"),
         caught_by="test_a_client_goes_on_while_its_node_s_disk_hangs",
     ),
     Mutant(
         151,
         "followers send their clients away although the leader is no further",
         Edit(
-            "raftstate/server/node/consensus/pace.py",
+            "raftstate/server/node/consensus/stalls.py",
             "heartbeat.applied_index or self._driver.committed_index",
             "self._driver.committed_index",
         ),
@@ -115,7 +115,7 @@ MUTANTS = (
         164,
         "a slow leader steps down for a voter that would decline",
         Edit(
-            "raftstate/server/node/consensus/pace.py",
+            "raftstate/server/node/consensus/stalls.py",
             "if not (report.may_lead or disk_hangs or self.apply_hangs):",
             "if False:",
         ),
@@ -124,7 +124,7 @@ MUTANTS = (
     Mutant(
         165,
         "a leader that applies slowly hands over to any voter that is ahead",
-        Edit("raftstate/server/node/consensus/pace.py", "return is_quicker and report", "return report"),
+        Edit("raftstate/server/node/consensus/stalls.py", "return is_quicker and report", "return report"),
         caught_by="test_a_leader_stays_if_all_nodes_apply_slowly_until_only_it_hangs",
     ),
     Mutant(

@@ -39,12 +39,12 @@ from raftstate.server.node.files.applier import KEYS_ON_LOOP_MAX, ApplierEvents,
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.members.membership import Membership
 from raftstate.server.node.members.peer_access import OwnMember
-from raftstate.server.node.pacer import Pacer
 from raftstate.server.node.peers.messages import PeerBody
 from raftstate.server.node.reader import SHORT_RANGE_KEYS, LocalReader
 from raftstate.server.node.service import ReadConsistency, WatchSpec
 from raftstate.server.node.snapshots.disk import StateSnapshots
 from raftstate.server.node.startup import StartStorage
+from raftstate.server.node.throttle import Throttle
 from raftstate.server.raft.config import Config
 from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.types import ConfState, Entry, HardState
@@ -83,7 +83,7 @@ class Rig:
         with self.state.read() as tables:
             self.machine = machine = Machine(tables)
         self.writer = LogWriter(self.log, loop.call_soon_threadsafe, clock_ns=clock.monotonic_ns)
-        self.snapshot_disk = StateSnapshots(self.state, path, 7, Pacer())
+        self.snapshot_disk = StateSnapshots(self.state, path, 7, Throttle())
         self.applier = StateApplier(
             machine,
             self.state,

@@ -75,7 +75,7 @@ def large_line(monkeypatch):
         line.sizes.append(size_bytes)
         await line.opened.wait()
 
-    monkeypatch.setattr(serving, "Pace", lambda _: SimpleNamespace(spend=spend))
+    monkeypatch.setattr(serving, "LoopBudget", lambda _: SimpleNamespace(spend=spend))
     return line
 
 

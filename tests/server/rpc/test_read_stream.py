@@ -10,8 +10,8 @@ import pytest
 from raftstate.errors import NoLeaderError
 from raftstate.pb.v1 import common_pb2, kv_pb2
 from raftstate.server.node.service import ReadConsistency
+from raftstate.server.rpc.loop_budget import LoopBudget
 from raftstate.server.rpc.methods import methods_of
-from raftstate.server.rpc.pace import Pace
 from tests.server.rpc.conftest import Served
 from tests.server.rpc.fake_node import FakeNode
 
@@ -148,7 +148,7 @@ async def test_a_bounded_read_waits_for_its_turn_before_it_reads_the_state(
     async def look(*_: object) -> None:
         steps.append("look")
 
-    monkeypatch.setattr(Pace, "spend", turn)
+    monkeypatch.setattr(LoopBudget, "spend", turn)
     served.node.on_read = look
     await exchange(served.kv.Read(), get(1, consistency=BOUNDED))
     assert steps == ["turn", "look"]

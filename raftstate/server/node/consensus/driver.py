@@ -29,13 +29,13 @@ from raftstate.server.node.consensus.inbox import Inbox
 from raftstate.server.node.consensus.lag import LagMeter
 from raftstate.server.node.consensus.leadership import Leadership
 from raftstate.server.node.consensus.meters import Meters
-from raftstate.server.node.consensus.pace import Pace
 from raftstate.server.node.consensus.read_index import ROUND_NS_MAX, ReadDone, Reads
 from raftstate.server.node.consensus.ready import ReadyWork
 from raftstate.server.node.consensus.replication import LogAges
 from raftstate.server.node.consensus.request import Request
 from raftstate.server.node.consensus.requests import Requests
 from raftstate.server.node.consensus.round_trips import RoundTrips
+from raftstate.server.node.consensus.stalls import StallDetector
 from raftstate.server.node.consensus.ticker import Ticker
 from raftstate.server.node.consensus.upkeep import Upkeep
 from raftstate.server.node.consensus.votes import PendingVote
@@ -96,7 +96,7 @@ class Driver:
         self.health = Health(self._health_changed)
         """The problems that keep this node from leading or from serving its data."""
         self.disk = DiskMeter(self)
-        self.pace = Pace(self)
+        self.stalls = StallDetector(self)
         self.pending_vote = PendingVote(raw.raft)
         self.leadership = Leadership(self)
         self.requests = Requests(self)
@@ -263,7 +263,7 @@ class Driver:
 
     def read(self, timeout_ns: int, done: ReadDone) -> None:
         """Confirm a linearizable read, and call `done` once. A sole voter may do so before this returns."""
-        if not self.running or self._retire_reason or self.pace.why_stuck:
+        if not self.running or self._retire_reason or self.stalls.why_stuck:
             done(self._refusal())
             return
         index = self.raw.read_index_if_alone()
@@ -277,7 +277,7 @@ class Driver:
 
     def wait_for(self, index: int, timeout_ns: int, done: ReadDone) -> None:
         """Wait until the entry at `index` is applied here, and call `done` once."""
-        if not self.running or self._retire_reason or self.pace.why_stuck:
+        if not self.running or self._retire_reason or self.stalls.why_stuck:
             done(self._refusal())
             return
         self._apply_now()
@@ -297,7 +297,9 @@ class Driver:
             self.schedule_turn()
 
     def _refusal(self) -> Rejected:
-        reason = self._retire_reason or (self.pace.why_stuck if self.running else "this node is not running")
+        reason = self._retire_reason or (
+            self.stalls.why_stuck if self.running else "this node is not running"
+        )
         return refused(Code.NO_LEADER, reason)
 
     def receive(self, sender: int, body: PeerBody) -> None:

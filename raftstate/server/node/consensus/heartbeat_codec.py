@@ -3,7 +3,7 @@
 They use fields of `Message` that the core ignores in these two types. So they cost no messages, and releases
 that don't know a measurement ignore it and send 0. The choice of fields is part of the peer protocol.
 
-`round_trips`, `lag` and `pace` take the measurements. Safety never depends on them.
+`round_trips`, `lag` and `stalls` take the measurements. Safety never depends on them.
 """
 
 from __future__ import annotations

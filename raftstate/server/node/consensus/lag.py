@@ -12,7 +12,7 @@ on the high side.
 
 A follower reports its applied index and its time for applying when it answers heartbeats (`heartbeat_codec`).
 
-The lag shows in status and metrics, and paces background work (`pacer`). No guarantee depends on it.
+The lag shows in status and metrics, and paces background work (`throttle`). No guarantee depends on it.
 """
 
 from __future__ import annotations

@@ -147,10 +147,10 @@ class Leadership:
         """
         if self._log_stalled_ns():
             return False
-        if self._driver.health.may_lead and not self._driver.pace.is_apply_stalled:
+        if self._driver.health.may_lead and not self._driver.stalls.is_apply_stalled:
             return True
         # If all disks are full, a leader at least makes reads possible. Healthier nodes had their chance.
-        wait_ns = self._last_resort_ns * (APPLY_STALLED_FACTOR if self._driver.pace.is_apply_stalled else 1)
+        wait_ns = self._last_resort_ns * (APPLY_STALLED_FACTOR if self._driver.stalls.is_apply_stalled else 1)
         return (
             self._driver.health.may_lead_as_last_resort
             and self._clock.monotonic_ns() - self.leader_heard_ns > wait_ns
@@ -228,9 +228,9 @@ class Leadership:
         driver, raft_log = self._driver, self._raw.raft.raft_log
         if driver.requests.gate.writes is not Writes.NONE or not driver.health.may_lead_as_last_resort:
             return False
-        if driver.pace.apply_hangs:
+        if driver.stalls.apply_hangs:
             return False  # it answers no reads either
-        if raft_log.unstable.entries and not self._can_be_spared(driver.pace.answering()):
+        if raft_log.unstable.entries and not self._can_be_spared(driver.stalls.answering()):
             return True  # a successor would wait for this node's vote
         successors = self._successors_with_room()
         if self._can_be_spared(successors) and self._wanted_successor_ns() > self._drain_ns:
@@ -249,8 +249,8 @@ class Leadership:
         driver = self._driver
         if driver.requests.gate.writes is not Writes.NONE:
             return set()
-        voters = driver.pace.answering().intersection(driver.applied.conf_state.voters)
-        return set(filter(driver.pace.may_lead, voters))
+        voters = driver.stalls.answering().intersection(driver.applied.conf_state.voters)
+        return set(filter(driver.stalls.may_lead, voters))
 
     def _wanted_successor_ns(self) -> int:
         """Return for how long there have been `_successors_with_room`."""
@@ -275,17 +275,17 @@ class Leadership:
 
     def _faster_voters(self) -> set[int]:
         """Return the voters that would lead better than this node, if it is stalled."""
-        pace, stalled_ns = self._driver.pace, self._log_stalled_ns()
-        if not stalled_ns and not pace.is_apply_stalled:
+        stalls, stalled_ns = self._driver.stalls, self._log_stalled_ns()
+        if not stalled_ns and not stalls.is_apply_stalled:
             return set()
-        answering = pace.answering()
+        answering = stalls.answering()
         if stalled_ns and not self._can_be_spared(answering):
             return set()  # the election and every later write would wait for this disk, too
         voters = answering.intersection(self._raw.raft.tracker.conf_state().voters)
-        return {peer for peer in voters if pace.is_faster(peer, stalled_ns)}
+        return {peer for peer in voters if stalls.is_faster(peer, stalled_ns)}
 
     def _log_stall(self, action: str) -> None:
-        if self._driver.pace.is_apply_stalled:
+        if self._driver.stalls.is_apply_stalled:
             log.warning(f"applying stalled; {action}")
         else:
             log.warning(f"log write stalled; {action}", stalled_ms=self._log_stalled_ns() // 1_000_000)

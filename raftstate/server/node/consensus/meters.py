@@ -1,4 +1,4 @@
-"""Passes heartbeats and their answers to the meters: `round_trips`, `lag` and `pace`.
+"""Passes heartbeats and their answers to the meters: `round_trips`, `lag` and `stalls`.
 
 A linearizable read at the leader takes a round of heartbeats, which have a context. Measuring each of those
 would cost more than the read. So the leader measures the first heartbeat after each tick, and those without a
@@ -39,7 +39,7 @@ class Meters:
             answer = HeartbeatAnswer()
             driver.round_trips.echo(peer, answer)
             driver.lag.report(answer)
-            driver.pace.report(answer)
+            driver.stalls.report(answer)
             answer.write(message)
         else:
             return
@@ -56,7 +56,7 @@ class Meters:
             self.due.add(peer)
             if is_current:
                 driver.round_trips.take_heartbeat(peer, heartbeat)
-            driver.pace.take_heartbeat(heartbeat)
+            driver.stalls.take_heartbeat(heartbeat)
             return
         answer = HeartbeatAnswer.read(message)
         if answer.log_write_ns:
@@ -66,4 +66,4 @@ class Meters:
         if is_current:
             driver.round_trips.take_answer(peer, answer)
             driver.lag.take_answer(peer, answer)
-        driver.pace.take_answer(peer, answer)
+        driver.stalls.take_answer(peer, answer)

@@ -204,7 +204,7 @@ class ReadyWork:
         if (before.conf_state, before.members) != (now.conf_state, now.members):
             self._membership_changed()
         driver.reads.applied(index)
-        driver.pace.judge()
+        driver.stalls.judge()
         driver.schedule_turn()
 
     # -- the state

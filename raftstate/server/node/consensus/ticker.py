@@ -67,7 +67,7 @@ class Ticker:
         if not driver.world.applier.is_busy:
             driver.upkeep.note_revision(driver.ticked_ns)
         driver.disk.tick()
-        driver.pace.judge()
+        driver.stalls.judge()
         driver.pending_vote.hold_timer()
         self._raw.raft.may_campaign = driver.leadership.may_campaign
         self._raw.raft.raft_log.applies_unstable = driver.leadership.applies_unstable

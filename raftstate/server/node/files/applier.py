@@ -60,7 +60,7 @@ ROOM_WAIT_NS, ROOM_POLL_S = 500_000_000, 0.005
 that time, applying goes on without such waits, so that a client that reads nothing can't stop all others."""
 IN_MEMORY_BYTES_MAX = WAIT_BYTES
 """The limit for applying in memory, in dirtied bytes. A start may have to replay this much. A follower whose
-log still has room would otherwise fill its memory; beyond the limit, it sends its clients away (`pace`)."""
+log still has room would otherwise fill its memory; beyond the limit, it sends its clients away (`stalls`)."""
 
 
 @dataclass(slots=True)
@@ -84,7 +84,7 @@ class ApplierEvents:
     may_cut: Callable[[], bool] = lambda: True
     """Returns whether the log may be cut now. Not asked while disk space is short."""
     sleep_s: Callable[[float], float] = lambda _: 0.0
-    """See `Pacer.sleep_s`."""
+    """See `Throttle.sleep_s`."""
     has_room: Callable[[], bool] = lambda: True
     """Returns whether the node has memory for more large answers, to its clients and to its peers."""
 

@@ -22,8 +22,8 @@ from raftstate.server.machine.rows.hot_rows import read_meta
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.node.environment import Clock
 from raftstate.server.node.files.state_swap import StateRebuilder
-from raftstate.server.node.pacer import Pacer
 from raftstate.server.node.snapshots.build import why_no_room
+from raftstate.server.node.throttle import Throttle
 from raftstate.server.storage.state.erased import read_erased, write_erased
 from raftstate.server.storage.state.snapshot import PreparedGeneration, describe
 from raftstate.server.storage.state.state import StateStore
@@ -66,7 +66,7 @@ class Defragmenter:
     clock: Clock
     data_directory: Path
     _: KW_ONLY
-    pacer: Pacer
+    throttle: Throttle
     why_not: Callable[[], str]
     on_halt: Callable[[BaseException], None]
     bytes_min: int
@@ -201,9 +201,9 @@ class Defragmenter:
                 description = describe(tables, meta)
                 self.total_bytes = description.raw_bytes
                 is_swept = not pending(tables, meta.compacted_revision)
-                work = self.pacer.work(self._require_open, self._report_copied)
+                work = self.throttle.work(self._require_open, self._report_copied)
                 feed_state(tables, description, builder.feed, work)
-            prepared = builder.finish(self.pacer.work(self._require_open, lambda _done, _total: None))
+            prepared = builder.finish(self.throttle.work(self._require_open, lambda _done, _total: None))
         except BaseException:
             builder.discard()
             raise

@@ -23,7 +23,7 @@ Reads go on because nothing that they wait for needs new disk space. If the disk
 
 A vote can't overtake entries that wait, so a leader stays while a majority may have such entries. It then
 also applies committed entries that only its followers could store (`leadership`). A follower that could not
-store them falls behind, and sends its clients away (`pace`).
+store them falls behind, and sends its clients away (`stalls`).
 
 Limits are lifted automatically. Each ends only when there is clearly more room than where it began,
 so that the node does not switch back and forth.

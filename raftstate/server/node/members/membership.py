@@ -299,7 +299,7 @@ class Membership(DriverPart):
     ) -> Fault | None:
         """Offer leadership to the next voter that stays. Return the refusal in case that none takes it."""
         behind = [id for id, index in waiting.successors.items() if view.match.get(id, index) < index]
-        if any(map(self._driver.pace.may_lead, behind)):
+        if any(map(self._driver.stalls.may_lead, behind)):
             waiting.skips_handover, waiting.probe_index = True, None
             return self._probe(waiting, view, change)  # its disk may have hung since the first probe
         untried = view.healthy.intersection(view.conf_state.voters) - {*leaving, *waiting.successors}

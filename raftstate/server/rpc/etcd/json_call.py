@@ -20,7 +20,7 @@ from raftstate.server.rpc.etcd.http import HttpConnection
 from raftstate.server.rpc.etcd.methods import Form, Method
 from raftstate.server.rpc.etcd.serving import LOGIN_BYTES_MAX
 from raftstate.server.rpc.etcd.stream import REQUEST_BYTES_MAX
-from raftstate.server.rpc.pace import Pace
+from raftstate.server.rpc.loop_budget import LoopBudget
 from raftstate.server.rpc.port.call import Metadata
 
 BODY_BYTES_MAX = REQUEST_BYTES_MAX * 3 // 2
@@ -63,11 +63,11 @@ class JsonCall:
     """Implements `PortCall`. `offset`: the distance from each member's port for clients to its gateway."""
 
     def __init__(
-        self, http: HttpConnection, method: Method, metadata: Metadata, pace: Pace, offset: int
+        self, http: HttpConnection, method: Method, metadata: Metadata, loop_budget: LoopBudget, offset: int
     ) -> None:
         self.path, self.peer, self.metadata = method.path, http.peer, metadata
         self.on_closed: Callable[[bool], object] = lambda _: None
-        self._http, self._method, self._pace, self._offset = http, method, pace, offset
+        self._http, self._method, self._loop_budget, self._offset = http, method, loop_budget, offset
         self._is_stream = method.form is Form.STREAM
         self._requests: deque[bytes] | None = None
         self._is_within_message = False
@@ -114,7 +114,7 @@ class JsonCall:
             body = await self._http.read_body(
                 LOGIN_BYTES_MAX if self._method.form is Form.LOGIN else BODY_BYTES_MAX
             )
-            await self._pace.spend(len(body) // _PARSE_BYTES)
+            await self._loop_budget.spend(len(body) // _PARSE_BYTES)
             self._requests = deque(json_codec.parse(self._method.request, body))
             if len(self._requests) > 1 and not self._is_stream:
                 raise InvalidArgumentError(f"expected one object of JSON, got {len(self._requests)}")
@@ -150,7 +150,7 @@ class JsonCall:
             if len(step) == STEP_PIECES or size_bytes >= STEP_BYTES:
                 yield "".join(step).encode()
                 step, size_bytes = [], 0
-                await self._pace.spend(STEP_PIECES)
+                await self._loop_budget.spend(STEP_PIECES)
             step.append(piece)
             size_bytes += len(piece)
         yield "".join(step).encode()

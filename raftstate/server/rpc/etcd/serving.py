@@ -105,7 +105,7 @@ class EtcdHandlers:
         """Raise if there is no leader. Wait while that is in doubt, or a write's outcome would be unknown."""
         service = self.node.service
         deadline_s = time.monotonic() + self._leader_left_s()
-        while service.driver.pace.doubts_leader():
+        while service.driver.stalls.doubts_leader():
             if time.monotonic() >= deadline_s or not (service.leader_id or waits_for_election):
                 raise NO_LEADER.error()
             await asyncio.sleep(RETRY_S)

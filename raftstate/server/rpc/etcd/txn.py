@@ -40,7 +40,7 @@ class Transactions:
         """Compare, and run a branch. Return the serialized response."""
         deadline_s = time.monotonic() + timeout_s
         parts = checked_parts(request)
-        await self._node.pace.spend(_PART_COST * len(parts))
+        await self._node.loop_budget.spend(_PART_COST * len(parts))
         kinds = set(map(type, parts))
         if not kinds & {pb.PutRequest, pb.DeleteRequest}:
             ranges = [each for each in parts if isinstance(each, pb.RangeRequest)]

@@ -24,9 +24,9 @@ from raftstate.server.rpc import methods
 from raftstate.server.rpc.access import Caller, Gate, Proof
 from raftstate.server.rpc.budgets.memory import Account
 from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX
+from raftstate.server.rpc.loop_budget import LoopBudget
 from raftstate.server.rpc.meter import CallKind, Meter
 from raftstate.server.rpc.methods import PACKAGE, Method, StreamMethod, UnaryMethod
-from raftstate.server.rpc.pace import Pace
 from raftstate.server.rpc.port.arrivals import Arrivals, CrowdedOutError
 from raftstate.server.rpc.port.call import Metadata, PortCall
 from raftstate.server.rpc.port.streams import CallStream, WriteStream
@@ -104,7 +104,7 @@ class Handlers:
         self._meter = meter
         self._gate = gate
         self._turns = Turns(self._start, self._refuse_overload)
-        self._large_requests = Pace(LARGE_BYTES_A_TURN)
+        self._large_requests = LoopBudget(LARGE_BYTES_A_TURN)
         self._large_lines: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._arrivals = Arrivals(lambda: gate.heap_room())
         self._tasks: dict[PortCall, asyncio.Task[None]] = {}

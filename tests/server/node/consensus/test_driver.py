@@ -592,7 +592,7 @@ def test_under_constant_reads_each_tick_brings_one_report_from_each_follower() -
     reports = [answer for answer in answers if HeartbeatAnswer.read(answer).log_write_ns]
     assert len(answers) > 200
     assert 38 <= len(reports) <= 42
-    assert not leader.driver.pace.doubts_leader()
+    assert not leader.driver.stalls.doubts_leader()
     assert all(leader.driver.lag.highest_ns(peer) is not None for peer in leader.driver.raw.raft.peers)
 
 

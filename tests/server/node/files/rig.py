@@ -14,8 +14,8 @@ from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import Batch, EntryResult, Envelope, Item, Member
 from raftstate.server.node.clock import LoopClock
 from raftstate.server.node.files.applier import ApplierEvents, StateApplier
-from raftstate.server.node.pacer import Pacer
 from raftstate.server.node.snapshots.disk import StateSnapshots
+from raftstate.server.node.throttle import Throttle
 from raftstate.server.raft.types import Entry, HardState
 from raftstate.server.storage.log.log import LogStore
 from raftstate.server.storage.log.writer import LogWriter
@@ -44,7 +44,7 @@ class Rig:
             self.machine = Machine(tables)
         self.writer = LogWriter(self.log, loop.call_soon_threadsafe, clock_ns=clock.monotonic_ns)
         self.halts: list[BaseException] = []
-        self.snapshot_disk = StateSnapshots(self.state, path, 7, Pacer())
+        self.snapshot_disk = StateSnapshots(self.state, path, 7, Throttle())
         self.events = ApplierEvents()
         self.applier = StateApplier(
             self.machine,

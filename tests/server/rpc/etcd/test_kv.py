@@ -165,7 +165,7 @@ async def test_a_write_waits_for_a_leader(rig):
 async def test_a_leader_in_doubt_takes_no_write_that_requires_a_leader(rig, monkeypatch):
     put = partial(rig.channel.unary_unary("/etcdserverpb.KV/Put"), metadata=(("hasleader", "true"),))
     request = pb.PutRequest(key=b"k").SerializeToString()
-    assert not rig.service.driver.pace.doubts_leader()
+    assert not rig.service.driver.stalls.doubts_leader()
     await put(request)
 
     def doubts():
@@ -173,7 +173,7 @@ async def test_a_leader_in_doubt_takes_no_write_that_requires_a_leader(rig, monk
         monkeypatch.setattr(type(rig.service), "leader_id", 0)
         yield True
 
-    monkeypatch.setattr(rig.service.driver.pace, "doubts_leader", doubts().__next__)
+    monkeypatch.setattr(rig.service.driver.stalls, "doubts_leader", doubts().__next__)
     with pytest.raises(grpc.aio.AioRpcError, match="etcdserver: no leader"):
         await put(request)
     assert rig.service.revision == 2

@@ -140,7 +140,7 @@ async def test_only_a_stream_that_requires_a_leader_hears_that_there_is_none(rig
 
 async def test_no_watch_that_requires_a_leader_begins_while_that_is_in_doubt(rig, monkeypatch):
     monkeypatch.setattr(type(rig.service), "leader_silent_ms", 1_990)
-    monkeypatch.setattr(rig.service.driver.pace, "doubts_leader", lambda: True)
+    monkeypatch.setattr(rig.service.driver.stalls, "doubts_leader", lambda: True)
     assert await rig.grpc.open("Watch", ("hasleader", "true")).details() == "etcdserver: no leader"
 
 

@@ -29,7 +29,7 @@ IDLE_S = 0.5
 """The work counts as finished when it has not paused for this long."""
 
 
-class Pacer:
+class Throttle:
     """Paces the background work of one node. `keep_free_bytes`: see `Work`."""
 
     def __init__(self, keep_free_bytes: int = 0) -> None:

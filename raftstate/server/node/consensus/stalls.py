@@ -83,7 +83,7 @@ class _Delay:
         return now_ns - targets[0][1]
 
 
-class Pace:
+class StallDetector:
     """One node's comparison with the others."""
 
     def __init__(self, driver: Driver) -> None:

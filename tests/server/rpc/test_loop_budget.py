@@ -9,17 +9,17 @@ import pytest
 from raftstate.pb.v1 import kv_pb2, pipeline_pb2, txn_pb2
 from raftstate.server.machine.types import DeleteDone, KeyValue, PutDone, RangeDone, TxnDone
 from raftstate.server.rpc.conversion import pair_count
-from raftstate.server.rpc.pace import PAIRS_A_TURN, Pace
+from raftstate.server.rpc.loop_budget import PAIRS_A_TURN, LoopBudget
 from tests.server.rpc.conftest import Served
 
 
 async def test_large_answers_take_separate_turns_and_keep_their_order() -> None:
-    pace = Pace()
+    loop_budget = LoopBudget()
     turn = 0
     spent: list[tuple[int, int]] = []
 
     async def convert(number: int, pairs: int) -> None:
-        await pace.spend(pairs)
+        await loop_budget.spend(pairs)
         spent.append((number, turn))
 
     sizes = [10 * PAIRS_A_TURN, PAIRS_A_TURN, PAIRS_A_TURN // 2, PAIRS_A_TURN // 2, PAIRS_A_TURN, 1]
@@ -35,9 +35,9 @@ async def test_large_answers_take_separate_turns_and_keep_their_order() -> None:
 
 
 async def test_small_answers_never_wait() -> None:
-    pace = Pace()
+    loop_budget = LoopBudget()
     for _ in range(PAIRS_A_TURN // 10):
-        spending = pace.spend(10)
+        spending = loop_budget.spend(10)
         try:
             spending.send(None)
         except StopIteration:
@@ -46,8 +46,8 @@ async def test_small_answers_never_wait() -> None:
 
 
 async def test_a_cancelled_answer_does_not_delay_the_others() -> None:
-    pace = Pace()
-    first, second, third = (asyncio.create_task(pace.spend(PAIRS_A_TURN)) for _ in range(3))
+    loop_budget = LoopBudget()
+    first, second, third = (asyncio.create_task(loop_budget.spend(PAIRS_A_TURN)) for _ in range(3))
     await asyncio.sleep(0)
     second.cancel()
     async with asyncio.timeout(10):
@@ -60,10 +60,10 @@ async def test_every_answer_that_may_hold_many_pairs_waits_for_its_turn(
 ) -> None:
     spent: list[int] = []
 
-    async def spend(_pace: Pace, pairs: int) -> None:
+    async def spend(_loop_budget: LoopBudget, pairs: int) -> None:
         spent.append(pairs)
 
-    monkeypatch.setattr(Pace, "spend", spend)
+    monkeypatch.setattr(LoopBudget, "spend", spend)
     command = pipeline_pb2.Command
     puts = [
         command(serial=serial, put=txn_pb2.PutCommand(key=b"k%d" % serial, prev_kv=True))

@@ -10,7 +10,7 @@ much again to send.
 """
 
 
-class Pace:
+class LoopBudget:
     """Shared by all calls of a node. First come, first served, so that large requests are not delayed for
     ever. `per_turn`: how much work a turn may do, in pairs or in another unit.
     """
