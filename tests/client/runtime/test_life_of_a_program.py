@@ -223,13 +223,13 @@ def test_a_client_can_be_closed_on_the_thread_that_writes_the_log(
 ) -> None:
     store = raftstate.connect(f"embedded:{tmp_path / 's'}", timeout=2)
     [node] = [thread for thread in threading.enumerate() if thread.name == "raftstate-node"]
-    write = LogWriter._write_group
+    write = LogWriter._write
 
-    def close_first(writer: LogWriter, appends: list[Any]) -> None:
+    def close_first(writer: LogWriter, appends: list[Any]) -> Any:
         store.close()  # the node can't stop before this thread has ended
-        write(writer, appends)
+        return write(writer, appends)
 
-    monkeypatch.setattr(LogWriter, "_write_group", close_first)
+    monkeypatch.setattr(LogWriter, "_write", close_first)
     with suppress(raftstate.RaftstateError):
         store.put("k", b"v")
     node.join(HANG_S)

@@ -12,6 +12,7 @@ import pytest
 
 from raftstate.errors import StorageError
 from raftstate.server.machine.rows.tables import Table
+from raftstate.server.raft.storage import payload_bytes
 from raftstate.server.raft.types import HardState
 from raftstate.server.storage.directory import read_eio
 from raftstate.server.storage.files import is_full
@@ -187,11 +188,11 @@ def test_a_log_on_a_full_disk_is_cut_at_both_ends(disk: SmallDisk) -> None:
     log = new_log(disk.path / "log")
     entries = [entry(index, data=bytes(300)) for index in range(1, 3_001)]
     for start in range(0, len(entries), 20):
-        log.require_room(entries[start : start + 20])
+        log.require_room(payload_bytes(entries[start : start + 20]))
         put(log, entries[start : start + 20], HardState(1, 1, 0))
     disk.fill()
     successor = [entry(2_001, term=2, data=b"")]
-    log.require_room(successor)
+    log.require_room(payload_bytes(successor))
     put(log, successor, HardState(2, 2, 2_000))
     while (write := log.compact(1_999, COMPACTION_SLICE_ENTRIES)) is not None:
         log.publish(write)

@@ -30,8 +30,8 @@ from raftstate.client.watch.stream import _Progress
 from raftstate.errors import InvariantError
 from raftstate.server.machine.sessions import Session
 from raftstate.server.node.consensus.flow.holds import Hold
-from raftstate.server.node.consensus.pace import Pace
 from raftstate.server.node.consensus.requests import Requests
+from raftstate.server.node.consensus.stalls import StallDetector
 
 ROOT = Path(__file__).parents[3]
 
@@ -363,7 +363,7 @@ def test_an_error_during_a_node_s_work_fails_the_run(
 
 @pytest.mark.gate
 def test_a_hung_follower_that_keeps_its_clients_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Pace, "_send_clients_away", lambda self: None)
+    monkeypatch.setattr(StallDetector, "_send_clients_away", lambda self: None)
     monkeypatch.setattr(_Progress, "is_stuck", lambda *_: False)  # or the clients would leave by themselves
     run = Simulation(1, 1.0, [Fault(1.0, "hung-minority", 25.0, 0.0, 0.6)]).go()
     assert run.violation.startswith("progress: ")
