@@ -27,9 +27,9 @@ from raftstate._util.threads import OwnThread
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.rpc.budgets.memory import ClientMemory
 
-SHORT_BYTES, TRIM_BYTES, STREAMS_BYTES, FULL_BYTES = 32 << 20, 96 << 20, 128 << 20, 160 << 20
-"""This far beyond `client_memory_bytes`: slow requests may be ended; freed blocks are returned; a surge ends
-streams; there is no room left. The rest of the bound is for what arrives before the node reacts.
+SHORT_BYTES, FULL_BYTES = 96 << 20, 160 << 20
+"""This far beyond `client_memory_bytes`, memory is short: freed blocks are returned, and a surge ends calls.
+At the second mark, there is no room left. The rest of the bound is for what arrives before the node reacts.
 """
 SURGE_BYTES, CALM_BYTES_A_SECOND = 48 << 20, 64 << 20
 """The process *surges* if it grows by this much more than that rate and the clients' budget explain."""
@@ -40,19 +40,19 @@ WATCH_S = 0.02
 
 
 class Port(Protocol):
-    """The gRPC port. Any of its open streams of writes may begin to receive megabytes at any time."""
+    """The gRPC port. Any call whose message it has asked for may receive megabytes at any time."""
 
-    def has_many_write_streams(self) -> bool:
-        """Return whether they could take the process beyond its bound. Any thread may call this."""
+    def may_receive_much(self) -> bool:
+        """Return whether it has enough such calls to take the process beyond its bound."""
 
-    def end_write_streams(self) -> None:
-        """End those that may be receiving. Any thread may call this."""
+    def end_receiving(self) -> None:
+        """End them at once. Any thread may call this."""
 
 
 class Heap(DriverPart):
     """Looks at the process at each tick. `clients`: their budget.
 
-    While the port has many streams, a thread looks more often. gRPC's threads go on receiving during a long
+    While the port may receive much, a thread looks more often. gRPC's threads go on receiving during a long
     turn of the event loop, and they make its turns longer.
     """
 
@@ -62,6 +62,7 @@ class Heap(DriverPart):
         self._trimmed_s = 0.0
         self._least_bytes = 0
         """The least `_beyond_bytes` since the last collection."""
+        self._counted_bytes = 0.0
         self._calm_bytes, self._calm_s = math.inf, 0.0
         """What the memory outside the budget would have been without a surge, and when."""
         self._statm: int | None = None
@@ -79,13 +80,14 @@ class Heap(DriverPart):
         beyond_bytes = self._trimmed_bytes()
         if beyond_bytes <= FULL_BYTES and not self._surges(beyond_bytes):
             return math.inf, False
+        self._wanted.set()  # the next tick may be late
         return FULL_BYTES - beyond_bytes, beyond_bytes > SHORT_BYTES
 
     def ticked(self) -> None:
         """See `DriverPart.ticked`."""
         beyond_bytes = self._trimmed_bytes()
         self._surges(beyond_bytes)
-        if self._port.has_many_write_streams():
+        if self._port.may_receive_much():
             self._wanted.set()
         else:
             self._wanted.clear()
@@ -102,22 +104,27 @@ class Heap(DriverPart):
 
     def _end_surge(self) -> None:
         beyond_bytes = self._beyond_bytes()  # trimming would wait for the threads that receive
-        if self._surges(beyond_bytes) and beyond_bytes > STREAMS_BYTES:
-            self._port.end_write_streams()
-            self._calm_bytes = beyond_bytes - self._clients.used_bytes
+        if self._surges(beyond_bytes) and beyond_bytes > SHORT_BYTES:
+            self._port.end_receiving()
+            self._calm_bytes = beyond_bytes - self._counted_bytes
+        elif beyond_bytes > FULL_BYTES:
+            self._trimmed_bytes()
 
     def _surges(self, beyond_bytes: int) -> bool:
         """Take a sample, and return whether it shows a surge."""
-        now_s, uncounted_bytes = time.monotonic(), beyond_bytes - self._clients.used_bytes
-        calm_bytes = self._calm_bytes + (now_s - self._calm_s) * CALM_BYTES_A_SECOND
-        self._calm_bytes, self._calm_s = min(uncounted_bytes, calm_bytes), now_s
+        now_s = time.monotonic()
+        allowed_bytes, self._calm_s = (now_s - self._calm_s) * CALM_BYTES_A_SECOND, now_s
+        # Memory stays for a while after its reservation has ended. That is no growth.
+        self._counted_bytes = max(self._clients.used_bytes, self._counted_bytes - allowed_bytes / 2)
+        uncounted_bytes, calm_bytes = beyond_bytes - self._counted_bytes, self._calm_bytes + allowed_bytes
+        self._calm_bytes = min(uncounted_bytes, calm_bytes)
         return uncounted_bytes > calm_bytes + SURGE_BYTES
 
     def _trimmed_bytes(self) -> int:
         """Return `_beyond_bytes`, after returning freed blocks if that is due."""
         beyond_bytes = self._beyond_bytes()
         if (
-            beyond_bytes <= TRIM_BYTES
+            beyond_bytes <= SHORT_BYTES
             or self._trim is None
             or time.monotonic() < self._trimmed_s + TRIM_GAP_S
         ):

@@ -20,8 +20,8 @@ def process(monkeypatch):
     monkeypatch.setattr(heap, "time", SimpleNamespace(monotonic=lambda: process.now_s, sleep=time.sleep))
     monkeypatch.setattr(Heap, "_beyond_bytes", lambda _: process.beyond_bytes)
     process.port = SimpleNamespace(
-        has_many_write_streams=lambda: False,
-        end_write_streams=lambda: process.surges.append(process.beyond_bytes // MIB),
+        may_receive_much=lambda: False,
+        end_receiving=lambda: process.surges.append(process.beyond_bytes // MIB),
     )
     process.heap = Heap(process.clients, process.port)
     process.heap.ticked()
@@ -34,7 +34,7 @@ def process(monkeypatch):
     [
         (140, 0, 10, (math.inf, False), []),
         (140, 100, 0.1, (math.inf, False), []),
-        (80, 0, 0.1, (FULL_BYTES - 80 * MIB, True), []),
+        (80, 0, 0.1, (FULL_BYTES - 80 * MIB, False), []),
         (140, 0, 0.1, (FULL_BYTES - 140 * MIB, True), [140]),
         (200, 0, 10, (FULL_BYTES - 200 * MIB, True), []),
     ],
@@ -51,7 +51,14 @@ def test_only_a_full_process_or_a_quick_growth_that_nobody_counts_limits_request
 
 
 def test_a_surge_ends_many_streams_without_another_tick(process):
-    process.port.has_many_write_streams = lambda: True
+    process.port.may_receive_much = lambda: True
     process.heap.ticked()
     process.beyond_bytes = 140 * MIB
     until(lambda: process.surges == [140])
+
+
+def test_the_end_of_a_reservation_is_no_surge(process):
+    process.beyond_bytes = process.clients.used_bytes = 140 * MIB
+    process.heap.ticked()
+    process.clients.used_bytes = 0
+    assert process.heap.room() == (math.inf, False)

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -35,8 +36,8 @@ class Port:
 
         async def call():
             if self.arrivals.is_crowded:
-                return await self.arrivals.in_turn(read, peer, timeout_s)
-            return await self.arrivals.wait_for(read(), timeout_s)
+                return await self.arrivals.in_turn(SimpleNamespace(read=read, peer=peer), timeout_s)
+            return await self.arrivals.wait_for(SimpleNamespace(read=read, peer=peer), timeout_s)
 
         self.tasks.append(asyncio.create_task(call()))
         return self.tasks[-1]
@@ -113,6 +114,7 @@ async def test_stalled_requests_lose_their_room_first_and_idle_streams_need_none
 async def test_a_crowded_port_asks_for_few_requests_and_lets_small_ones_pass(port):
     await port.crowd()
     assert await port.start("known", b"small") == b"small"
+    port.room = 0, True
     flood = [port.start(f"flood {number % 10}") for number in range(LINE_MAX + PROBES_MAX + 3)]
     assert await port.start("known", b"again") == b"again"
     new = port.start("new", b"small")
@@ -121,6 +123,15 @@ async def test_a_crowded_port_asks_for_few_requests_and_lets_small_ones_pass(por
     assert len(crowded_out(flood)) == 4
     await port.check(arrivals.SLOW_CHECKS + 1)
     assert (port.asked[4], new.result()) == ("new", b"small")
+
+
+async def test_a_burst_of_small_requests_is_not_refused_and_waits_for_one_turn(port):
+    await port.crowd()
+    for _ in range(PROBES_MAX):
+        port.start("slow")
+    burst = [port.start("a", b"small") for _ in range(2 * LINE_MAX)]
+    await port.check(arrivals.SLOW_CHECKS + 1)
+    assert [task.result() for task in burst] == [b"small"] * len(burst)
 
 
 async def test_a_connection_waits_in_line_again_after_a_large_request(port):
@@ -155,6 +166,34 @@ async def test_a_request_that_is_crowded_out_gets_a_definite_refusal_and_a_small
     await asyncio.wait(others)
 
 
+async def test_a_request_that_arrives_after_another_thread_has_refused_it_is_not_returned(port):
+    arrived = asyncio.Event()
+
+    async def read():
+        await arrived.wait()
+        return b"request"
+
+    calls = [SimpleNamespace(read=read, number=number) for number in range(arrivals.FEW_MAX + 1)]
+    outcomes = asyncio.gather(*(port.arrivals.wait_for(call, 600) for call in calls), return_exceptions=True)
+    await port.check(arrivals.TAKEN_CHECKS)
+    assert port.arrivals.take_waiting(lambda call: call.number > 0) == []
+    arrived.set()
+    assert port.arrivals.take_waiting(lambda _: True) == calls[SLOW_MIN:]
+    assert [each == b"request" for each in await outcomes] == [at < SLOW_MIN for at in range(len(calls))]
+
+
+async def test_a_surge_refuses_many_puts_that_are_still_arriving(served):
+    handlers, count = served.server.handlers, arrivals.FEW_MAX + 1
+    silent = [served.channel.stream_stream("/raftstate.v1.KV/Put")() for _ in range(count)]
+    await until_async(lambda: len(handlers._arrivals._waits) == count)
+    handlers._arrivals._checks += arrivals.TAKEN_CHECKS
+    await asyncio.to_thread(handlers.end_receiving)
+    await until_async(lambda: sum(call.done() for call in silent) == count - SLOW_MIN)
+    for call in [call for call in silent if call.done()]:
+        assert await call.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert "client_memory_bytes" in await call.details()
+
+
 def batch(value):
     return pipeline_pb2.CommandBatch(
         commands=[{"serial": 1, "put": {"key": b"k", "value": value}}], timeout_ms=60_000
@@ -184,14 +223,14 @@ async def test_a_surge_ends_many_idle_streams_but_none_whose_large_write_is_unde
         return stream
 
     busy, *idle = [await opened() for _ in range(FEW_STREAMS_MAX)]
-    served.server.handlers.end_write_streams()
-    assert (served.server.gate.memory.refused, served.server.handlers.has_many_write_streams()) == (0, False)
+    served.server.handlers.end_receiving()
+    assert (served.server.gate.memory.refused, served.server.handlers.may_receive_much()) == (0, False)
     idle += [await opened(), await opened()]
     held = served.node.on_write = Gate()
     await busy.write(batch(LARGE))
     await take(held.entered, 1)
-    assert served.server.handlers.has_many_write_streams()
-    await asyncio.to_thread(served.server.handlers.end_write_streams)
+    assert served.server.handlers.may_receive_much()
+    await asyncio.to_thread(served.server.handlers.end_receiving)
     held.open()
     assert {await stream.code() for stream in idle} == {grpc.StatusCode.CANCELLED}
     assert len((await busy.read()).revisions) == 1

@@ -15,6 +15,7 @@ from h2.events import ResponseReceived
 from h2.settings import SettingCodes
 
 from raftstate.pb.v1 import common_pb2, kv_pb2, kv_pb2_grpc
+from raftstate.server.rpc.budgets.reservations import COPIES
 from raftstate.server.rpc.port import public, serving, turns
 from raftstate.server.rpc.port.core import Call
 from raftstate.server.rpc.port.turns import STARTS_A_TURN, Turns
@@ -102,6 +103,19 @@ async def test_large_requests_that_wait_for_most_of_their_time_are_refused_and_n
     assert len(served.node.items) == 1
     handled = {status: n for (kind, status), n in served.server.meter.handled.items() if kind.method == "Put"}
     assert handled == {"OK": 1, "RESOURCE_EXHAUSTED": count}
+
+
+async def test_requests_that_wait_for_their_turn_count_by_their_size_and_are_not_crowded_out(
+    large_line, served
+):
+    gate, request = served.server.gate, kv_pb2.PutRequest(key=b"k", value=bytes(40_000))
+    puts = asyncio.gather(*(served.kv.Put(request) for _ in range(10)))
+    await until_async(
+        lambda: gate.memory.used_bytes == 10 * serving.UPLOAD_FACTOR * COPIES * request.ByteSize()
+    )
+    assert not served.server.handlers._arrivals._waits
+    large_line.opened.set()
+    await puts
 
 
 async def test_a_request_that_has_not_arrived_after_most_of_its_time_is_refused(soon_late, served):

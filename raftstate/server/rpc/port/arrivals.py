@@ -15,12 +15,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, deque
-from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from collections.abc import Callable
 
 from raftstate.protocol.framing import LARGE_BYTES
 from raftstate.server.machine.limits import VALUE_BYTES_MAX
 from raftstate.server.rpc.budgets.reservations import TRANSFER_S_MAX
+from raftstate.server.rpc.port.call import PortCall
 
 CHECK_S = 0.01
 """The time between two checks. A wait may last this much longer than its timeout."""
@@ -32,12 +32,12 @@ CROWDED_CHECKS = 20
 """The port stays crowded for this many checks after a lack of room, or after a large request."""
 SLOW_MIN = 2
 """This many slow requests may arrive in any case."""
+TAKEN_CHECKS, FEW_MAX = 2, 8
+"""`take_waiting` can't wait for further checks. It acts if more than `FEW_MAX` have seen this many."""
 PROBES_MAX = 2
 """A crowded port asks for this many requests at a time, besides the slow ones."""
 LINE_MAX = 128
-"""gRPC holds up to 16 MiB of this many requests."""
-
-Raw = TypeVar("Raw", bytes, bytes | None)
+"""The length of the line if memory is short. gRPC holds up to 16 MiB of this many requests."""
 
 
 class CrowdedOutError(Exception):
@@ -51,9 +51,9 @@ class Arrivals:
         self._room = room
         self.is_crowded = False
         self._loop = asyncio.get_running_loop()
-        self._waits: dict[asyncio.Task[None], tuple[float | None, int]] = {}
-        """The requests that were asked for, oldest first: the deadline, and the number of earlier checks."""
-        self._ended: dict[asyncio.Task[None], type[Exception]] = {}
+        self._waits: dict[asyncio.Task[None], tuple[float | None, int, PortCall]] = {}
+        """The requests that were asked for, oldest first: the deadline, the earlier checks, and the call."""
+        self._ended: dict[asyncio.Task[None], tuple[type[Exception], PortCall]] = {}
         self._checks = self._crowded_until = 0
         self._timer: asyncio.TimerHandle | None = None
         self._line: OrderedDict[str, deque[asyncio.Future[None]]] = OrderedDict()
@@ -63,43 +63,63 @@ class Arrivals:
         self._sends_small: dict[str, bool] = {}
         """Whether a connection's last request was small, since the port became crowded."""
 
-    async def wait_for(self, request: Awaitable[Raw], timeout_s: float | None) -> Raw:
-        """Return a request. Raises `TimeoutError` after `timeout_s` seconds, and `CrowdedOutError`.
+    async def wait_for(self, call: PortCall, timeout_s: float | None) -> bytes | None:
+        """Read a call's request. Raises `TimeoutError` after `timeout_s` seconds, and `CrowdedOutError`.
 
         `timeout_s` None: the request may never come. It counts only until it is stalled.
         """
         task = asyncio.current_task(self._loop)
         assert task is not None
-        self._waits[task] = None if timeout_s is None else self._loop.time() + timeout_s, self._checks
+        self._waits[task] = None if timeout_s is None else self._loop.time() + timeout_s, self._checks, call
         self._timer = self._timer or self._loop.call_later(CHECK_S, self._check)
         try:
-            return await request
+            raw = await call.read()
         except asyncio.CancelledError:
-            error = self._ended.pop(task, None)
+            error, _ = self._ended.pop(task, (None, call))
             if error is None or task.uncancel():  # somebody else has cancelled the task
                 raise
             raise error from None
         finally:
-            self._waits.pop(task, None)
+            is_taken = self._waits.pop(task, None) is None
+        if is_taken and timeout_s is not None:
+            raise ConnectionResetError("another thread has refused the call")
+        return raw
 
-    async def in_turn(self, read: Callable[[], Awaitable[Raw]], peer: str, timeout_s: float | None) -> Raw:
-        """Do the same as `wait_for`, in the turn of this connection. Use it if the port is crowded."""
+    def take_waiting(self, may_take: Callable[[PortCall], bool]) -> list[PortCall]:
+        """Return calls that must be refused at once, if many wait. Any thread may call this.
+
+        Their requests are never returned, so a refusal is definite. Only one thread can remove a wait.
+        """
+        waits = self._waits.copy().items()
+        tasks = [
+            task for task, (_, at, call) in waits if self._checks - at >= TAKEN_CHECKS and may_take(call)
+        ]
+        taken = [self._waits.pop(task, None) for task in tasks[SLOW_MIN:]] if len(tasks) > FEW_MAX else []
+        ended = [call for _, call in self._ended.copy().values() if may_take(call)]
+        return [wait[-1] for wait in taken if wait is not None] + ended
+
+    async def in_turn(self, call: PortCall, timeout_s: float | None) -> bytes | None:
+        """Do the same as `wait_for`, in the turn of the call's connection. Use it if the port is crowded."""
         turn: asyncio.Future[None] = self._loop.create_future()
-        began_s, is_small = self._loop.time(), False
+        peer, began_s, is_small = call.peer, self._loop.time(), False
         try:
             if not self._sends_small.get(peer):
                 self._join_line(peer, turn)
                 async with asyncio.timeout(timeout_s):
                     await turn
             left_s = None if timeout_s is None else began_s + timeout_s - self._loop.time()
-            raw = await self.wait_for(read(), left_s)
+            raw = await self.wait_for(call, left_s)
             is_small = raw is None or len(raw) <= LARGE_BYTES
             return raw
         except TimeoutError:
             raise CrowdedOutError from None
         finally:
             self._sends_small[peer] = is_small
-            if not is_small:
+            if is_small:
+                for other in self._line.pop(peer, ()):
+                    if not other.cancelled():
+                        other.set_result(None)
+            else:
                 self._crowded_until = self._checks + CROWDED_CHECKS
             self._probes.pop(turn, None)
             self._give_turns()
@@ -111,7 +131,7 @@ class Arrivals:
             self._line.move_to_end(peer, last=peer in self._sends_small)
         self._line[peer].append(turn)
         self._give_turns()
-        if sum(map(len, self._line.values())) > LINE_MAX:
+        if sum(map(len, self._line.values())) > LINE_MAX and self._room()[1]:
             longest = max(reversed(self._line), key=lambda each: len(self._line[each]))
             last = self._line[longest].pop()
             if not self._line[longest]:
@@ -132,7 +152,7 @@ class Arrivals:
     def _check(self) -> None:
         self._checks += 1
         now_s = self._loop.time()
-        for task, (deadline_s, at) in list(self._waits.items()):
+        for task, (deadline_s, at, _) in self._waits.copy().items():
             if deadline_s is None:
                 if self._checks - at > STALLED_CHECKS:
                     del self._waits[task]
@@ -155,13 +175,14 @@ class Arrivals:
             return
         self._crowded_until = self._checks + CROWDED_CHECKS
         if is_short:
-            ages = {task: self._checks - at for task, (_, at) in self._waits.items()}
+            ages = {task: self._checks - at for task, (_, at, _) in self._waits.copy().items()}
             slow = [task for task, age in ages.items() if age >= SLOW_CHECKS]
             slow.sort(key=lambda task: ages[task] > STALLED_CHECKS)
             for task in slow[max(SLOW_MIN, int(room_bytes // VALUE_BYTES_MAX)) :]:
                 self._end(task, CrowdedOutError)
 
     def _end(self, task: asyncio.Task[None], error: type[Exception]) -> None:
-        del self._waits[task]
-        self._ended[task] = error
-        task.cancel()
+        wait = self._waits.pop(task, None)
+        if wait is not None:
+            self._ended[task] = error, wait[-1]
+            task.cancel()

@@ -146,9 +146,10 @@ class Call:
             core.cancel()
 
     def abort(self, status: grpc.StatusCode, details: str) -> None:
-        """See `PortCall`."""
-        if self._core is not None:
-            self._core.cancel(status.value[0], details.encode())
+        """See `PortCall`. Any thread may call this."""
+        core = self._core
+        if core is not None:
+            core.cancel(status.value[0], details.encode())
 
     def _headers(self) -> tuple[object, ...]:
         if self._has_sent_headers:

@@ -17,6 +17,7 @@ import grpc
 
 from raftstate._util.logs import get_logger
 from raftstate.errors import InvalidArgumentError, RaftstateError, ResourceExhaustedError
+from raftstate.protocol import framing
 from raftstate.protocol.limits import FILES_FIELD, MEMORY_FIELD
 from raftstate.server.machine.limits import VALUE_BYTES_MAX
 from raftstate.server.node.service import TIMEOUT_S_DEFAULT
@@ -29,6 +30,7 @@ from raftstate.server.rpc.meter import CallKind, Meter
 from raftstate.server.rpc.methods import PACKAGE, Method, StreamMethod, UnaryMethod
 from raftstate.server.rpc.port.arrivals import Arrivals, CrowdedOutError
 from raftstate.server.rpc.port.call import Metadata, PortCall
+from raftstate.server.rpc.port.core import Call
 from raftstate.server.rpc.port.streams import CallStream, WriteStream
 from raftstate.server.rpc.port.turns import START_WAIT_FRACTION, Turns
 from raftstate.server.rpc.refusals import TRAILER, Refusal, RefusedError, refusal_of_error, status_text
@@ -49,9 +51,8 @@ LARGE_IN_LINE_MAX = LARGE_BYTES_A_TURN // LARGE_BYTES
 """Only this many large requests of a connection are in line at once, so that other connections get in
 between. Fewer might not fill a turn.
 """
-UPLOAD_BYTES = 1 << 20
 UPLOAD_FACTOR = 2
-"""A larger unary request reserves its memory. On its way to the log, it has twice the copies of an answer."""
+"""A large unary request reserves its memory. On its way to the log, it has twice the copies of an answer."""
 UPLOAD_METHODS = ("KV/Put", "KV/Txn")
 """Their requests may be large, so they take turns if the port is crowded."""
 FEW_STREAMS_MAX = 4
@@ -156,18 +157,23 @@ class Handlers:
         if self._tasks:
             await asyncio.wait(self._tasks.values())
 
-    def has_many_write_streams(self) -> bool:
+    def may_receive_much(self) -> bool:
         """See `heap.Port`."""
-        return len(self._write_streams) > FEW_STREAMS_MAX
+        return len(self._write_streams) > FEW_STREAMS_MAX or self._arrivals.is_crowded
 
-    def end_write_streams(self) -> None:
-        """See `heap.Port`. gRPC doesn't tell which streams are receiving. Those that hold a large request go
-        on, because the budget limits their number.
+    def end_receiving(self) -> None:
+        """See `heap.Port`. A usual refusal takes several turns of the loop, so these have no trailer.
+
+        gRPC doesn't tell which streams are receiving. Those that hold a large request go on, because the
+        budget limits their number.
         """
+        for call in self._arrivals.take_waiting(_is_grpc_upload):
+            refusal = self._gate.uploads.refuse("the request was not read")
+            call.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, refusal.message)
         streams = [
             call
             for call, caller in self._write_streams.copy().items()
-            if caller.upload is None and caller.memory.held_bytes <= UPLOAD_BYTES
+            if caller.upload is None and caller.memory.held_bytes <= framing.LARGE_BYTES
         ]
         if len(streams) > FEW_STREAMS_MAX:
             for call in streams:
@@ -261,32 +267,30 @@ class Handlers:
         timeout_s = call.until_spent_s(START_WAIT_FRACTION)
         try:
             if self._arrivals.is_crowded and call.path.endswith(UPLOAD_METHODS):
-                raw = await self._arrivals.in_turn(partial(self._request, call), call.peer, timeout_s)
+                raw = await self._arrivals.in_turn(call, timeout_s)
             else:
-                raw = await self._arrivals.wait_for(self._request(call), timeout_s)
+                raw = await self._arrivals.wait_for(call, timeout_s)
+            if raw is None:
+                raise InvalidArgumentError("the call has no request")
+            self._meter.received_bytes += len(raw)
+            if len(raw) > LARGE_BYTES:
+                try:
+                    await self._wait_for_turn(call, caller, len(raw))
+                except BaseException:
+                    del raw  # the traceback would keep it
+                    raise
         except CrowdedOutError:
             raise self._gate.uploads.refuse("the request was not read") from None
         except TimeoutError:
             raise self._overload("the request took most of its time to arrive and get its turn") from None
-        if len(raw) > UPLOAD_BYTES:
-            try:
-                copies_bytes = UPLOAD_FACTOR * min(len(raw), VALUE_BYTES_MAX)  # a much larger one is invalid
-                await caller.reserve_upload(len(raw), copies_bytes, call.remaining_s())
-                await self._large_requests.spend(len(raw))
-            except BaseException:
-                del raw  # the traceback would keep it
-                raise
         return raw
 
-    async def _request(self, call: PortCall) -> bytes:
-        raw = await call.read()
-        if raw is None:
-            raise InvalidArgumentError("the call has no request")
-        self._meter.received_bytes += len(raw)
-        if LARGE_BYTES < len(raw) <= UPLOAD_BYTES:
-            async with self._large_lines.setdefault(call.peer, asyncio.Semaphore(LARGE_IN_LINE_MAX)):
-                await self._large_requests.spend(len(raw))
-        return raw
+    async def _wait_for_turn(self, call: PortCall, caller: Caller, size_bytes: int) -> None:
+        copies_bytes = UPLOAD_FACTOR * min(size_bytes, VALUE_BYTES_MAX)  # a much larger one is invalid
+        await caller.reserve_upload(size_bytes, copies_bytes, call.remaining_s())
+        line = self._large_lines.setdefault(call.peer, asyncio.Semaphore(LARGE_IN_LINE_MAX))
+        async with asyncio.timeout(call.until_spent_s(START_WAIT_FRACTION)), line:
+            await self._large_requests.spend(size_bytes)
 
     async def _stream(self, method: StreamMethod, kind: CallKind, call: PortCall) -> None:
         with self._meter.counting(kind):
@@ -301,12 +305,16 @@ class Handlers:
             except RefusedError as error:
                 if error.refusal.error.field in (FILES_FIELD, MEMORY_FIELD):
                     with suppress(TimeoutError, CrowdedOutError):
-                        await self._arrivals.wait_for(call.read(), FIRST_MESSAGE_S)
+                        await self._arrivals.wait_for(call, FIRST_MESSAGE_S)
                 raise
             finally:
                 self._write_streams.pop(call, None)
                 caller.end_upload()
         call.finish()
+
+
+def _is_grpc_upload(call: PortCall) -> bool:
+    return isinstance(call, Call) and call.path.endswith(UPLOAD_METHODS)
 
 
 def kind_of(method: Method) -> CallKind:

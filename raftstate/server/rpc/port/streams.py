@@ -71,5 +71,5 @@ class WriteStream(CallStream):
         """Clients open a stream when they have a message. So the first one is like a unary call's request."""
         self._is_new, call = False, self._call
         if self._arrivals.is_crowded:
-            return await self._arrivals.in_turn(call.read, call.peer, None)
-        return await self._arrivals.wait_for(call.read(), None)
+            return await self._arrivals.in_turn(call, None)
+        return await self._arrivals.wait_for(call, None)
