@@ -16,7 +16,7 @@ from raftstate.server.node.clock import LoopClock
 from raftstate.server.node.files.applier import ApplierEvents, StateApplier
 from raftstate.server.node.snapshots.disk import StateSnapshots
 from raftstate.server.node.throttle import Throttle
-from raftstate.server.raft.types import Entry, HardState
+from raftstate.server.raft.types import ConfState, Entry, HardState
 from raftstate.server.storage.log.log import LogStore
 from raftstate.server.storage.log.writer import LogWriter
 from raftstate.server.storage.state.state import StateStore
@@ -85,13 +85,15 @@ class Rig:
             put.key, put.value = key.encode(), value
         return batch
 
-    async def apply(self, *entries: Entry, lazily: bool = False) -> list[EntryResult]:
+    async def apply(
+        self, *entries: Entry, lazily: bool = False, conf_states: dict[int, ConfState] | None = None
+    ) -> list[EntryResult]:
         written: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
         commit = entries[-1].index if entries else self.index
         self.writer.append(HardState(1, 1, commit), entries, written.set_result)
         assert await written is None
         done: asyncio.Future[list[EntryResult]] = asyncio.get_running_loop().create_future()
-        self.applier.apply(entries, {}, done.set_result, lazily=lazily)
+        self.applier.apply(entries, conf_states or {}, done.set_result, lazily=lazily)
         return await done
 
     async def close(self) -> bool:
