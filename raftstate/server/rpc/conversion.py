@@ -191,8 +191,12 @@ _DELETE_DONE = _serialized(DeleteDone(0)), _serialized(DeleteDone(1))
 
 def watch_message(service: LocalService, news: WatchNews) -> watch_pb2.WatchResponse:
     """Convert the news of a stream's watches to the wire's form."""
+    applied_index = news.applied_index
+    if news.revision == service.revision:
+        # Watches don't hear of entries without a revision. A client leaves a node whose index stands still.
+        applied_index = max(applied_index, service.applied_index)
     message = watch_pb2.WatchResponse(
-        header=header(service, revision=news.revision, applied_index=news.applied_index),
+        header=header(service, revision=news.revision, applied_index=applied_index),
         progress=news.progress,
         canceled=[_canceled_message(end) for end in news.ended],
     )

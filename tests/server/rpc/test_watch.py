@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 
 import grpc
 import pytest
@@ -15,7 +16,7 @@ from raftstate.errors import (
     OutOfRangeError,
     ResourceExhaustedError,
 )
-from raftstate.pb.v1 import common_pb2, kv_pb2, watch_pb2
+from raftstate.pb.v1 import common_pb2, kv_pb2, watch_pb2, watch_pb2_grpc
 from raftstate.server.machine.types import KeyValue
 from raftstate.server.node.environment import Timing
 from raftstate.server.node.service import WatchEnd, WatchEvent, WatchNews, WatchSpec
@@ -24,6 +25,7 @@ from raftstate.server.rpc.refusals import RefusedError
 from tests.server.rpc.answers import header, pair
 from tests.server.rpc.conftest import Served
 from tests.server.rpc.errors import error_of, refusal
+from tests.server.rpc.etcd.doors import running
 from tests.server.rpc.fake_node import FakeNode
 from tests.server.rpc.fake_watches import FakeWatches
 
@@ -552,3 +554,26 @@ async def test_heartbeats_come_on_request_and_say_whether_the_node_hears_a_leade
         heartbeat = await read(stream)
     assert heartbeat.HasField("hears_leader")
     assert min(each.told for each in served.node.streams) == 1
+
+
+async def test_a_note_of_a_real_node_counts_entries_that_made_no_revision(tmp_path: Path) -> None:
+    """Otherwise a client that renews a lease takes a healthy node for stuck, and leaves it."""
+    async with running(tmp_path) as rig:
+        stream = watch_pb2_grpc.WatchStub(rig.channel).Watch()
+        await stream.write(create(1))
+        await read(stream)
+        await rig.own.put(b"a")
+        event = await read(stream)
+        index = (await rig.own.delete(key=b"missing")).header.applied_index
+        await stream.write(PROGRESS)
+        note = await read(stream)
+        stream.cancel()
+    assert note.header.revision == event.header.revision
+    assert note.header.applied_index >= index > event.header.applied_index
+
+
+async def test_news_that_lack_a_revision_do_not_tell_the_node_s_index(served: Served) -> None:
+    stream, watches = await open_watch(served, create(1))
+    await put(served, b"other", b"0")
+    watches.tell(WatchNews(revision=1, applied_index=0, progress=[1]))
+    assert (await read(stream)).header == header(revision=1, applied_index=0)
