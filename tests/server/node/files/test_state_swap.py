@@ -51,8 +51,8 @@ class RebuildRig(Rig):
         self.applied_index = self.committed_index = self.index
         return results
 
-    def copy(self) -> PreparedGeneration:
-        """Return a generation that is built from a snapshot of the current state."""
+    def copy(self, into: Rig | None = None) -> PreparedGeneration:
+        """Return a generation that is built from a snapshot of the current state, here or in another rig."""
         path = self.path / "snapshot-1"
         with self.state.read() as tables:
             meta = read_meta(tables)
@@ -71,7 +71,7 @@ class RebuildRig(Rig):
                 path,
                 Work(),
             )
-        builder = self.state.build(7)
+        builder = (into or self).state.build(7)
         builder.feed(path.read_bytes())
         path.unlink()
         return builder.finish(Work())

@@ -12,11 +12,13 @@ import pytest
 from raftstate.errors import StorageError
 from raftstate.server.machine.keyspace import NEW_CHANGES_BYTES_MAX
 from raftstate.server.machine.reader import Reader
+from raftstate.server.machine.types import LongApply
 from raftstate.server.node.files import applier
 from raftstate.server.node.watch.hub import WatchHub
 from raftstate.server.node.watch.stream import Watches
 from tests.server.machine.rig import delete, erase, grant, op_delete, op_put, put, revoke, txn
 from tests.server.node.files.rig import Rig
+from tests.server.node.files.test_state_swap import RebuildRig
 from tests.server.node.watch.rig import (
     SMALL,
     ManualClock,
@@ -139,3 +141,40 @@ async def test_an_event_leaves_only_when_a_read_shows_it(
         assert (while_aborted, seen()) == (([], 1), ([2], 2))
     finally:
         await rig.close()
+
+
+async def test_a_watch_gets_each_change_once_through_a_second_attempt_and_a_repair(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rig, ahead, clock = RebuildRig(tmp_path / "a"), RebuildRig(tmp_path / "b"), ManualClock()
+    hub = WatchHub(rig.state.read, clock, lambda job, done: done(job()), asyncio.sleep)
+    rig.events.changed = lambda: hub.applied(rig.machine.new_changes)
+    stream = Watches(hub)
+    await created(stream, spec(1, b"k", start=2))
+    apply, errors = rig.machine.apply, [LongApply]
+
+    def abort_once(*arguments: Any, **options: Any) -> Any:
+        results = apply(*arguments, **options)
+        if errors:
+            raise errors.pop()
+        return results
+
+    def revisions() -> list[int]:
+        clock.advance(0.01)
+        return [revision for revision, _, _ in events_of(poll(stream)).get(1, [])]
+
+    monkeypatch.setattr(rig.machine, "apply", abort_once)
+    try:
+        await rig.put("k")
+        assert revisions() == [2]
+        for _ in range(3):
+            await ahead.put("k")
+        copy = ahead.copy(into=rig)
+        rig.state.make_current(copy)
+        switched: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
+        rig.applier.replace(lambda: rig.state.adopt(copy), switched.set_result, catch_up=lambda: None)
+        assert await switched is None
+        assert revisions() == [3, 4]
+    finally:
+        await rig.close()
+        await ahead.close()
