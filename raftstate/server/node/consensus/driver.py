@@ -93,6 +93,7 @@ class Driver:
         self.meters = Meters(self)
         self.parts = Parts()
         self.parts.add(self.lag)
+        self.parts.add(self.meters)
         self.health = Health(self._health_changed)
         """The problems that keep this node from leading or from serving its data."""
         self.disk = DiskMeter(self)
@@ -476,6 +477,8 @@ class Driver:
                 self.reads.confirmed(ready.read_states, self.applied_index)
                 if self.reads.wait_for_apply:
                     self._apply_now()
+                if self.reads.unasked:
+                    self.schedule_turn()  # they have waited for the end of this round
             self._ready.do(ready)
             if raft.state is not self._role or raft.lead != self._lead:
                 self._note_leader()

@@ -76,6 +76,8 @@ class LagMeter(DriverPart):
         self._due: deque[tuple[int, int]] = deque(maxlen=DUE_MAX)
         """(index, when the entries up to it are due to be applied)."""
         self._applying_ns = 0
+        self.has_news = False
+        """On a follower: whether entries have waited to be applied since its last report."""
         self._acknowledged = LogAges()
         self._followers: dict[int, _Follower] = defaultdict(_Follower)
         self.on_peak: Callable[[int], None] = lambda _: None
@@ -125,6 +127,7 @@ class LagMeter(DriverPart):
             index = min(raft_log.committed, raft_log.unstable.offset - 1)
             if index > self._driver.applied_index:
                 self._due.append((index, self._now_ns() + (_LAZY_NS if lazily else 0)))
+                self.has_news = True
 
     def report(self, answer: HeartbeatAnswer) -> None:
         """Add this node's report to the answer to a heartbeat, unless this node refuses reads."""
@@ -133,6 +136,7 @@ class LagMeter(DriverPart):
             answer.applied_index = self._driver.applied_index
             answer.applying_ns = max(self._applying_ns, waiting_ns)
             self._applying_ns = 0
+            self.has_news = bool(self._due)
 
     # -- on the leader
 

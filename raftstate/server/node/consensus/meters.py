@@ -2,13 +2,14 @@
 
 A linearizable read at the leader takes a round of heartbeats, which have a context. Measuring each of those
 would cost more than the read. So the leader measures the first heartbeat after each tick, and those without a
-context. A follower reports if its leader has measured.
+context. A follower reports if its leader has measured, or if its lag has news.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.consensus.heartbeat_codec import Heartbeat, HeartbeatAnswer
 from raftstate.server.raft.types import Message, MessageType
 
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
     from raftstate.server.node.consensus.driver import Driver
 
 
-class Meters:
+class Meters(DriverPart):
     """The meters of one driver."""
 
     def __init__(self, driver: Driver) -> None:
@@ -24,9 +25,13 @@ class Meters:
         self.due: set[int] = set()
         """The peers whose next heartbeat or answer gets measurements, even if it has a context."""
         self._reporting: set[int] = set()
-        """The peers whose reports have `log_write_ns`. Those of early releases lack it, so all their answers
-        count.
+        """The peers that have sent an `applied_index` as leaders, or a `log_write_ns` as followers. Early
+        releases send neither, so all their heartbeats and answers count.
         """
+
+    def link_lost(self, peer: int) -> None:
+        """Forget a peer's release, because it may come back with another one."""
+        self._reporting.discard(peer)
 
     def sending(self, message: Message) -> None:
         """Add the measurements to a message, if it is a heartbeat or the answer to one."""
@@ -51,7 +56,11 @@ class Meters:
         is_current = message.term == driver.raw.raft.term
         if message.type is MessageType.HEARTBEAT:
             heartbeat = Heartbeat.read(message)
-            if message.context and not (heartbeat.sent_ns or heartbeat.applied_index):
+            if heartbeat.applied_index:
+                self._reporting.add(peer)
+            elif message.context and not heartbeat.sent_ns and peer in self._reporting:
+                if driver.lag.has_news:
+                    self.due.add(peer)
                 return
             self.due.add(peer)
             if is_current:

@@ -86,8 +86,8 @@ class Ticker:
             driver.ask_for_commits()
         for part in driver.parts.ticking:
             driver.guard(part.ticked)
+        self._schedule_tick()  # first, so that an error in a caller's callback can't end the ticks
         driver.check_deadlines()
-        self._schedule_tick()
         driver.turn()
 
     def _step_lease_clock(self) -> None:

@@ -620,3 +620,32 @@ def test_calls_end_soon_after_their_deadline_whatever_the_ticks(timeout_s: float
     answers = [cluster.put(leader.id, "x", timeout_s=timeout_s), cluster.read(leader.id, timeout_s)]
     cluster.run_for(timeout_s + 0.021)
     assert all(isinstance(outcome, Rejected) for (outcome,) in answers)
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+def test_a_read_gets_its_round_as_soon_as_the_previous_one_is_answered(node_id: int) -> None:
+    cluster = SimCluster(3, 1)
+    cluster.elect().driver.transfer_leader(1)
+    cluster.run_for(1)
+    cluster.crash(3)  # its answers would bring further turns
+    cluster.tamper = lambda *_: [0.001]
+    for _ in range(5):
+        cluster.run_for(0.033)
+        cluster.read(node_id)
+        cluster.run_for(0.0005)
+        second = cluster.read(node_id)
+        cluster.run_for(0.004)
+        assert second
+
+
+def test_an_error_in_the_answer_to_a_late_call_does_not_end_the_ticks() -> None:
+    cluster = SimCluster(3, 1)
+    driver = cluster.elect().driver
+    cluster.run_for(1)
+    ticked_ns = driver.ticked_ns
+    cluster.run_until(lambda: driver.ticked_ns != ticked_ns)
+    driver.wait_for(1 << 40, TIMING.heartbeat_ms * MS, lambda _: 1 / 0)  # the next tick answers it
+    with pytest.raises(ZeroDivisionError):
+        cluster.run_for(1)
+    cluster.run_for(1)
+    assert cluster.time.now_ns - driver.ticked_ns <= TIMING.heartbeat_ms * MS
