@@ -8,7 +8,7 @@ Three things escape these budgets, so this module measures the process:
   objects, not by their size.
 - gRPC receives a whole request before it tells its size. The port asks how much room is left for those.
 
-Without Linux, it does nothing.
+Without Linux's /proc, it does nothing.
 """
 
 from __future__ import annotations
@@ -66,7 +66,8 @@ class Heap(DriverPart):
         self._calm_bytes, self._calm_s = math.inf, 0.0
         """What the memory outside the budget would have been without a surge, and when."""
         self._statm: int | None = None
-        with suppress(FileNotFoundError):  # it stays open, because descriptors may be short later
+        # It stays open, because descriptors may be short later. A sandbox may forbid it.
+        with suppress(FileNotFoundError, PermissionError):
             self._statm = os.open("/proc/self/statm", os.O_RDONLY)
         self._wanted, self._is_stopped = threading.Event(), False
         self._thread = OwnThread("raftstate-heap", self._watch)

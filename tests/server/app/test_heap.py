@@ -62,3 +62,15 @@ def test_the_end_of_a_reservation_is_no_surge(process):
     process.heap.ticked()
     process.clients.used_bytes = 0
     assert process.heap.room() == (math.inf, False)
+
+
+@pytest.mark.parametrize("error", [FileNotFoundError, PermissionError])
+def test_a_process_that_cannot_measure_itself_limits_nothing(monkeypatch, error):
+    def refuse(*_):
+        raise error
+
+    monkeypatch.setattr(heap, "os", SimpleNamespace(open=refuse, O_RDONLY=0))
+    blind = Heap(ClientMemory(128 * MIB), SimpleNamespace(may_receive_much=lambda: False))
+    blind.ticked()
+    assert blind.room() == (math.inf, False)
+    blind.stopped("")
