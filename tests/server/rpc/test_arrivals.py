@@ -10,7 +10,7 @@ import pytest
 from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
 from raftstate.server.machine.limits import VALUE_BYTES_MAX
 from raftstate.server.rpc.port import arrivals
-from raftstate.server.rpc.port.arrivals import LINE_MAX, PROBES_MAX, SLOW_MIN, Arrivals, CrowdedOutError
+from raftstate.server.rpc.port.arrivals import LINE_MAX, PROBES_MIN, SLOW_MIN, Arrivals, CrowdedOutError
 from raftstate.server.rpc.port.serving import FEW_STREAMS_MAX
 from tests.server.rpc.errors import refusal
 from tests.server.rpc.fake_node import Gate, take
@@ -115,7 +115,7 @@ async def test_a_crowded_port_asks_for_few_requests_and_lets_small_ones_pass(por
     await port.crowd()
     assert await port.start("known", b"small") == b"small"
     port.room = 0, True
-    flood = [port.start(f"flood {number % 10}") for number in range(LINE_MAX + PROBES_MAX + 3)]
+    flood = [port.start(f"flood {number % 10}") for number in range(LINE_MAX + PROBES_MIN + 3)]
     assert await port.start("known", b"again") == b"again"
     new = port.start("new", b"small")
     await port.settle()
@@ -127,7 +127,7 @@ async def test_a_crowded_port_asks_for_few_requests_and_lets_small_ones_pass(por
 
 async def test_a_burst_of_small_requests_is_not_refused_and_waits_for_one_turn(port):
     await port.crowd()
-    for _ in range(PROBES_MAX):
+    for _ in range(PROBES_MIN):
         port.start("slow")
     burst = [port.start("a", b"small") for _ in range(2 * LINE_MAX)]
     await port.check(arrivals.SLOW_CHECKS + 1)
@@ -138,18 +138,50 @@ async def test_a_connection_waits_in_line_again_after_a_large_request(port):
     await port.crowd()
     await port.start("a", b"small")
     await port.start("a", LARGE)
-    for _ in range(PROBES_MAX):
+    for _ in range(PROBES_MIN):
         port.start("b")
     with pytest.raises(CrowdedOutError):
         await port.start("a", b"small", timeout_s=0)
 
 
-async def test_a_port_with_room_is_soon_calm_again(port):
+@pytest.mark.parametrize("end", ["small", "timeout", "cancel"])
+async def test_a_port_with_room_is_soon_calm_again(port, end):
     await port.crowd()
-    await port.start("a", b"small")
     port.room = math.inf, False
-    await port.check(arrivals.CROWDED_CHECKS)
+    await port.check(arrivals.CROWDED_CHECKS - 2)
+    call = port.start("a", b"small" if end == "small" else None, timeout_s=0 if end == "timeout" else 600)
+    await port.check()
+    if end == "cancel":
+        call.cancel()
+    await port.check(2)
+    assert call.done()
     assert (port.arrivals.is_crowded, port.arrivals._sends_small) == (False, {})
+
+
+async def test_distant_clients_get_their_turns_quickly_while_there_is_much_room(port):
+    port.room = 1000 << 20, False  # by default, after a little quick growth
+    for _ in range(150):
+        port.start("earlier")
+    await port.check()
+    port.room, port.asked = (math.inf, False), []
+    for number in range(300):
+        port.start(f"distant {number}")
+    await port.check(120)
+    assert len(port.asked) == 300
+
+
+async def test_turns_become_fewer_with_the_room(port):
+    port.room = 1000 << 20, False
+    for _ in range(150):
+        port.start("earlier")
+    await port.check()
+    port.room = 170 << 20, False  # the most that a surge leaves with the least setting
+    await port.check()
+    port.asked.clear()
+    for number in range(20):
+        port.start(f"new {number}")
+    await port.settle()
+    assert len(port.asked) == PROBES_MIN
 
 
 async def test_a_request_that_is_crowded_out_gets_a_definite_refusal_and_a_small_one_passes(served):

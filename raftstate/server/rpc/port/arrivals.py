@@ -14,6 +14,7 @@ All waits share one timer. `asyncio.timeout` would make small calls several perc
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import OrderedDict, deque
 from collections.abc import Callable
 
@@ -34,8 +35,10 @@ SLOW_MIN = 2
 """This many slow requests may arrive in any case."""
 TAKEN_CHECKS, FEW_MAX = 2, 8
 """`take_waiting` can't wait for further checks. It acts if more than `FEW_MAX` have seen this many."""
-PROBES_MAX = 2
-"""A crowded port asks for this many requests at a time, besides the slow ones."""
+PROBES_MIN, PROBE_ROOM_BYTES = 2, 8 * VALUE_BYTES_MAX
+"""A crowded port asks for this many requests at a time, besides the slow ones, or for one for each such room.
+A distant client's request is always slow, so two turns would admit only 40 of those a second.
+"""
 LINE_MAX = 128
 """The length of the line if memory is short. gRPC holds up to 16 MiB of this many requests."""
 
@@ -60,6 +63,7 @@ class Arrivals:
         """The waiting calls of each connection. The connection whose turn is next comes first."""
         self._probes: dict[asyncio.Future[None], int] = {}
         """The calls that have their turn, each with the number of earlier checks."""
+        self._probes_max = PROBES_MIN
         self._sends_small: dict[str, bool] = {}
         """Whether a connection's last request was small, since the port became crowded."""
 
@@ -110,7 +114,12 @@ class Arrivals:
             left_s = None if timeout_s is None else began_s + timeout_s - self._loop.time()
             raw = await self.wait_for(call, left_s)
             is_small = raw is None or len(raw) <= LARGE_BYTES
+            if not is_small:  # a call that gives up doesn't count, or a long line would keep the port crowded
+                self._crowded_until = self._checks + CROWDED_CHECKS
             return raw
+        except (CrowdedOutError, ConnectionResetError):  # memory is short, or a thread has ended a surge
+            self._crowded_until = self._checks + CROWDED_CHECKS
+            raise
         except TimeoutError:
             raise CrowdedOutError from None
         finally:
@@ -119,8 +128,6 @@ class Arrivals:
                 for other in self._line.pop(peer, ()):
                     if not other.cancelled():
                         other.set_result(None)
-            else:
-                self._crowded_until = self._checks + CROWDED_CHECKS
             self._probes.pop(turn, None)
             self._give_turns()
 
@@ -140,7 +147,7 @@ class Arrivals:
                 last.set_exception(CrowdedOutError())
 
     def _give_turns(self) -> None:
-        while self._line and len(self._probes) < PROBES_MAX:
+        while self._line and len(self._probes) < self._probes_max:
             peer, turns = self._line.popitem(last=False)
             turn = turns.popleft()
             if turns:
@@ -171,6 +178,8 @@ class Arrivals:
 
     def _make_room(self) -> None:
         room_bytes, is_short = self._room()
+        if room_bytes < math.inf:
+            self._probes_max = max(PROBES_MIN, int(room_bytes // PROBE_ROOM_BYTES))
         if len(self._waits) * VALUE_BYTES_MAX <= room_bytes:
             return
         self._crowded_until = self._checks + CROWDED_CHECKS
