@@ -44,6 +44,7 @@ from raftstate.supervisor import LocalCluster, NodeProcess
 
 HELP = "count the Python calls of each node for one operation"
 ROLES = ("leader", "follower", "other")
+_CAPTION = "Python calls for one operation, or in an idle second. `other` is the second follower."
 WINDOWS = 9
 QUIET_S = 0.1
 """A window ends when no node has made a call for this long."""
@@ -296,7 +297,7 @@ def _write_trace(file: Path, calls: Sequence[Call]) -> None:
 def print_figures(console: Console, args: argparse.Namespace, figures: dict[str, Any]) -> None:
     """Print the figures for people."""
     systems = figures["systems"]
-    table = Table("case", box=SIMPLE_HEAD, pad_edge=False, caption="Python calls; for idle, in a second")
+    table = Table("case", box=SIMPLE_HEAD, pad_edge=False, caption=_CAPTION)
     for column in (*ROLES, "all", *((args.against, "ratio") if args.against else ())):
         table.add_column(column, justify="right")
     for case, its in systems[OURS].items():

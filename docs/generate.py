@@ -55,6 +55,7 @@ as options are kept in DIR/node.toml for the next start. An environment variable
 option of the command overrides both. In the environment, tables and lists are written as JSON. A node does
 not start if a setting is missing or not allowed, or if the file has an unknown one. The message names the
 file or variable, the value and what is allowed. A misspelled variable may cause only a warning, or none.
+`raftstate dev` reads only the files.
 """
 UNITS = """
 Sizes are in bytes where the name ends in `_bytes`, times in seconds (`_s`) or milliseconds (`_ms`).

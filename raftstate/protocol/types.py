@@ -368,7 +368,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     `clients`: about how many are connected. `clients_max`: how many the node's limit of open files allows.
     `client_memory_used_bytes`: how much of the setting `client_memory_bytes` they hold.
-    `client_memory_refusals`: the calls and streams that were refused or closed at that limit since its start.
+    `client_memory_refusals`: how many calls, batches and streams it has refused or closed at that limit.
 
     `via`: the node gave no answer at `endpoint`, so a node at this address has passed its status on, as
     behind a load balancer. `heartbeat_ms` and `election_timeout_ms` are its settings. `begins_alone`: it

@@ -28,7 +28,7 @@ def judge_clients(nodes: Sequence[NodeStatus]) -> Finding:
         f"{node.client_memory_refusals:,} at {node.name}" for node in nodes if node.client_memory_refusals
     ]
     if refusals:
-        found += f"; calls refused for lack of memory since the start: {', '.join(refusals)}"
+        found += f"; calls or batches refused for lack of memory since the start: {', '.join(refusals)}"
     if crowded:
         return warning("clients", found, MORE_FILES)
     if by_memory.client_memory_used_bytes > MEMORY_PART_MAX * by_memory.client_memory_bytes:

@@ -539,8 +539,9 @@ class Ledger:
             return _refusal_error(write, write.refusal)
         if self.batches_in_flight or self._settled_at > write.deadline - write.timeout_s:
             advice = advice or LESS_AT_ONCE
+            others = f"{ahead:,} others" if ahead else "earlier writes"  # those may have just ended
             return DeadlineError(
-                f"the write waited {write.timeout_s:g} s behind {ahead:,} others and was not sent; {advice}"
+                f"the write waited {write.timeout_s:g} s behind {others} and was not sent; {advice}"
             )
         return unsent(write.timeout_s)
 

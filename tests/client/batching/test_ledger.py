@@ -327,6 +327,17 @@ async def test_the_error_of_a_write_that_waited_behind_others_says_so() -> None:
         unsent.future.result()
 
 
+async def test_the_error_of_a_write_names_no_count_if_those_before_it_have_ended() -> None:
+    ledger = Ledger()
+    add(ledger, 1)
+    send(ledger)
+    (unsent,) = add(ledger, 1)
+    ledger.accept(done(1), NOW + 4)
+    ledger.expire(DEADLINE, no_leader)
+    with pytest.raises(DeadlineError, match="waited 5 s behind earlier writes and was not sent"):
+        unsent.future.result()
+
+
 async def test_a_patient_write_times_out_only_if_the_cluster_finishes_no_others() -> None:
     ledger = Ledger()
     add(ledger, 2)

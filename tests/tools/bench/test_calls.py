@@ -11,18 +11,18 @@ from bench import calls
 from bench.__main__ import measure, parse_arguments
 
 BUDGETS = {
-    "put": 1_760,
-    "get": 400,
-    "idle": 7_290,
-    "watched-put": 2_280,
-    "single-put": 680,
-    "single-watched-put": 830,
-    "secure-put": 1_890,
-    "secure-get": 480,
-    "secure-watched-put": 2_440,
-    "etcd-put": 1_890,
-    "etcd-get": 400,
-    "etcd-watched-put": 2_530,
+    "put": 1_480,
+    "get": 395,
+    "idle": 7_250,
+    "watched-put": 1_960,
+    "single-put": 590,
+    "single-watched-put": 715,
+    "secure-put": 1_590,
+    "secure-get": 460,
+    "secure-watched-put": 2_110,
+    "etcd-put": 1_650,
+    "etcd-get": 390,
+    "etcd-watched-put": 2_220,
 }
 """Python calls of all nodes: about a tenth more than `python -m bench calls` counts with Python 3.11. Later
 Pythons count fewer."""
