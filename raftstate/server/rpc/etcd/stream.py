@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import traceback
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TypeVar
@@ -63,6 +64,11 @@ async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
     """Return a group that raises its first error, because a call has only one status."""
     try:
         async with asyncio.TaskGroup() as tasks:
-            yield tasks
+            try:
+                yield tasks
+            except BaseException as error:
+                # The group keeps the error in a cycle, and its frames may hold megabytes of an answer.
+                traceback.clear_frames(error.__traceback__)
+                raise
     except ExceptionGroup as group:
         raise group.exceptions[0] from None
