@@ -34,11 +34,14 @@ def test_queues_take_turns_on_one_thread(url):
 
 @pytest.mark.gate
 async def test_all_queues_together_keep_to_the_workers_size(store):
-    under_way, most = set(), []
+    under_way, most, was_full = set(), [], asyncio.Event()
 
     async def nap(job):
         under_way.add(job.id)
         most.append(len(under_way))
+        if len(under_way) == 3:
+            was_full.set()
+        await was_full.wait()  # on a busy machine, a claim takes longer than a nap
         await asyncio.sleep(0.01)
         under_way.remove(job.id)
 
