@@ -10,11 +10,12 @@ import argparse
 import asyncio
 import shutil
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
+from itertools import groupby
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import uvloop
 from rich.box import SIMPLE_HEAD
@@ -25,11 +26,12 @@ from bench import against, lag_run
 from bench.compare import in_turns, summary
 from bench.load import percentile, without_garbage_collection
 from bench.native import go_client, tables
-from bench.native.tables import CASES, FLOOR, LAG, OWN
+from bench.native.go_client import Running
+from bench.native.tables import CALL_TIMEOUT_S, CASES, FLOOR, LAG, MANY_CALLERS, MANY_CLIENTS, OWN, Load
 from bench.options import positive, positive_int
 from bench.output import progress
 from bench.processes import cpu_seconds
-from bench.systems import OURS, Followed, UnavailableError, etcd, floor, parse_peers, raftstate
+from bench.systems import OURS, Followed, UnavailableError, etcd, floor, parse_peers, raftstate, secure
 
 HELP = "measure single gRPC calls with etcd's Go client, beside etcd and an empty handler"
 NEWER_ETCD = "etcd-3.5"
@@ -37,8 +39,15 @@ NEWER_ETCD = "etcd-3.5"
 PEERS = (OWN, "etcd", NEWER_ETCD, FLOOR)
 WARM_UP_FRACTION = 0.15
 
-Running = raftstate.RaftstateStore | etcd.EtcdStore | floor.Ports
 Start = Callable[[Path], AbstractAsyncContextManager[Running]]
+
+
+class System(NamedTuple):
+    """`start_secure`: with TLS and a user; None: it skips those cases. `options`: for the Go client."""
+
+    start: Start
+    start_secure: Start | None
+    options: Sequence[str] = ()
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -47,7 +56,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--seconds", type=positive, default=1.5, help="of each case; the lag gets twice as many"
     )
     parser.add_argument("--runs", type=positive_int, default=5, help="each starts a system afresh")
-    parser.add_argument("--callers", type=positive_int, default=64, help="of the cases that are not lone")
+    parser.add_argument(
+        "--callers", type=positive_int, default=64, help="of the cases without lone or many in their names"
+    )
     parser.add_argument(
         "--cases", type=_cases, default=list(CASES), help=f"comma-separated, of: {', '.join(CASES)}"
     )
@@ -81,7 +92,7 @@ def _missing(peer: str) -> str | None:
 
 
 def run(args: argparse.Namespace) -> dict[str, Any]:
-    """Measure, and return the figures of each system, and their ratios to etcd's."""
+    """Measure, and return the figures of each system, and their ratios."""
     peers = available_peers(args)
     with (
         against.versions(args.against, PEERS) as codes,
@@ -89,53 +100,83 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
     ):
         progress("building the Go client")
         program = go_client.build(Path(scratch))
-        starts: dict[str, Start] = {
-            name: partial(raftstate.start, command=code.node_command, etcd="grpc")
+        systems = {
+            name: System(
+                partial(raftstate.start, command=code.node_command, etcd="grpc"),
+                partial(secure.start_raftstate, command=code.node_command),
+            )
             for name, code in codes.items()
         }
-        starts |= {OWN: starts[OURS], FLOOR: floor.start}
-        starts |= {name: partial(etcd.start, program=name) for name in ("etcd", NEWER_ETCD)}
+        systems |= {OWN: systems[OURS]._replace(options=["-own"]), FLOOR: System(floor.start, None)}
+        for name in ("etcd", NEWER_ETCD):
+            systems[name] = System(
+                partial(etcd.start, program=name), partial(secure.start_etcd, program=name)
+            )
         runs: dict[str, list[dict[str, dict[str, float]]]] = {name: [] for name in (*codes, *peers)}
         for number, name in in_turns(list(runs), args.runs):
             progress(f"run {number} of {args.runs}: {name}")
-            runs[name].append(
-                uvloop.run(_run_once(starts[name], program, "own" if name == OWN else "etcd", args))
-            )
-    return figures_of(runs)
+            runs[name].append(uvloop.run(_run_once(systems[name], program, args)))
+    return figures_of(runs, args.against)
 
 
-def figures_of(runs: dict[str, list[dict[str, dict[str, float]]]]) -> dict[str, Any]:
-    """Return the medians of each system's runs, and their ratios to etcd's if that was measured."""
+def figures_of(
+    runs: dict[str, list[dict[str, dict[str, float]]]], commit: str | None = None
+) -> dict[str, Any]:
+    """Return the medians of each system's runs, and their ratios to etcd's and `commit`'s, if measured."""
     systems = {
         name: {case: summary([each[case] for each in its]) for case in its[0]} for name, its in runs.items()
     }
 
-    def over_etcd(name: str, case: str) -> float:
+    def ratios_to(base: str | None) -> dict[str, dict[str, float]]:
+        if base not in systems:
+            return {}
+        return {name: {case: ratio(name, base, case) for case in its} for name, its in systems.items()}
+
+    def ratio(name: str, base: str, case: str) -> float:
         figure = CASES[case].figure
-        return round(float(systems[name][case][figure] / systems["etcd"][case][figure]), 3)
+        return round(float(systems[name][case][figure] / systems[base][case][figure]), 3)
 
-    compared = systems if "etcd" in systems else {}
-    ratio = {name: {case: over_etcd(name, case) for case in its} for name, its in compared.items()}
-    return {"systems": systems, "ratio": ratio}
+    return {
+        "against": commit,
+        "systems": systems,
+        "ratio": ratios_to("etcd"),
+        "ratio_against": ratios_to(commit),
+    }
 
 
-async def _run_once(
-    start: Start, program: Path, contract: str, args: argparse.Namespace
-) -> dict[str, dict[str, float]]:
-    """Start a system, and return the figures of each case."""
+async def _run_once(system: System, program: Path, args: argparse.Namespace) -> dict[str, dict[str, float]]:
+    """Return the figures of each case. A cluster is started only if a case needs it."""
     measured = {}
-    with tempfile.TemporaryDirectory(prefix="raftstate-bench-") as scratch:
-        async with (
-            start(Path(scratch)) as store,
-            go_client.running(program, contract, store.endpoints) as client,
-        ):
-            for name in args.cases:
-                if name != LAG:
-                    case = CASES[name]
-                    callers = 1 if case.is_lone else args.callers
-                    measured[name] = await _calls(store, client, case.call, callers, args.seconds)
-                elif not isinstance(store, floor.Ports):
-                    measured[name] = await _lag(store, client, args.callers, 2 * args.seconds)
+    for is_secure, start in ((False, system.start), (True, system.start_secure)):
+        names = [name for name in args.cases if (CASES[name].load == "secure") == is_secure]
+        if start is None or not names:
+            continue
+        with tempfile.TemporaryDirectory(prefix="raftstate-bench-") as scratch:
+            async with start(Path(scratch)) as store:
+                for load, its_names in groupby(names, lambda name: CASES[name].load):
+                    callers, options = _callers_and_options(load, args.callers)
+                    async with go_client.running(program, store, [*system.options, *options]) as client:
+                        measured |= await _cases_of_client(store, client, its_names, callers, args.seconds)
+    return measured
+
+
+def _callers_and_options(load: Load, callers: int) -> tuple[int, list[str]]:
+    if load == "shared":
+        return callers, []
+    callers, clients = (MANY_CALLERS, MANY_CLIENTS) if load == "many" else (callers, 1)
+    return callers, [f"-clients={clients}", f"-leases={callers}", f"-timeout={CALL_TIMEOUT_S}s"]
+
+
+async def _cases_of_client(
+    store: Running, client: go_client.GoClient, names: Iterable[str], callers: int, seconds: float
+) -> dict[str, dict[str, float]]:
+    measured = {}
+    for name in names:
+        if name != LAG:
+            case = CASES[name]
+            measured[name] = await _calls(store, client, case.call, 1 if case.is_lone else callers, seconds)
+        elif isinstance(store, raftstate.RaftstateStore | etcd.EtcdStore):
+            measured[name] = await _lag(store, client, callers, 2 * seconds)
     return measured
 
 
@@ -170,9 +211,10 @@ async def _lag(store: Followed, client: go_client.GoClient, callers: int, second
 
 def print_figures(console: Console, args: argparse.Namespace, figures: dict[str, Any]) -> None:
     """Print the figures for people."""
-    caption = f"{args.callers} callers, unless alone. Medians, and the range of the runs"
-    table = Table(*tables.headings(figures), box=SIMPLE_HEAD, pad_edge=False, caption=caption)
-    for title, rows in tables.sections(figures):
+    caption = f"{args.callers} callers, unless the case says otherwise. Medians, ± the farthest run"
+    headings = [heading.replace(", ", ",\n") for heading in tables.headings(figures)]
+    table = Table(*headings, box=SIMPLE_HEAD, pad_edge=False, collapse_padding=True, caption=caption)
+    for title, rows in tables.sections(figures, tables.with_deviation):
         table.add_row(title, style="bold")
         for row in rows:
             table.add_row(*row)

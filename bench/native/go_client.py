@@ -12,9 +12,11 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from bench.compare import TIMEOUT_S
-from bench.systems import UnavailableError
+from bench.systems import UnavailableError, etcd, floor, raftstate, secure
 
 LIBRARIES = Path("/usr/share/gocode")
+
+Running = raftstate.RaftstateStore | etcd.EtcdStore | floor.Ports | secure.Secured
 
 
 def missing() -> str | None:
@@ -56,10 +58,14 @@ class GoClient:
 
 
 @asynccontextmanager
-async def running(program: Path, contract: str, endpoints: Sequence[str]) -> AsyncIterator[GoClient]:
-    """Run the program. `contract`: "etcd" or "own"."""
+async def running(program: Path, store: Running, options: Sequence[str]) -> AsyncIterator[GoClient]:
+    """Run the program. `options`: see load.go."""
+    command, environment = [f"-endpoints={','.join(store.endpoints)}", *options], dict(os.environ)
+    if isinstance(store, secure.Secured):
+        command += [f"-tls={store.tls}", f"-user={secure.USER}"]
+        environment["PASSWORD"] = store.password
     process = await asyncio.create_subprocess_exec(
-        program, contract, ",".join(endpoints), stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        program, *command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment
     )
     try:
         yield GoClient(process)

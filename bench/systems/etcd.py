@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import secrets
 import shutil
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
@@ -21,8 +22,10 @@ import grpc.aio
 from bench.load import OVER_GRPC
 from bench.processes import last_words, servers
 from bench.systems import UnavailableError
+from bench.systems.plain_grpc import open_channel
 from bench.systems.workloads import PREFIX, Operation, Watched, checkpoints, mixed, reading
 from raftstate import connect_async
+from raftstate._util.tls import CA_FILE, CERTIFICATE_FILE, KEY_FILE
 from raftstate.pb.etcd import rpc_pb2
 from raftstate.supervisor import free_ports
 
@@ -52,6 +55,7 @@ def _field(number: int, value: bytes) -> bytes:
 _SERIALIZABLE = bytes((7 << 3, 1))
 _GREATER = bytes((1 << 3, 1))
 _VERSION_0 = bytes((4 << 3, 0))
+_READ_WRITE = bytes((1 << 3, 2))
 PREFIX_END = PREFIX[:-1] + bytes((PREFIX[-1] + 1,))
 
 
@@ -223,13 +227,13 @@ async def writer(address: str, *, batched: bool = False) -> AsyncIterator[Operat
         yield _Batches(channel.unary_unary("/etcdserverpb.KV/Txn")).put if batched else put
 
 
-def identity(name: str, folder: Path, peers: Mapping[str, str]) -> list[str]:
+def identity(name: str, folder: Path, peers: Mapping[str, str], peer_scheme: str = "http") -> list[str]:
     """Return the options that tell a member who it is. `peers`: each member's address for the others."""
-    cluster = ",".join(f"{member}=http://{peer}" for member, peer in peers.items())
+    cluster = ",".join(f"{member}={peer_scheme}://{peer}" for member, peer in peers.items())
     return [
         f"--name={name}",
         f"--data-dir={folder}",
-        f"--initial-advertise-peer-urls=http://{peers[name]}",
+        f"--initial-advertise-peer-urls={peer_scheme}://{peers[name]}",
         f"--initial-cluster={cluster}",
     ]
 
@@ -241,14 +245,15 @@ def member_command(
     peers: Mapping[str, str],
     scheme: str = "http",
     program: str = "etcd",
+    peer_scheme: str = "http",
 ) -> list[str]:
     """Return the command that runs a member, which serves clients at `address`."""
     return [
         program,
-        *identity(name, folder, peers),
+        *identity(name, folder, peers, peer_scheme),
         f"--listen-client-urls={scheme}://{address}",
         f"--advertise-client-urls={scheme}://{address}",
-        f"--listen-peer-urls=http://{peers[name]}",
+        f"--listen-peer-urls={peer_scheme}://{peers[name]}",
         "--logger=zap",
     ]
 
@@ -259,13 +264,17 @@ def environment() -> dict[str, str]:
 
 
 @contextmanager
-def _members(scratch: Path, program: str) -> Iterator[dict[str, int]]:
+def _members(scratch: Path, program: str, tls: Path | None) -> Iterator[dict[str, int]]:
     """Run the members; yield their process ids by their addresses for clients."""
     addresses = [f"127.0.0.1:{port}" for port in free_ports(2 * NODES)]
     clients = addresses[:NODES]
     peers = {f"etcd-{number}": peer for number, peer in enumerate(addresses[NODES:])}
+    scheme, options = "https" if tls else "http", ["--log-level=error"]
+    if tls:
+        files = {"trusted-ca-file": CA_FILE, "cert-file": CERTIFICATE_FILE, "key-file": KEY_FILE}
+        options += [f"--{port}{name}={tls / file}" for port in ("", "peer-") for name, file in files.items()]
     commands = {
-        name: [*member_command(name, scratch / name, client, peers, program=program), "--log-level=error"]
+        name: [*member_command(name, scratch / name, client, peers, scheme, program, scheme), *options]
         for name, client in zip(peers, clients, strict=True)
     }
     with servers(commands, scratch, environment()) as pids:
@@ -341,10 +350,10 @@ def _fields(raw: bytes) -> Iterator[tuple[int, int | bytes]]:
 
 
 @asynccontextmanager
-async def start(scratch: Path, program: str = "etcd") -> AsyncIterator[EtcdStore]:
-    """See `System.start`."""
-    with _members(scratch, program) as pids:
-        channels = {grpc.aio.insecure_channel(address): pid for address, pid in pids.items()}
+async def start(scratch: Path, program: str = "etcd", tls: Path | None = None) -> AsyncIterator[EtcdStore]:
+    """See `System.start`. `tls`: the certificates of the members; None: no TLS."""
+    with _members(scratch, program, tls) as pids:
+        channels = {open_channel(address, tls): pid for address, pid in pids.items()}
         try:
             try:
                 leader = await agreed_leader(list(channels))
@@ -357,3 +366,24 @@ async def start(scratch: Path, program: str = "etcd") -> AsyncIterator[EtcdStore
         finally:
             for channel in channels:
                 await channel.close()
+
+
+async def add_user(channel: grpc.aio.Channel, name: bytes, prefix: bytes) -> str:
+    """Add a user who may read and write the keys with a prefix, and return its password.
+
+    From then on, each call needs a user.
+    """
+    password = secrets.token_urlsafe()
+    right = _READ_WRITE + _field(2, prefix) + _field(3, prefix[:-1] + bytes((prefix[-1] + 1,)))
+    for method, request in (
+        ("RoleAdd", _field(1, name)),
+        ("RoleGrantPermission", _field(1, name) + _field(2, right)),
+        ("UserAdd", _field(1, name) + _field(2, password.encode())),
+        ("UserGrantRole", _field(1, name) + _field(2, name)),
+        # etcd checks users only if it has an administrator with this name.
+        ("UserAdd", _field(1, b"root") + _field(2, secrets.token_urlsafe().encode())),
+        ("UserGrantRole", _field(1, b"root") + _field(2, b"root")),
+        ("AuthEnable", b""),
+    ):
+        await channel.unary_unary(f"/etcdserverpb.Auth/{method}")(request, timeout=START_TIMEOUT_S)
+    return password

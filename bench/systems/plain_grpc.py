@@ -9,15 +9,26 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import count
+from pathlib import Path
 
 import grpc.aio
 
 from bench.systems import UnavailableError
 from bench.systems.workloads import Operation
+from raftstate._util.tls import CA_FILE, CERTIFICATE_FILE, KEY_FILE
 from raftstate.pb.v1 import kv_pb2, kv_pb2_grpc, pipeline_pb2, pipeline_pb2_grpc, txn_pb2
 
 BATCH_PUTS_MAX = 512
 """The contract's limit for one batch."""
+
+
+def open_channel(address: str, tls: Path | None) -> grpc.aio.Channel:
+    """Return a channel to a node. `tls`: a folder with certificates; None: no TLS."""
+    options = [("grpc.enable_http_proxy", 0)]
+    if tls is None:
+        return grpc.aio.insecure_channel(address, options)
+    files = [(tls / name).read_bytes() for name in (CA_FILE, KEY_FILE, CERTIFICATE_FILE)]
+    return grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(*files), options)
 
 
 def unary_put(channel: grpc.aio.Channel) -> Operation:

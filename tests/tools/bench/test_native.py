@@ -57,4 +57,5 @@ def test_each_system_answers_each_case():
     assert record.lack_of(figures) is None
     for name, cases in figures["systems"].items():
         assert ("lag_p99_ms" in cases.pop("lag", {})) == (name != "floor")
-        assert [each["cpu_us_per_op"] > 0 for each in cases.values()] == [True] * 6
+        count = 10 if name == "floor" else 16
+        assert [each["cpu_us_per_op"] > 0 for each in cases.values()] == [True] * count
