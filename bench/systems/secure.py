@@ -14,6 +14,7 @@ from raftstate import connect_async
 from raftstate.admin.local_directory import load_node_settings
 from raftstate.cli.cluster.make_certificates import make_authority, make_certificate
 from raftstate.config.owner_token import read_owner_token
+from raftstate.pb.v1 import kv_pb2, kv_pb2_grpc
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster
 
 USER = "bench"
@@ -74,4 +75,13 @@ async def add_user(cluster: LocalCluster, role: str = USER) -> str:
     async with connect_async(node.endpoint, timeout=30, tls=cluster.tls, token=owner_token) as client:
         await client.set_role(USER, [f"rw {PREFIX}"])
         await client.add_user("root", ["admin"])  # a cluster without an administrator is open
-        return await client.add_user(USER, [role])
+        token = await client.add_user(USER, [role])
+    # A follower may refuse a write until it has applied these changes. A linearizable read waits for that.
+    for endpoint in cluster.endpoints:
+        async with open_channel(endpoint, cluster.tls) as channel:
+            request, metadata = (
+                kv_pb2.GetRequest(key=PREFIX.encode()),
+                (("authorization", f"Bearer {token}"),),
+            )
+            await kv_pb2_grpc.KVStub(channel).Get(request, metadata=metadata, timeout=30)
+    return token
