@@ -8,6 +8,7 @@
     python -m bench lone --peers etcd,redis
     python -m bench native
     python -m bench native --cases put,lone-get --peers etcd --runs 1 --seconds 0.5
+    python -m bench native --cases many-put,secure-put --against 445a29ab
     python -m bench idle --peers etcd
     python -m bench calls --against 445a29ab
     python -m bench calls --cases put,watched-put --modules --trace out/calls

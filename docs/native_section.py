@@ -26,12 +26,20 @@ writes a renewal to its log, while etcd's leader notes it only in memory. The lo
 share one client and one lease, no call has a deadline, and each compare succeeds. Python clients probe the
 lag.
 """
+HARDER_LOADS = f"""
+The cases with {tables.MANY_CALLERS} callers, and those with TLS and a user, suit batching less. Each call
+has a deadline, and each caller renews a lease of its own. The {tables.MANY_CALLERS} callers are spread over
+{tables.MANY_CLIENTS} clients, and each client has a connection to each node. TLS also covers the
+connections between the nodes. The user has a role for one prefix, and logs in only once.
+"""
 
 
 def native(figures: dict[str, Any]) -> Iterator[str]:
     """Yield the blocks about single calls from Go."""
     yield prose(METHOD.format(**figures))
     yield prose(NOTES)
+    if any(tables.CASES[name].load != "shared" for name in figures["cases"]):
+        yield prose(HARDER_LOADS)
     headings, rows = tables.headings(figures), []
     for title, lines in tables.sections(figures):
         rows += [[f"**{title}**", *[""] * (len(headings) - 1)], *lines]
