@@ -8,6 +8,8 @@ Each case gets a new cluster, whose heartbeats and polls are stopped (`bench.cal
 operation, and lasts until all nodes are quiet. So it includes the work that was put off, such as a follower's
 applying. A node's figure is the fourth lowest of nine windows, which leaves out checkpoints and the client's
 own upkeep. The case `idle` stops nothing, and counts everything in a second without clients.
+
+For a lone unary call, `in_port` is the part of the called node's calls that is in `PORT_MODULES`.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from multiprocessing.connection import Client, Connection
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-import grpc.aio
+from google.protobuf.message import Message
 from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.table import Table
@@ -34,17 +36,23 @@ from bench import against
 from bench.calls_node import SOCKET, Call, Request
 from bench.load import VALUE_BYTES
 from bench.output import progress
-from bench.systems import OURS, UnavailableError
+from bench.systems import OURS, UnavailableError, secure
+from bench.systems.plain_grpc import open_channel
 from raftstate import AsyncClient, connect_async
-from raftstate.admin.local_directory import load_node_settings
-from raftstate.cli.cluster import certs
-from raftstate.config.owner_token import read_owner_token
 from raftstate.pb.etcd import rpc_pb2
+from raftstate.pb.v1 import kv_pb2
 from raftstate.supervisor import LocalCluster, NodeProcess
 
 HELP = "count the Python calls of each node for one operation"
 ROLES = ("leader", "follower", "other")
-_CAPTION = "Python calls for one operation, or in an idle second. `other` is the second follower."
+_CALLED = ROLES.index("follower")
+"""The node that gets the unary calls."""
+PORT_MODULES = ("server/rpc/", "_util/eager.py", "other")
+"""Prefixes of the names from `_module`. "other" stands for all libraries."""
+_CAPTION = (
+    "Python calls for one operation, or in an idle second. `other` is the second follower."
+    " `in the port`: the called follower's calls in the port's code and in libraries."
+)
 WINDOWS = 9
 QUIET_S = 0.1
 """A window ends when no node has made a call for this long."""
@@ -55,7 +63,13 @@ _LIMIT_S = 120.0
 _NODE_COMMAND = (sys.executable, "-m", "bench.calls_node", "serve")
 _SLOW_TIMING = ("env", "RAFTSTATE_CLUSTER__HEARTBEAT_MS=500", "RAFTSTATE_CLUSTER__ELECTION_TIMEOUT_MS=2500")
 """With it, the nodes don't miss their heartbeats during a count. The first election takes that long, too."""
-_KEY, _VALUE = b"k", b"v" * VALUE_BYTES
+_KEY, _VALUE = secure.PREFIX.encode(), b"v" * VALUE_BYTES
+_UNARY_CALLS: dict[tuple[str, str], tuple[str, Message]] = {
+    ("etcd", "put"): ("/etcdserverpb.KV/Put", rpc_pb2.PutRequest(key=_KEY, value=_VALUE)),
+    ("etcd", "get"): ("/etcdserverpb.KV/Range", rpc_pb2.RangeRequest(key=_KEY)),
+    ("own", "put"): ("/raftstate.v1.KV/Put", kv_pb2.PutRequest(key=_KEY, value=_VALUE)),
+    ("own", "get"): ("/raftstate.v1.KV/Get", kv_pb2.GetRequest(key=_KEY)),
+}
 
 Operation = Callable[[], Awaitable[object]]
 
@@ -68,15 +82,16 @@ class _Steps(NamedTuple):
 
 
 class Case(NamedTuple):
-    """What is counted. The Python client calls the leader, and etcd's client calls a follower."""
+    """What is counted."""
 
     operation: Literal["put", "get", "idle"]
     is_watched: bool = False
     """Whether each node has a watch of the key, by the same API."""
     nodes: int = 3
     is_secure: bool = False
-    """Whether the cluster has users and TLS."""
-    by_etcd: bool = False
+    """Whether the cluster has users and TLS. The user of a unary call is no administrator."""
+    by: Literal["client", "etcd", "own"] = "client"
+    """The Python client calls the leader. The others make unary gRPC calls to a follower."""
 
 
 CASES = {
@@ -89,9 +104,15 @@ CASES = {
     "secure-put": Case("put", is_secure=True),
     "secure-get": Case("get", is_secure=True),
     "secure-watched-put": Case("put", is_watched=True, is_secure=True),
-    "etcd-put": Case("put", by_etcd=True),
-    "etcd-get": Case("get", by_etcd=True),
-    "etcd-watched-put": Case("put", is_watched=True, by_etcd=True),
+    "etcd-put": Case("put", by="etcd"),
+    "etcd-get": Case("get", by="etcd"),
+    "etcd-watched-put": Case("put", is_watched=True, by="etcd"),
+    "secure-etcd-put": Case("put", is_secure=True, by="etcd"),
+    "secure-etcd-get": Case("get", is_secure=True, by="etcd"),
+    "own-put": Case("put", by="own"),
+    "own-get": Case("get", by="own"),
+    "secure-own-put": Case("put", is_secure=True, by="own"),
+    "secure-own-get": Case("get", is_secure=True, by="own"),
 }
 
 
@@ -137,7 +158,8 @@ async def count(name: str, trace: str | None) -> dict[str, Any]:
         if case.operation == "idle":
             calls, seconds = await _idle_calls(links)
         else:
-            async with _etcd_call(case, nodes) if case.by_etcd else _call(case, cluster, nodes) as steps:
+            prepare = _call if case.by == "client" else _unary_call
+            async with prepare(case, cluster, nodes) as steps:
                 calls, seconds = await _usual_calls(links, steps), 1.0
     figures = {}
     for role, its in zip(ROLES, calls, strict=False):
@@ -148,18 +170,19 @@ async def count(name: str, trace: str | None) -> dict[str, Any]:
         }
         if trace:
             _write_trace(Path(trace, f"{name}-{role}.txt"), its)
-    return {"calls": sum(each["calls"] for each in figures.values()), "nodes": figures}
+    counted = {"calls": sum(each["calls"] for each in figures.values()), "nodes": figures}
+    if case.by != "client" and not case.is_watched:
+        counted["in_port"] = sum(_module(file).startswith(PORT_MODULES) for _, file, _, _ in calls[_CALLED])
+    return counted
 
 
 @contextmanager
 def _running(case: Case) -> Iterator[tuple[LocalCluster, list[NodeProcess]]]:
     """Yield a running cluster, and its nodes with the leader first."""
     with tempfile.TemporaryDirectory(prefix="raftstate-bench-") as scratch:
-        options: dict[str, Any] = {"etcd": "grpc"} if case.by_etcd else {}
+        options: dict[str, Any] = {"etcd": "grpc"} if case.by == "etcd" else {}
         if case.is_secure:
-            certs.init(Path(scratch, "certs"))
-            certs.issue("node", ["127.0.0.1"], Path(scratch, "certs"))
-            options["tls"] = Path(scratch, "certs", "node")
+            options["tls"] = secure.make_certificates(Path(scratch))
         command = _NODE_COMMAND if case.operation == "idle" else (*_SLOW_TIMING, *_NODE_COMMAND)
         cluster = LocalCluster(Path(scratch, "c"), nodes=case.nodes, port=0, command=command, **options)
         try:
@@ -175,9 +198,7 @@ async def _call(case: Case, cluster: LocalCluster, nodes: Sequence[NodeProcess])
     """Yield the case's operation by the Python client."""
     connect = partial(connect_async, timeout=30, tls=cluster.tls)
     if case.is_secure:
-        owner_token = read_owner_token(load_node_settings(nodes[0].data).data_path)
-        async with connect(nodes[0].endpoint, token=owner_token) as client:
-            connect = partial(connect, token=await client.add_user("bench", ["admin"]))
+        connect = partial(connect, token=await secure.add_user(cluster, "admin"))
     async with AsyncExitStack() as opened:
         client = await opened.enter_async_context(connect(nodes[0].endpoint))
         await client.put(_KEY, _VALUE)
@@ -201,21 +222,25 @@ async def _watch_briefly(client: AsyncClient) -> None:
 
 
 @asynccontextmanager
-async def _etcd_call(case: Case, nodes: Sequence[NodeProcess]) -> AsyncIterator[_Steps]:
-    """Yield the case's operation by etcd's API."""
+async def _unary_call(
+    case: Case, cluster: LocalCluster, nodes: Sequence[NodeProcess]
+) -> AsyncIterator[_Steps]:
+    """Yield the case's operation as a plain gRPC call, without a session."""
+    metadata = None
+    if case.is_secure:
+        token = await secure.add_user(cluster)
+        metadata = (("token", token) if case.by == "etcd" else ("authorization", f"Bearer {token}"),)
     async with AsyncExitStack() as opened:
         channels = [
-            await opened.enter_async_context(
-                grpc.aio.insecure_channel(node.endpoint, [("grpc.enable_http_proxy", 0)])
-            )
-            for node in nodes
+            await opened.enter_async_context(open_channel(node.endpoint, cluster.tls)) for node in nodes
         ]
-        write = partial(
-            channels[1].unary_unary("/etcdserverpb.KV/Put"),
-            rpc_pb2.PutRequest(key=_KEY, value=_VALUE).SerializeToString(),
-        )
-        get = rpc_pb2.RangeRequest(key=_KEY).SerializeToString()
-        reads = [partial(channel.unary_unary("/etcdserverpb.KV/Range"), get) for channel in channels]
+
+        def at_each_node(operation: str) -> list[Operation]:
+            path, request = _UNARY_CALLS[case.by, operation]
+            raw = request.SerializeToString()
+            return [partial(channel.unary_unary(path), raw, metadata=metadata) for channel in channels]
+
+        write, reads = at_each_node("put")[_CALLED], at_each_node("get")
         await write()
         watches = []
         for channel in channels if case.is_watched else ():
@@ -229,7 +254,7 @@ async def _etcd_call(case: Case, nodes: Sequence[NodeProcess]) -> AsyncIterator[
             for watch in watches:
                 await watch.read()
 
-        yield _Steps(put if case.operation == "put" else reads[1], reads if case.is_watched else ())
+        yield _Steps(put if case.operation == "put" else reads[_CALLED], reads if case.is_watched else ())
 
 
 def _ask(links: Sequence[Connection], request: Request = "take") -> list[list[Call]]:
@@ -298,11 +323,11 @@ def print_figures(console: Console, args: argparse.Namespace, figures: dict[str,
     """Print the figures for people."""
     systems = figures["systems"]
     table = Table("case", box=SIMPLE_HEAD, pad_edge=False, caption=_CAPTION)
-    for column in (*ROLES, "all", *((args.against, "ratio") if args.against else ())):
+    for column in (*ROLES, "in the port", "all", *((args.against, "ratio") if args.against else ())):
         table.add_column(column, justify="right")
     for case, its in systems[OURS].items():
         cells = [f"{its['nodes'][role]['calls']:,}" if role in its["nodes"] else "" for role in ROLES]
-        cells.append(f"{its['calls']:,}")
+        cells += [str(its.get("in_port", "")), f"{its['calls']:,}"]
         if args.against:
             theirs = systems[args.against][case]["calls"]
             cells += [f"{theirs:,}", f"{its['calls'] / theirs:.2f}"]

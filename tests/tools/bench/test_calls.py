@@ -23,6 +23,12 @@ BUDGETS = {
     "etcd-put": 1_650,
     "etcd-get": 390,
     "etcd-watched-put": 2_220,
+    "secure-etcd-put": 1_780,
+    "secure-etcd-get": 455,
+    "own-put": 1_570,
+    "own-get": 365,
+    "secure-own-put": 1_740,
+    "secure-own-get": 430,
 }
 """Python calls of all nodes: about a tenth more than `python -m bench calls` counts with Python 3.11. Later
 Pythons count fewer."""
@@ -73,3 +79,15 @@ def test_the_count_has_all_work_of_each_node(case, tmp_path):
         assert any(line.startswith("raftstate-log") for line in trace)
         assert "server/machine/machine.py" in node["modules"]
         assert ("server/rpc/watch.py" in node["modules"]) == (case == "watched-put")
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(200)
+def test_the_calls_in_the_port_are_the_called_nodes_in_its_port_and_in_libraries():
+    counted, printed = count("--cases", "secure-own-get")
+    its = counted["secure-own-get"]
+    modules = its["nodes"]["follower"]["modules"]
+    in_rpc = sum(number for module, number in modules.items() if module.startswith("server/rpc/"))
+    assert "server/rpc/required_rights.py" in modules
+    assert its["in_port"] == in_rpc + modules.get("_util/eager.py", 0) + modules["other"]
+    assert f" {its['in_port']} " in printed
