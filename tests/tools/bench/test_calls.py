@@ -32,6 +32,17 @@ BUDGETS = {
 }
 """Python calls of all nodes: about a tenth more than `python -m bench calls` counts with Python 3.11. Later
 Pythons count fewer."""
+PORT_BUDGETS = {
+    "etcd-put": 100,
+    "etcd-get": 100,
+    "own-put": 100,
+    "own-get": 100,
+    "secure-etcd-put": 130,
+    "secure-etcd-get": 130,
+    "secure-own-put": 130,
+    "secure-own-get": 130,
+}
+"""The called node's Python calls in `calls.PORT_MODULES`, for a lone unary call."""
 TRIES = 3
 """On a busy machine, an election may add to a count."""
 
@@ -40,6 +51,16 @@ def count(*options):
     printed = io.StringIO()
     figures = measure(Console(file=printed, width=200), parse_arguments(["calls", *options]))
     return figures["systems"]["raftstate"], printed.getvalue()
+
+
+def assert_within(budgets, figure):
+    over = list(budgets)
+    for _ in range(TRIES):
+        counted, printed = count("--cases", ",".join(over), "--modules")
+        over = [case for case in over if counted[case][figure] > budgets[case]]
+        if not over:
+            return
+    pytest.fail(f"over their budgets: { {case: budgets[case] for case in over} }\n{printed}")
 
 
 def test_each_case_has_a_budget():
@@ -57,13 +78,14 @@ def test_an_unknown_case_is_wrong_usage(capsys):
 @pytest.mark.timeout(900)
 def test_each_operation_stays_within_its_budget_of_calls():
     """This is one test, because the gate runs only a sample of a test's parameters."""
-    over = list(BUDGETS)
-    for _ in range(TRIES):
-        counted, printed = count("--cases", ",".join(over), "--modules")
-        over = [case for case in over if counted[case]["calls"] > BUDGETS[case]]
-        if not over:
-            return
-    pytest.fail(f"over their budgets: { {case: BUDGETS[case] for case in over} }\n{printed}")
+    assert_within(BUDGETS, "calls")
+
+
+@pytest.mark.gate
+@pytest.mark.processes
+@pytest.mark.timeout(900)
+def test_a_lone_unary_call_stays_within_its_budget_of_calls_in_the_port():
+    assert_within(PORT_BUDGETS, "in_port")
 
 
 @pytest.mark.gate
