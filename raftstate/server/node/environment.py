@@ -202,14 +202,10 @@ class Applier(Protocol):
         entries: Sequence[Entry],
         conf_states: Mapping[int, ConfState],
         done: Callable[[list[EntryResult]], None],
-        *,
-        lazily: bool,
     ) -> None:
         """Apply entries. Call `done` with their results once readers can see them. A failure halts the node.
 
         If answers are large, `done` is called several times, each time with the next results.
-
-        `lazily`: nobody is waiting, so the entries may wait a moment to share a transaction with later ones.
         """
 
     @property
@@ -225,9 +221,6 @@ class Applier(Protocol):
     @property
     def state_sync(self) -> StateSync:
         """What the disk is doing for the state."""
-
-    def apply_now(self) -> None:
-        """Apply postponed entries at once, because somebody is waiting for them now."""
 
     def between_transactions(self, job: Callable[[], None]) -> None:
         """Run a job as soon as no thread uses the machine."""

@@ -71,6 +71,8 @@ class RawNode:
         self.raft = Raft(config)
         self._soft_state = SoftState(self.raft.lead, self.raft.state)
         self._hard_state = HardState(self.raft.term, self.raft.vote, self.raft.raft_log.committed)
+        self.keeps_committed = False
+        """While the application sets this, no `Ready` has committed entries. See `take_committed`."""
 
     # -- inputs
 
@@ -249,7 +251,7 @@ class RawNode:
             or (soft.lead, soft.role) != (raft.lead, raft.state)
             or (bool(unstable.entries) and unstable.has_next_entries())
             or (unstable.snapshot is not None and not unstable.snapshot_in_progress)
-            or (log.applying < log.committed and log.has_next_committed())
+            or (log.applying < log.committed and not self.keeps_committed and log.has_next_committed())
         )
 
     def ready(self) -> Ready:
@@ -278,11 +280,20 @@ class RawNode:
             ready.soft_state = self._soft_state = SoftState(raft.lead, raft.state)
         return ready
 
+    def take_committed(self) -> list[Entry]:
+        """Return the `committed_entries` of a `Ready` now, and leave all other work to the next one.
+
+        Raises as `ready`.
+        """
+        invariants.check(self.raft, self._hard_state)
+        invariants.check_storage(self.raft)
+        return self.raft.raft_log.take_committed()
+
     def _add_storage_work(self, ready: Ready) -> None:
         raft = self.raft
         log, hard, unstable = raft.raft_log, self._hard_state, raft.raft_log.unstable
         invariants.check_storage(raft)
-        if log.applying < log.committed:
+        if log.applying < log.committed and not self.keeps_committed:
             ready.committed_entries = log.take_committed()  # first, because it may fail
         if (hard.term, hard.vote, hard.commit) != (raft.term, raft.vote, log.committed):
             ready.hard_state = self._hard_state = HardState(raft.term, raft.vote, log.committed)

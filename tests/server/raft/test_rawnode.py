@@ -8,6 +8,7 @@ from raftstate.errors import ConfigError, InvariantError
 from raftstate.server.raft import invariants
 from raftstate.server.raft.config import Config, ReadOnlyOption
 from raftstate.server.raft.errors import StepLocalMessage
+from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.ready import SoftState
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import (
@@ -183,6 +184,20 @@ def test_application_is_paced_by_bytes_across_readys() -> None:
         assert not node.has_ready()
         node.step(work_message.responses[0])
     assert applied == [[1, 2], [3, 4], [5, 6]]
+
+
+def test_kept_entries_are_in_no_ready_until_the_application_takes_them() -> None:
+    node = build(stored((1, 1, 1)), async_storage_writes=True)
+    node.keeps_committed = True
+    node.step(Message(MessageType.HEARTBEAT, to=1, from_=2, term=1, commit=2))
+    assert RawNode.ready(node).committed_entries == []
+    assert not node.has_ready()
+    assert [each.index for each in node.take_committed()] == [1, 2]
+    node.step(Message(MessageType.HEARTBEAT, to=1, from_=2, term=1, commit=3))
+    RawNode.ready(node)
+    node.keeps_committed = False
+    assert node.has_ready()
+    assert [each.index for each in RawNode.ready(node).committed_entries] == [3]
 
 
 # -- settings

@@ -288,8 +288,8 @@ class Driver:
         self.watch_deadlines(timeout_ns)
 
     def _apply_now(self) -> None:
-        self.lag.note_due(lazily=False)
-        self.world.applier.apply_now()
+        self.lag.note_due()
+        self.guard(self._ready.deferral.end)
 
     def ask_for_commits(self) -> None:
         """As a follower, ask the leader to send each new commit index at once for a while; see `Appends`."""

@@ -120,13 +120,13 @@ class LagMeter(DriverPart):
         """Stop timing the waiting entries, because the snapshot contains them."""
         self._due.clear()
 
-    def note_due(self, *, lazily: bool) -> None:
-        """Take note that the committed entries are to be applied: at once, or after the applier's wait."""
+    def note_due(self, *, in_ns: int = 0) -> None:
+        """Take note that the committed entries are to be applied after this time. Negative: they are late."""
         if self._raft.state is not Role.LEADER:
             raft_log = self._raft.raft_log
             index = min(raft_log.committed, raft_log.unstable.offset - 1)
             if index > self._driver.applied_index:
-                self._due.append((index, self._now_ns() + (_LAZY_NS if lazily else 0)))
+                self._due.append((index, self._now_ns() + in_ns))
                 self.has_news = True
 
     def report(self, answer: HeartbeatAnswer) -> None:

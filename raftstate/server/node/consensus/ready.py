@@ -25,6 +25,7 @@ import msgspec
 from raftstate._util.logs import get_logger
 from raftstate.errors import InvariantError
 from raftstate.server.machine.types import EntryResult
+from raftstate.server.node.consensus.deferral import Deferral
 from raftstate.server.node.consensus.replication import Appends
 from raftstate.server.raft.conf_change import decode_conf_change
 from raftstate.server.raft.errors import Damaged, StepPeerNotFound
@@ -55,6 +56,7 @@ class ReadyWork:
         self._raw = driver.raw
         self._world = driver.world
         self.appends = Appends(driver.raw, driver.world, driver.timing.heartbeat_ms * 1_000_000)
+        self.deferral = Deferral(driver, self._apply)
         self._held_back: list[tuple[list[Message], WriteReport | None]] | None = None
         """Responses to the log writes since an install began; None: no install is in progress."""
         self._unapplied: dict[int, list[Entry]] = {}
@@ -82,8 +84,9 @@ class ReadyWork:
                 self._world.network.send(message.to, message)
         if ready.has_write:
             self._write(ready)
+            self.deferral.note_write(ready.entries)
         if ready.committed_entries:
-            self._apply(ready.committed_entries)
+            self.deferral.take(ready.committed_entries)
 
     # -- the log
 
@@ -158,6 +161,7 @@ class ReadyWork:
         if self._held_back is not None:
             raise InvariantError("a snapshot is to be installed while another one is")
         driver, world, metadata = self._driver, self._world, snapshot.metadata
+        self.deferral.end()  # the entries that wait belong to the old state
         prepared = driver.snapshots.receiver.take(metadata)
         self._held_back = []
 
@@ -229,17 +233,7 @@ class ReadyWork:
             if driver.has_work:
                 driver.schedule_turn()
 
-        # A node with a change of the members still to be applied refuses to take leadership over.
-        is_awaited = (
-            self._raw.raft.state is Role.LEADER
-            or bool(conf_states)
-            or self._raw.raft.raft_log.applying_paused  # waiting would bring no more entries
-            or driver.reads.wait_for_apply
-            or driver.requests.wait_for_apply  # this node has led until a moment ago
-            or driver.is_followed()
-        )
-        driver.lag.note_due(lazily=not is_awaited)
-        self._world.applier.apply(entries, conf_states, done, lazily=not is_awaited)
+        self._world.applier.apply(entries, conf_states, done)
 
     def _take_applied(self, last: int, index: int) -> list[Entry]:
         """Remove the entries up to `index` from the unapplied batch that ends at `last`, and return them."""

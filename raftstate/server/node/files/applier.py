@@ -30,7 +30,7 @@ from raftstate._util.threads import Workers
 from raftstate.errors import DataLossError, RaftstateError
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.types import EntryResult, LongApply
-from raftstate.server.node.environment import LAZY_S, ApplyTime, Clock, Done, StateSync, Thread, Timer
+from raftstate.server.node.environment import ApplyTime, Clock, Done, StateSync, Thread
 from raftstate.server.node.files.batches import EntryBatch, Transaction, measure
 from raftstate.server.node.files.checkpoints import FULL_RETRY_S, WAIT_BYTES, Checkpoints
 from raftstate.server.node.files.log_compaction import LogCompaction
@@ -161,7 +161,6 @@ class StateApplier:
             failed=self._sweep_failed,
         )
         self._waiting: list[EntryBatch] = []
-        self._lazy_timer: Timer | None = None
         self._is_yielding = False
         self._yield_until_ns = 0
         """A transaction that is wanted before this time leaves some turns to others first."""
@@ -212,25 +211,16 @@ class StateApplier:
         entries: Sequence[Entry],
         conf_states: Mapping[int, ConfState],
         done: Callable[[list[EntryResult]], None],
-        *,
-        lazily: bool,
     ) -> None:
         """See `environment.Applier.apply`."""
         self._waiting.append(EntryBatch(entries, conf_states, done))
-        if not lazily:
-            self.apply_now()
-        elif self._lazy_timer is None:
-            self._lazy_timer = self._clock.call_later(LAZY_S, self.apply_now)
+        self._apply_in_turn()
 
-    def apply_now(self) -> None:
-        """See `environment.Applier.apply_now`."""
+    def _apply_in_turn(self) -> None:
         self._queue.put(self._apply_waiting)
 
     def _apply_waiting(self) -> None:
         """Apply all waiting entries in one transaction, because each commit writes a dozen pages."""
-        if self._lazy_timer is not None:
-            self._lazy_timer.cancel()
-            self._lazy_timer = None
         if not self._waiting or self._waits_for_answers or self._is_yielding or not self._may_write():
             return
         began_ns = self._clock.monotonic_ns()
@@ -292,7 +282,7 @@ class StateApplier:
         return self.checkpoints.may_write()
 
     def _resume(self) -> None:
-        self.apply_now()
+        self._apply_in_turn()
         self._sweep.resume()
 
     def _finish(
@@ -340,7 +330,7 @@ class StateApplier:
             self._clock.call_soon(lambda: self._yield(turns - 1))
         else:
             self._yield_until_ns = 0
-            self.apply_now()
+            self._apply_in_turn()
 
     def _let_answers_leave(self, turns: int, until_ns: int) -> None:
         """Hold the next transaction back: see `COUNTING_TURNS` and `ROOM_WAIT_NS`."""
@@ -353,7 +343,7 @@ class StateApplier:
             self._clock.call_later(ROOM_POLL_S, lambda: self._let_answers_leave(0, until_ns))
             return
         self._waits_for_answers, self._are_answers_stuck = False, not has_room
-        self.apply_now()
+        self._apply_in_turn()
 
     def _notify(self) -> None:
         revisions = (self._machine.revision, self._machine.compacted_revision)
@@ -460,7 +450,7 @@ class StateApplier:
         self._note_full(error)
         if self._memory_limit_bytes is None:
             self._memory_limit_bytes = self._state.dirtied_bytes + IN_MEMORY_BYTES_MAX
-            self.apply_now()
+            self._apply_in_turn()
 
     def _return_to_disk(self) -> None:
         if self._memory_limit_bytes is not None:

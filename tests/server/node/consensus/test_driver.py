@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from chaos.sim.world.clock import MS
@@ -16,10 +14,8 @@ from raftstate.server.metrics import probes
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.consensus.heartbeat_codec import HeartbeatAnswer
 from raftstate.server.node.environment import Timing
-from raftstate.server.node.files import applier
 from raftstate.server.node.peers.frames import FrameError
 from raftstate.server.node.peers.messages import Announce, Executed, Outcome, Rejected, TransferLeader
-from raftstate.server.node.startup import APPLYING_BYTES_MAX
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import Entry, Message, MessageType
 from tests.support.seeds import seeds
@@ -386,57 +382,6 @@ def test_a_follower_that_serves_reads_learns_of_a_commit_at_once() -> None:
     assert known == [1, 0]
     cluster.run_for(TIMING.heartbeat_ms / 1_000)
     assert other.driver.committed_index == before + 1
-
-
-def test_a_follower_applies_entries_lazily_unless_a_part_needs_them_at_once() -> None:
-    cluster = SimCluster(3, 1)
-    leader = cluster.elect()
-    watching, idle = (node for node in cluster.nodes.values() if node is not leader)
-    watching.driver.is_followed = lambda: True
-    cluster.run_for(0.5)
-    lazily: dict[int, list[bool]] = {}
-    for node in cluster.nodes.values():
-        applier = node.driver.world.applier
-        lazily[node.id] = noted = []
-
-        def apply(*args: Any, apply: Any = applier.apply, noted: list[bool] = noted, lazily: bool) -> None:
-            noted.append(lazily)
-            apply(*args, lazily=lazily)
-
-        applier.apply = apply  # type: ignore[method-assign]
-    outcomes = cluster.put(leader.id, "k")
-    cluster.run_until(lambda: outcomes)
-    cluster.run_for(0.5)
-    assert {node.id: set(lazily[node.id]) for node in (leader, watching, idle)} == {
-        leader.id: {False},
-        watching.id: {False},
-        idle.id: {True},
-    }
-
-
-def test_a_follower_does_not_wait_for_more_entries_than_a_transaction_takes(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(applier, "LAZY_S", 60)
-    cluster = SimCluster(3, 1)
-    leader = cluster.elect()
-    outcomes = cluster.put(leader.id, "k", "v" * APPLYING_BYTES_MAX)
-    cluster.run_until(lambda: outcomes)
-    cluster.run_for(0.5)
-    assert all(node.driver.applied_index >= outcomes[0].index for node in cluster.nodes.values())
-
-
-def test_a_former_leader_applies_at_once_while_its_writes_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(applier, "LAZY_S", 60)
-    cluster = SimCluster(3, 1)
-    old = cluster.elect()
-    cluster.run_for(0.5)
-    cluster.tamper = lambda _sender, to, _body: [] if to == old.id else [0.001]
-    outcomes = cluster.put(old.id, "k")
-    cluster.run_until(lambda: cluster.leader() not in (None, old))
-    cluster.tamper = None
-    cluster.run_until(lambda: outcomes)
-    assert was_applied(outcomes)
 
 
 def test_a_leader_that_is_not_fit_to_lead_hands_over_and_does_not_stand_again() -> None:

@@ -86,14 +86,14 @@ class Rig:
         return batch
 
     async def apply(
-        self, *entries: Entry, lazily: bool = False, conf_states: dict[int, ConfState] | None = None
+        self, *entries: Entry, conf_states: dict[int, ConfState] | None = None
     ) -> list[EntryResult]:
         written: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
         commit = entries[-1].index if entries else self.index
         self.writer.append(HardState(1, 1, commit), entries, written.set_result)
         assert await written is None
         done: asyncio.Future[list[EntryResult]] = asyncio.get_running_loop().create_future()
-        self.applier.apply(entries, conf_states or {}, done.set_result, lazily=lazily)
+        self.applier.apply(entries, conf_states or {}, done.set_result)
         return await done
 
     async def close(self) -> bool:

@@ -16,7 +16,6 @@ from raftstate.server.node.environment import PreparedState, SnapshotFile
 from raftstate.server.node.files.applier import KEYS_ON_LOOP_MAX
 from raftstate.server.raft.types import HardState
 from tests.server.node.files.rig import Rig, state_of
-from tests.support.waiting import until_async
 
 
 async def prepared_of(rig: Rig, path: Path, batches: int) -> PreparedState:
@@ -103,17 +102,16 @@ async def test_waiting_entries_that_an_adopted_state_already_holds_are_not_appli
     prepared = await prepared_of(rig, tmp_path / "other", 5)
     await make_current(rig, prepared)
     called: list[object] = []
-    rig.applier.apply([rig.entry(rig.puts(["b"], b"v"))], {}, called.append, lazily=True)
+    rig.applier.is_stalled = True  # so that the entry waits
+    rig.applier.apply([rig.entry(rig.puts(["b"], b"v"))], {}, called.append)
     rig.applier.replace(
         lambda: rig.snapshot_disk.adopt(prepared), lambda error: called.append(error or "adopted")
     )
-    rig.applier.apply_now()
     rig.index = prepared.metadata.index
     assert called == ["adopted"]
     assert rig.machine.applied_index == prepared.metadata.index
-    await until_async(lambda: rig.applier._lazy_timer is None)
     async with asyncio.timeout(20):
-        await rig.apply(rig.entry(rig.puts(["c"], b"v")), lazily=True)
+        await rig.apply(rig.entry(rig.puts(["c"], b"v")))
 
 
 @pytest.mark.gate
@@ -130,7 +128,7 @@ async def test_a_state_is_adopted_after_a_running_transaction_and_a_running_chec
     results: list[object] = []
     entry = rig.entry(delete)
     rig.applier.checkpoints.take()
-    rig.applier.apply([entry], {}, results.append, lazily=False)
+    rig.applier.apply([entry], {}, results.append)
     assert rig.applier.is_busy
     await adopt(rig, prepared)
     assert len(results) == 1

@@ -30,10 +30,16 @@ from tests.server.node.files.rig import MARGIN_BYTES, Rig, state_of, until_cut, 
 from tests.support.waiting import until_async
 
 
-async def test_lazy_portions_share_a_transaction_and_each_gets_its_own_results(rig: Rig) -> None:
+async def test_waiting_batches_share_a_transaction_and_each_gets_its_own_results(rig: Rig) -> None:
     first, second = (rig.entry(rig.puts([key], b"v")) for key in ("a", "b"))
     before = sum(rig.applier.apply_seconds.snapshot().counts)
-    results = await asyncio.gather(rig.apply(first, lazily=True), rig.apply(second, lazily=True))
+    results: list[list[EntryResult]] = []
+
+    def hand_over() -> None:
+        for entry in (first, second):
+            rig.applier.apply([entry], {}, results.append)
+
+    rig.applier.between_transactions(hand_over)
     assert [[each.index for each in portion] for portion in results] == [[1], [2]]
     assert sum(rig.applier.apply_seconds.snapshot().counts) == before + 1
 
@@ -43,19 +49,11 @@ async def test_after_a_long_transaction_others_get_some_turns_of_the_loop(rig: R
     monkeypatch.setattr(applier_module, "YIELDED_NS_MAX", 10**12)
     results, turns = [], 0
     for key in "ab":
-        rig.applier.apply([rig.entry(rig.puts([key], b"v"))], {}, results.append, lazily=False)
+        rig.applier.apply([rig.entry(rig.puts([key], b"v"))], {}, results.append)
     while len(results) < 2:
         turns += 1
         await asyncio.sleep(0)
     assert turns == applier_module.YIELDED_TURNS
-
-
-async def test_hurry_applies_lazy_entries_at_once(rig: Rig) -> None:
-    pending = asyncio.ensure_future(rig.apply(rig.entry(rig.puts(["a"], b"v")), lazily=True))
-    while rig.machine.applied_index == 0:
-        rig.applier.apply_now()
-        await asyncio.sleep(0)
-    assert (await pending)[0].index == 1
 
 
 @pytest.mark.gate
@@ -185,9 +183,7 @@ async def test_no_answer_is_sent_before_its_transaction_has_committed(
     monkeypatch.setattr(opened, "_commit", watched)
     for number in range(2):
         entry = rig.entry(rig.puts(["k"], b"%d" % number))
-        rig.applier.apply(
-            [entry], {}, lambda results: answered.extend(each.index for each in results), lazily=False
-        )
+        rig.applier.apply([entry], {}, lambda results: answered.extend(each.index for each in results))
     await until_async(lambda: len(answered) == 2)  # the applier may yield after the first
     assert (answered_at_commits, answered) == ([[], [1]], [1, 2])
 
@@ -203,7 +199,7 @@ async def test_entries_that_meet_a_full_disk_are_applied_and_answered_once_when_
     disk = FullDisk(rig, monkeypatch)
     first = asyncio.ensure_future(rig.apply(rig.entry(rig.puts(["a"], b"1"))))
     await disk.until_refused(3)
-    second = asyncio.ensure_future(rig.apply(rig.entry(rig.puts(["a"], b"2")), lazily=True))
+    second = asyncio.ensure_future(rig.apply(rig.entry(rig.puts(["a"], b"2"))))
     await disk.until_refused(6)
     assert caplog.text.count("no room to apply") == 1
     assert rig.applier.full == "the disk is full"
@@ -239,7 +235,7 @@ async def test_a_transaction_on_a_thread_is_also_tried_again_after_a_full_disk(
         await asyncio.sleep(0)
     # This later entry must be applied after the delete.
     later: asyncio.Future[list[EntryResult]] = asyncio.get_running_loop().create_future()
-    rig.applier.apply([rig.entry(rig.puts(["k"], b"after"))], {}, later.set_result, lazily=False)
+    rig.applier.apply([rig.entry(rig.puts(["k"], b"after"))], {}, later.set_result)
     await disk.until_refused(3)
     assert not deleting.done()
     disk.full = False
