@@ -12,7 +12,7 @@ Two rules concern encrypted stores. A put can *need* another key, and is refused
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import MutableSequence, Sequence
 from itertools import islice, repeat
 from operator import itemgetter
 
@@ -20,7 +20,7 @@ import msgspec
 
 from raftstate.protocol.wrapped_keys import PREFIX, REQUIRED
 from raftstate.server.machine.commands.budget import Budget
-from raftstate.server.machine.digest import BUCKET_MASK, SUM_MASK
+from raftstate.server.machine.digest import BUCKET_MASK, BUCKETS, SUM_MASK
 from raftstate.server.machine.history import key_value
 from raftstate.server.machine.leases import Leases
 from raftstate.server.machine.rows.layout import (
@@ -90,7 +90,7 @@ class Keyspace:
     def __init__(
         self,
         tables: WriteTables,
-        sums: list[int],
+        sums: MutableSequence[int],
         leases: Leases,
         *,
         revision: int,
@@ -230,18 +230,19 @@ class Keyspace:
         if fault is not None or not found:
             return fault or 0
         self.revision += 1
-        sums, sum_changes, keys, bodies = self.sums, self.sum_changes, [], []
+        removed, sum_changes, keys, bodies = [0] * BUCKETS, self.sum_changes, [], []
         for found_key, row in found:
             key_checksum = checksum(found_key)
             previous, lease, live_checksum = read_index_links(found_key, row, key_checksum)
             keys.append(found_key)
             bodies.append(DELETION_HEADER.pack(_DELETE, len(found_key), 0, 0, 0, previous) + found_key)
-            sums[key_checksum & BUCKET_MASK] -= live_checksum
+            removed[key_checksum & BUCKET_MASK] += live_checksum
             if sum_changes is not None:
                 sum_changes.append((found_key, -live_checksum))
             if lease:
                 self.leases.move(found_key, lease, 0)
-        sums[:] = [total & SUM_MASK for total in sums]
+        for bucket, total in enumerate(removed):
+            self.sums[bucket] = (self.sums[bucket] - total) & SUM_MASK
         subs = range(len(keys))
         changes, checksums = seal_many(list(map(change_key, repeat(self.revision), subs)), bodies)
         self.checksums += checksums

@@ -13,6 +13,7 @@ entry is applied twice. The first pass finds the effects, and the second adds ea
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from struct import Struct
@@ -201,7 +202,7 @@ class Machine(Items):
         if self._swept_last:
             self._sweeper = Sweeper()  # its transaction did not commit
         self._conf_state = meta.conf_state
-        self._sums = read_sums(tables)
+        self._sums = array("Q", read_sums(tables))
         self._times = Times(read_times(tables), Point(meta.revision, meta.revision_ms))
         self.users = Users(read_users(tables))
         """The users and their rights, as of the applied index."""

@@ -17,7 +17,8 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from struct import pack
-from typing import NamedTuple
+
+import msgspec
 
 from raftstate.errors import DataLossError
 from raftstate.server.machine.commands.budget import (
@@ -65,7 +66,7 @@ def without_pairs(answer: Answer) -> Answer:
     return Answer(answer.serial, answer.revision, fault)
 
 
-class AnswerRow(NamedTuple):
+class AnswerRow(msgspec.Struct, frozen=True, order=True, gc=False):
     """Describes a row of answers. Rows sort by their highest serial."""
 
     highest: int

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import msgspec
 
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.types import Birth, Member
@@ -10,7 +10,7 @@ from raftstate.server.machine.users import Users
 from raftstate.server.raft.types import ConfState
 
 
-class AppliedState(NamedTuple):
+class AppliedState(msgspec.Struct, frozen=True):
     """The machine's state between two transactions.
 
     Use this for everything that clients or peers get to see, which must be committed and consistent. While a

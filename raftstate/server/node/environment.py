@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from math import ceil
 from typing import NamedTuple, Protocol, TypeVar
 
+import msgspec
+
 from raftstate.errors import FailedPreconditionError
 from raftstate.server.machine.types import EntryResult
 from raftstate.server.node.peers.messages import PeerBody
@@ -175,7 +177,7 @@ LAZY_S = 0.040
 costs more than a put in it. This is half the default heartbeat, which such a follower may have waited for."""
 
 
-class ApplyTime(NamedTuple):
+class ApplyTime(msgspec.Struct, frozen=True):
     """How long applying took, and for how much of that the event loop did not run."""
 
     took_ns: int

@@ -35,7 +35,7 @@ def check(raft: Raft, before: HardState) -> None:
             f"node {raft.id}: out of order: applied {log.applied}, applying {log.applying}, "
             f"committed {log.committed}, last index {last}"
         )
-    if (before.term, before.vote, before.commit) != (raft.term, raft.vote, log.committed):
+    if before.commit != log.committed or before.term != raft.term or before.vote != raft.vote:
         _check_progress_of_time(raft, before)
     if raft.state is Role.LEADER:
         _check_leader(raft, last)

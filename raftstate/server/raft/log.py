@@ -371,7 +371,8 @@ class RaftLog:
         self.applied = index
         self.applying = max(self.applying, index)
         if self._max_applying_bytes < NO_LIMIT:
-            self._applying_bytes = max(0, self._applying_bytes - entries_bytes(entries))
+            are_all = bool(entries) and entries[-1].index == self.applying
+            self._applying_bytes = 0 if are_all else max(0, self._applying_bytes - entries_bytes(entries))
             self.applying_paused = self._applying_bytes >= self._max_applying_bytes
 
     def _max_appliable(self) -> int:

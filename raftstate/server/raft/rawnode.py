@@ -247,8 +247,11 @@ class RawNode:
         log, hard, soft = raft.raft_log, self._hard_state, self._soft_state
         unstable = log.unstable
         return (
-            (hard.term, hard.vote, hard.commit) != (raft.term, raft.vote, log.committed)
-            or (soft.lead, soft.role) != (raft.lead, raft.state)
+            hard.commit != log.committed
+            or hard.term != raft.term
+            or hard.vote != raft.vote
+            or soft.lead != raft.lead
+            or soft.role is not raft.state
             or (bool(unstable.entries) and unstable.has_next_entries())
             or (unstable.snapshot is not None and not unstable.snapshot_in_progress)
             or (log.applying < log.committed and not self.keeps_committed and log.has_next_committed())
@@ -267,16 +270,18 @@ class RawNode:
         invariants.check(raft, hard)
         unstable = log.unstable
         ready = Ready(messages=raft.messages, read_states=raft.read_states)
+        if hard.commit != log.committed or hard.term != raft.term or hard.vote != raft.vote:
+            ready.hard_state = HardState(raft.term, raft.vote, log.committed)
         if (
-            raft.messages_after_append
+            ready.hard_state
+            or raft.messages_after_append
             or unstable.entries
             or unstable.snapshot is not None
             or log.applying != log.committed
-            or (hard.term, hard.vote, hard.commit) != (raft.term, raft.vote, log.committed)
         ):
             self._add_storage_work(ready)
         raft.messages, raft.read_states = [], []
-        if (soft.lead, soft.role) != (raft.lead, raft.state):
+        if soft.lead != raft.lead or soft.role is not raft.state:
             ready.soft_state = self._soft_state = SoftState(raft.lead, raft.state)
         return ready
 
@@ -291,12 +296,11 @@ class RawNode:
 
     def _add_storage_work(self, ready: Ready) -> None:
         raft = self.raft
-        log, hard, unstable = raft.raft_log, self._hard_state, raft.raft_log.unstable
+        log, unstable = raft.raft_log, raft.raft_log.unstable
         invariants.check_storage(raft)
         if log.applying < log.committed and not self.keeps_committed:
             ready.committed_entries = log.take_committed()  # first, because it may fail
-        if (hard.term, hard.vote, hard.commit) != (raft.term, raft.vote, log.committed):
-            ready.hard_state = self._hard_state = HardState(raft.term, raft.vote, log.committed)
+        self._hard_state = ready.hard_state or self._hard_state
         ready.after_write, raft.messages_after_append = raft.messages_after_append, []
         if unstable.entries or unstable.snapshot is not None:
             ready.entries, ready.snapshot = unstable.take_next()

@@ -22,9 +22,9 @@ MUTANTS: tuple[Mutant, ...] = (
         "a new term is written first, and its vote only with the next write",
         Edit(
             "raftstate/server/raft/rawnode.py",
-            "ready.hard_state = self._hard_state = HardState(raft.term, raft.vote, log.committed)\n",
+            "ready.hard_state = HardState(raft.term, raft.vote, log.committed)\n",
             "vote = raft.vote if raft.term == hard.term else NONE\n"
-            "            ready.hard_state = self._hard_state = HardState(raft.term, vote, log.committed)\n",
+            "            ready.hard_state = HardState(raft.term, vote, log.committed)\n",
         ),
         caught_by="test_a_vote_is_sent_only_after_one_write_has_stored_both_its_term_and_the_vote",
     ),

@@ -19,6 +19,8 @@ Checksums and numbers are as in `layout`, which has the other tables.
 
 from __future__ import annotations
 
+import sys
+from array import array
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from itertools import accumulate, pairwise
@@ -221,9 +223,12 @@ def _decode_meta(row: bytes) -> Meta:
     return _meta_decoder.decode(unseal(Table.HOT, META_KEY, row))
 
 
-def sums_row(sums: list[int]) -> bytes:
-    """Return the row of the bucket sums."""
-    return seal(SUMS_KEY, SUMS_BODY.pack(*sums))
+def sums_row(sums: Sequence[int]) -> bytes:
+    """Return the row of the bucket sums. Every write makes one, and an array is only copied for it."""
+    body = array("Q", sums)
+    if sys.byteorder == "big":
+        body.byteswap()
+    return seal(SUMS_KEY, body.tobytes())
 
 
 def read_sums(tables: ReadTables) -> list[int]:

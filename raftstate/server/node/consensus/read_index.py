@@ -21,7 +21,8 @@ index may be too old. So a context is never used twice (etcd issues 20418 and 21
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+
+import msgspec
 
 from raftstate.server.machine.types import Code
 from raftstate.server.node.peers.messages import Rejected, refused
@@ -41,8 +42,7 @@ failed, it is called with the reason.
 """
 
 
-@dataclass(slots=True, eq=False)
-class _Read:
+class _Read(msgspec.Struct, eq=False):
     deadline_ns: int
     done: ReadDone | None
     index: int = 0
@@ -54,8 +54,7 @@ class _Read:
             done(outcome)
 
 
-@dataclass(slots=True)
-class _Round:
+class _Round(msgspec.Struct):
     context: bytes
     asked_ns: int
     reads: list[_Read]

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 
+import msgspec
+
 from raftstate._util.histogram import Histogram
 from raftstate.server.machine.types import Batch, Item, plain
 from raftstate.server.node.peers.messages import Executed, Rejected, Reply
@@ -30,8 +32,7 @@ class Tally:
     """The time from proposing an entry on this node to applying it here."""
 
 
-@dataclass(slots=True, eq=False)
-class Request:
+class Request(msgspec.Struct, eq=False):
     """An item, and the function that takes its answer. `deadline_ns` and `hold_until_ns` are monotonic."""
 
     item: Item | None
@@ -48,7 +49,7 @@ class Request:
     """
     sent_ns: int = 0
     """When it was proposed or forwarded (monotonic)."""
-    tally: Tally = field(default_factory=Tally)
+    tally: Tally = msgspec.field(default_factory=Tally)
     arrived_ns: int = 0
     """When this node took it (monotonic)."""
     client: Hashable = None

@@ -147,7 +147,7 @@ def encode(body: PeerBody | Hello | Welcome) -> bytes:
     prefix = _PREFIX.pack(MAGIC, PROTOCOL_VERSION, _KINDS[type(body)], len(payload))
     checksum = xxhash.xxh3_64(prefix)
     checksum.update(payload)
-    return prefix + checksum.intdigest().to_bytes(8, "big") + payload
+    return prefix + checksum.digest() + payload
 
 
 class FrameReader:
@@ -175,8 +175,8 @@ class FrameReader:
                 end = start + _HEADER.size + length
                 if len(buffer) < end:
                     break
-                body = bytes(buffer[start + _HEADER.size : end])
-                hasher = xxhash.xxh3_64(bytes(buffer[start : start + _PREFIX.size]))
+                body = buffer[start + _HEADER.size : end]
+                hasher = xxhash.xxh3_64(buffer[start : start + _PREFIX.size])
                 hasher.update(body)
                 if hasher.intdigest() != checksum:
                     raise FrameError(f"checksum mismatch in a frame of kind {kind} and {length} bytes")
@@ -186,9 +186,9 @@ class FrameReader:
             del buffer[:start]
 
     def _check_header(self, magic: bytes, version: int, kind: int, length: int) -> None:
-        if magic.startswith(b"\x16"):
-            raise FrameError("the other end speaks TLS, and this node does not: see its setting tls")
         if magic != MAGIC:
+            if magic.startswith(b"\x16"):
+                raise FrameError("the other end speaks TLS, and this node does not: see its setting tls")
             raise FrameError(f"not a frame: it begins with {magic!r}, not {MAGIC!r}")
         if version != PROTOCOL_VERSION:
             raise FrameError(f"peer protocol version {version}; this node speaks {PROTOCOL_VERSION}")
@@ -198,7 +198,7 @@ class FrameReader:
             raise FrameError(f"a frame of {length} bytes is over the limit of {self.bytes_max}")
 
 
-def _decode(kind: int, body: bytes) -> PeerBody | Hello | Welcome:
+def _decode(kind: int, body: bytearray) -> PeerBody | Hello | Welcome:
     try:
         decoded: PeerBody | Hello | Welcome = _DECODERS[kind].decode(body)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import lmdb
+from msgspec.structs import replace
 
 from raftstate._util.permissions import FOLDER_MODE
 from raftstate._util.shortages import SHORTAGES
@@ -38,7 +39,7 @@ def create_log(path: Path, map_bytes: int) -> None:
         with open_environment(unfinished, map_bytes, create=True) as environment:
             first, _ = read_meta_pages(unfinished / DATA_FILE)
             with environment.begin(write=True) as txn:
-                row = EMPTY._replace(previous_page_checksum=page_checksum(first))
+                row = replace(EMPTY, previous_page_checksum=page_checksum(first))
                 txn.put(META_KEY, format.encode_meta(row))
                 txn.put(HARD_STATE_KEY, format.encode_hard_state(HardState()))
         fsync_directory(unfinished)

@@ -13,8 +13,8 @@ short keys sort before every index, so entries can always be appended at the end
 from __future__ import annotations
 
 import struct
-from typing import NamedTuple
 
+import msgspec
 import xxhash
 
 from raftstate.errors import DataLossError
@@ -36,7 +36,7 @@ _PAYLOAD_AT = _CHECKSUM_BYTES + _RECORD.size
 _TYPES = {int(kind): kind for kind in EntryType}
 
 
-class MetaRow(NamedTuple):
+class MetaRow(msgspec.Struct, frozen=True, gc=False):
     """The log's record of itself at one transaction. The boundary is the last compacted entry."""
 
     last_index: int
@@ -111,7 +111,7 @@ def verify_record(index: int, value: memoryview) -> tuple[int, EntryType]:
 
 def encode_meta(row: MetaRow) -> bytes:
     """The value of the meta row."""
-    return _seal(META_KEY, _META.pack(*row))
+    return _seal(META_KEY, _META.pack(*msgspec.structs.astuple(row)))
 
 
 def decode_meta(value: memoryview | None) -> MetaRow:

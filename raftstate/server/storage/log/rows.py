@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 import lmdb
+from msgspec.structs import replace
 
 from raftstate.errors import DataLossError, InvariantError
 from raftstate.server.raft.errors import Damaged
@@ -47,7 +48,7 @@ def put_meta(
         raise InvariantError(
             f"log transaction {transaction_id} follows the meta page of {previous.transaction_id}"
         )
-    sealed = MetaRow(*meta[:4], transaction_id, page_checksum(previous))
+    sealed = replace(meta, transaction_id=transaction_id, previous_page_checksum=page_checksum(previous))
     txn.put(META_KEY, format.encode_meta(sealed))
     return sealed
 
@@ -74,11 +75,7 @@ def delete_entries(txn: lmdb.Transaction[memoryview], first: int, last: int) -> 
 
 def append_entries(txn: lmdb.Transaction[memoryview], entries: Sequence[Entry]) -> None:
     """Append entries after the last one. Raises `InvariantError` if the log already has later ones."""
-    with txn.cursor() as cursor:
-        rows = map(format.encode_record, entries)
-        _, added = cursor.putmulti(rows, overwrite=False, append=True)
-    if added != len(entries):
-        raise InvariantError(
-            f"of {len(entries)} entries from {entries[0].index} on, {added} were appended: "
-            f"the log holds later ones"
-        )
+    for entry in entries:
+        key, value = format.encode_record(entry)
+        if not txn.put(key, value, overwrite=False, append=True):
+            raise InvariantError(f"entry {entry.index} was not appended: the log holds later ones")

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import lmdb
 import msgspec
+from msgspec.structs import replace
 
 from raftstate._util.shortages import is_shortage
 from raftstate.errors import DataLossError, InvariantError, StorageError
@@ -221,7 +222,7 @@ class LogTransactions:
         meta = self._meta
         if entries:
             self._check_entries(entries)
-            meta = MetaRow(entries[-1].index, entries[-1].term, *meta[2:])
+            meta = replace(meta, last_index=entries[-1].index, last_term=entries[-1].term)
         if target.commit > meta.last_index:
             raise InvariantError(
                 f"commit index {target.commit} exceeds the last index {meta.last_index} of the log"
@@ -275,9 +276,9 @@ class LogTransactions:
         # index before the boundary.
         hard_state = self._hard_state
         if hard_state.commit < boundary:
-            hard_state = msgspec.structs.replace(hard_state, commit=boundary)
+            hard_state = replace(hard_state, commit=boundary)
         self._finish_verifying()
-        meta = self._meta._replace(boundary_index=boundary, boundary_term=term)
+        meta = replace(self._meta, boundary_index=boundary, boundary_term=term)
         meta = self._transact(lambda txn: delete_entries(txn, first, boundary), meta, hard_state)
         return LogWrite((), hard_state, meta)
 
@@ -434,7 +435,7 @@ class LogTransactions:
                 f"the log holds entry {index} of term {term}, up to {self._meta.last_index}: it is not reset"
             )
         self._finish_verifying()
-        meta = self._meta._replace(last_index=index, last_term=term, boundary_index=index, boundary_term=term)
+        meta = replace(self._meta, last_index=index, last_term=term, boundary_index=index, boundary_term=term)
         meta = self._transact(
             lambda txn: txn.drop(self._main, delete=False), meta, hard_state, is_emptied=True
         )

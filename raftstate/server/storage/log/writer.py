@@ -318,13 +318,10 @@ class LogWriter:
         """
         appends: list[_Append] = []
         size_bytes = 0
-        block = not self._compactions and not self._rewrites
-        while size_bytes < GROUP_BYTES_MAX:
-            try:
-                request = self._deferred.popleft() if self._deferred else self._queue.get(block)
-            except Empty:
-                return appends, None, True
-            block = False
+        must_wait = not self._compactions and not self._rewrites
+        while size_bytes < GROUP_BYTES_MAX and (must_wait or self._deferred or not self._queue.empty()):
+            request = self._deferred.popleft() if self._deferred else self._queue.get()
+            must_wait = False
             if request is None:
                 return appends, None, False
             if isinstance(request, _Install):
@@ -489,7 +486,7 @@ class LogWriter:
 
 def _only_commits(current: HardState, new: HardState) -> bool:
     """Whether `new` only differs from `current` by a commit index that is not lower."""
-    return (new.term, new.vote) == (current.term, current.vote) and new.commit >= current.commit
+    return new.term == current.term and new.vote == current.vote and new.commit >= current.commit
 
 
 def merge_entries(waiting: list[Entry], more: Sequence[Entry]) -> None:

@@ -331,7 +331,7 @@ def replaced(leader: SimNode, peer: int, *, incarnation: int, learner: bool, pro
         record, incarnation=incarnation, learner=learner, promote=learner and promote
     )
     members = tuple(record if member.id == peer else member for member in applied.members)
-    leader.driver.applied = applied._replace(members=members)
+    leader.driver.applied = msgspec.structs.replace(applied, members=members)
     return record
 
 

@@ -445,11 +445,11 @@ def test_rows_that_do_not_belong_to_their_meta_page_are_noticed(tmp_path: Path) 
 
     check(row)
     with pytest.raises(DataLossError, match="a commit is missing"):
-        check(row._replace(transaction_id=identity - 2))
+        check(replace(row, transaction_id=identity - 2))
     with pytest.raises(DataLossError, match="a commit is missing"):
         check(row, opened=identity - 1)
     with pytest.raises(DataLossError, match="is not the page that transaction"):
-        check(row._replace(previous_page_checksum=1))
+        check(replace(row, previous_page_checksum=1))
     for wrong in ({"commit": 2}, {"commit": 10}, {"rows": 7}, {"rows": 9}):
         with pytest.raises(DataLossError, match="contradict each other"):
             check(row, **wrong)

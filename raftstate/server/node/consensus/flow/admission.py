@@ -35,6 +35,8 @@ BATCH_NS = 6_000_000
 """How long a client's batch should take to apply. Each entry costs all nodes a sync and a transaction, so
 smaller batches lower the rate.
 """
+LITTLE_NS = BATCH_NS / 2
+"""Less work than this is a small request, or a nearly empty log."""
 SLOW_BATCH_NS, OPERATIONS_WANTED = 9_000_000, 256
 """On a slow machine, an entry's fixed cost is higher. So a batch may take up to `SLOW_BATCH_NS`, if it needs
 that to hold `OPERATIONS_WANTED` operations.
@@ -129,13 +131,13 @@ class Admission:
         """Return why a request may not enter the log behind the work `ahead`. None: it may, and counts."""
         if not self._has_followers():
             return None if ahead < OPERATIONS_ALONE else Hold.LOG_BUSY
-        if now_ns < self._pause_until_ns and not self._is_little(work):
+        work_ns, ahead_ns = self.apply_ns(work), self.apply_ns(ahead)
+        if now_ns < self._pause_until_ns and work_ns >= LITTLE_NS:
             self._is_batch_waiting = True
             self._pause(self._pause_until_ns - now_ns)
             return Hold.CONTENTION
-        ahead_ns = self.apply_ns(ahead)
         busy_ns = min(max(0, self._busy_until_ns - now_ns), ahead_ns)
-        if self._is_little(ahead):
+        if ahead_ns < LITTLE_NS:
             # The log is nearly empty, so this request gives a sample of the transit time.
             self._is_draining, self._drain_at_ns = False, None
         elif self._is_draining or ahead_ns >= self._limit_ns(work):
@@ -146,17 +148,14 @@ class Admission:
             # The log has room, but work must not enter faster than it can be applied.
             self._pause(busy_ns - LOG_BATCHES * self._batch_ns)
             return Hold.APPLY_RATE
-        if not self._is_little(work):
+        if work_ns >= LITTLE_NS:
             self._is_batch_waiting = False
-        self._busy_until_ns = now_ns + int(busy_ns + self.apply_ns(work))
+        self._busy_until_ns = now_ns + int(busy_ns + work_ns)
         return None
 
     def apply_ns(self, work: int) -> float:
         """Return about how long it takes to apply this much work."""
         return work * self._cost_ns
-
-    def _is_little(self, work: int) -> bool:
-        return self.apply_ns(work) < BATCH_NS / 2
 
     def _transit_ns(self) -> int:
         return min(self._transits_ns, default=0)
@@ -182,7 +181,7 @@ class Admission:
 
     def note_commit(self, took_ns: int, ahead: int, now_ns: int) -> None:
         """Note how long an entry took until it could be applied. `ahead`: the work that was before it."""
-        if self._is_little(ahead) or took_ns < self._transit_ns():
+        if self.apply_ns(ahead) < LITTLE_NS or took_ns < self._transit_ns():
             self._transits_ns.append(took_ns)
         if self._drain_at_ns is None:
             self._drain_at_ns = now_ns + max(DRAIN_NS_MIN, DRAIN_EVERY * self._transit_ns())

@@ -14,9 +14,10 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Hashable, Iterator
-from dataclasses import dataclass, field
 from itertools import count
 from operator import itemgetter
+
+import msgspec
 
 from raftstate.server.node.consensus.request import Request
 
@@ -35,13 +36,12 @@ still pass a long queue.
 """
 
 
-@dataclass(slots=True)
-class _Queue:
+class _Queue(msgspec.Struct):
     """The requests of one client, each with the length that this queue had when it arrived."""
 
     last_tag: int
     size_bytes: int = 0
-    requests: deque[tuple[Request, int]] = field(default_factory=deque)
+    requests: deque[tuple[Request, int]] = msgspec.field(default_factory=deque)
 
 
 class Backlog:
@@ -104,12 +104,13 @@ class Backlog:
         """Remove the request whose turn is next, and return it."""
         tag, _, request = heapq.heappop(self._by_tag)
         self._tag = max(self._tag, tag)
-        queue = self._queues[request.queue]
+        key = request.queue
+        queue = self._queues[key]
         queue.requests.popleft()
         queue.size_bytes -= request.size_bytes
         self.size_bytes -= request.size_bytes
         if not queue.requests:
-            del self._queues[request.queue]
+            del self._queues[key]
         return request
 
     def drop_closed(self) -> None:
