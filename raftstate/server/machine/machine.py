@@ -44,6 +44,7 @@ from raftstate.server.machine.rows.hot_rows import (
     read_users,
     sums_row,
     users_row,
+    write_rows,
 )
 from raftstate.server.machine.rows.layout import CHECKSUM_BYTES
 from raftstate.server.machine.rows.tables import ReadTables, Table, WriteTables
@@ -331,9 +332,9 @@ class Machine(Items):
         if results:
             keyspace.flush()
             self._leases.flush(tables)
-            self._sessions.flush(tables)
             self._times.flush(tables)
-            tables.put_many(Table.HOT, [(SUMS_KEY, sums_row(self._sums)), (META_KEY, meta_row(self._meta()))])
+            own_rows = {SUMS_KEY: sums_row(self._sums), META_KEY: meta_row(self._meta())}
+            write_rows(tables, self._sessions.take_rows() | own_rows)
         if self._sum_changes is not None and keyspace.sum_changes:
             self._sum_changes.add(self.applied_index, keyspace.sum_changes)
         self.new_changes = keyspace.new_changes(self.applied_index)
@@ -486,7 +487,7 @@ class Machine(Items):
             if results.made_bytes <= kept_bytes_max:
                 results.kept.append(result)
             if results.made_bytes > _GATHERED_BYTES_MAX:
-                self._sessions.flush(keyspace.tables)
+                write_rows(keyspace.tables, self._sessions.take_rows())
         return results
 
 

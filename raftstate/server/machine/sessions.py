@@ -42,7 +42,6 @@ from raftstate.server.machine.rows.hot_rows import (
     read_session_key,
     session_key,
     session_row,
-    write_rows,
 )
 from raftstate.server.machine.rows.layout import CHECKSUM_BYTES
 from raftstate.server.machine.rows.tables import ReadTables, Table, WriteTables
@@ -291,11 +290,11 @@ class Sessions:
         """Begin a call of apply. The last one was committed."""
         self._flushed.clear()
 
-    def flush(self, tables: WriteTables) -> None:
-        """Write the gathered rows."""
-        write_rows(tables, self._writes)
-        self._flushed += self._writes
-        self._writes.clear()
+    def take_rows(self) -> dict[bytes, bytes | None]:
+        """Return the gathered rows, which the caller must write now. None: delete the row."""
+        taken, self._writes = self._writes, {}
+        self._flushed += taken
+        return taken
 
     def _write(self, row_key: bytes, row: bytes | None) -> None:
         self._writes[row_key] = row

@@ -20,7 +20,7 @@ MUTANTS = (
     Mutant(
         184,
         "a roll back keeps the answers of its transaction",
-        Edit("raftstate/server/machine/sessions.py", "        self._flushed += self._writes\n", ""),
+        Edit("raftstate/server/machine/sessions.py", "        self._flushed += taken\n", ""),
         caught_by="test_a_roll_back_reads_only_the_answers_that_its_transaction_has_changed",
     ),
     Mutant(

@@ -398,8 +398,10 @@ class Driver:
             self.reads.expire(self.applied_index)
             if self.requests.needs_flush or self.reads.needs_round:
                 self.schedule_turn()
-            if self.requests.has_deadlines or self.reads.is_waiting:
+            if self.requests.held or self.reads.is_waiting:
                 self.watch_deadlines()
+            elif self.requests.has_deadlines:
+                self.watch_deadlines(self.requests.until_deadline_ns())
 
     def follower_lag_ns(self, match_index: int) -> int:
         """On a leader: return the age of the oldest entry that a member with this match index lacks; 0: it

@@ -144,6 +144,10 @@ class Requests:
         """Whether any request has a deadline that must still be checked."""
         return bool(self._deadlines)
 
+    def until_deadline_ns(self) -> int:
+        """Return the time until the next deadline. Call it if `has_deadlines`."""
+        return self._deadlines[0][0] - self._now_ns()
+
     def submit(
         self,
         item: Item,

@@ -83,6 +83,7 @@ is waiting, the peer is too slow, and messages to it are dropped rather than kep
 """
 ROOM_BYTES = WRITE_BUFFER_BYTES_MAX // 2
 """With up to this much waiting, a connection has room for the answers of one more entry."""
+_GREETINGS = Hello, Welcome
 _BULK = frozenset({MessageType.APP, MessageType.SNAP})
 _URGENT = (
     LeaseStamp,
@@ -519,7 +520,7 @@ class _Inbound(asyncio.Protocol):
                 hello = self.hello
                 if hello is None:
                     self._greet(body)
-                elif isinstance(body, Hello | Welcome):
+                elif isinstance(body, _GREETINGS):
                     raise FrameError(f"a second {type(body).__name__}")
                 elif links._events.takes(hello.from_id, hello.from_incarnation, body):
                     links._events.body(hello.from_id, body)

@@ -14,6 +14,7 @@ state did not result from applying alone (after a start, an installed snapshot o
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import NamedTuple
@@ -40,16 +41,17 @@ class DigestHistory:
 
     def __init__(self, points_max: int) -> None:
         self._points_max = points_max
-        self._digests: dict[int, int] = {}
+        # A plain dict would search through thousands of deleted slots for its oldest point.
+        self._digests: OrderedDict[int, int] = OrderedDict()
+        self._last_index = -1
 
     def add(self, index: int, digest: int) -> None:
         """Add a point. It is ignored if its index is not higher than the last one."""
-        digests = self._digests
-        if digests and index <= next(reversed(digests)):
+        if index <= self._last_index:
             return
-        digests[index] = digest
-        if len(digests) > self._points_max:
-            del digests[next(iter(digests))]
+        self._last_index, self._digests[index] = index, digest
+        if len(self._digests) > self._points_max:
+            self._digests.popitem(last=False)
 
     def get(self, index: int) -> int | None:
         """Return the digest at an index. None: it is not known."""
