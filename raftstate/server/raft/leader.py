@@ -135,10 +135,12 @@ def _handle_append_response(raft: Raft, message: Message, progress: Progress) ->
 
     node_id = message.from_
     own = node_id == raft.id
+    announces = raft.announces_commits or raft.pending_conf_index > raft.raft_log.applied
     if index > raft.raft_log.committed and replication.maybe_commit(raft):
         reads.release_postponed(raft)
-        replication.broadcast_append(raft)
-    elif not own and progress.can_bump_commit(raft.raft_log.committed):
+        if announces:
+            replication.broadcast_append(raft)
+    elif announces and not own and progress.can_bump_commit(raft.raft_log.committed):
         replication.send_append(raft, node_id)
     if own:
         return

@@ -72,6 +72,10 @@ class Raft:
         """Returns whether the entries for a peer, from an index on, can be read without a long wait. If not,
         the application calls `send_append` when they can.
         """
+        self.announces_commits = True
+        """Whether a leader sends each new commit index at once. If the application clears this, peers learn
+        it from the next append or heartbeat. The commit of a configuration change is always sent.
+        """
         self.may_campaign = True
         """Whether the application allows this node to stand for election. It does not while the node's log or
         disk is in doubt.

@@ -86,6 +86,12 @@ class RawNode:
         if self.raft.state is Role.LEADER:
             replication.broadcast_heartbeat(self.raft)
 
+    def announce_commits(self) -> None:
+        """Set `Raft.announces_commits`. As the leader, send the commit index that peers may have missed."""
+        if not self.raft.announces_commits and self.raft.state is Role.LEADER:
+            replication.broadcast_append(self.raft)
+        self.raft.announces_commits = True
+
     def campaign(self) -> None:
         """Stand for election now.
 

@@ -501,8 +501,8 @@ async def test_a_leader_refuses_at_once_to_hand_over_to_a_voter_that_it_does_not
     with pytest.raises(FailedPreconditionError, match="n1 is the only voter"):
         await rig.node.transfer_leader(0, timeout_s=60)
     alone = rig.driver.applied
-    rig.driver.applied = alone._replace(
-        members=(*alone.members, Member(2, 1, "n2", "peer", "client")), conf_state=ConfState((1, 2))
+    rig.driver.applied = msgspec.structs.replace(
+        alone, members=(*alone.members, Member(2, 1, "n2", "peer", "client")), conf_state=ConfState((1, 2))
     )
     for target in (0, 2):
         with pytest.raises(FailedPreconditionError, match="n1 leads, and can't reach n2: start what is down"):

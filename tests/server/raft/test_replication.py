@@ -10,7 +10,16 @@ from raftstate.server.raft.follower import NO_ANSWER
 from raftstate.server.raft.progress import ProgressState
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.storage import NO_LIMIT, entry_bytes
-from raftstate.server.raft.types import ConfState, Entry, HardState, Message, MessageType, Snapshot
+from raftstate.server.raft.types import (
+    ConfChange,
+    ConfChangeType,
+    ConfState,
+    Entry,
+    HardState,
+    Message,
+    MessageType,
+    Snapshot,
+)
 from tests.server.raft.cluster import Cluster
 from tests.server.raft.nodes import ELECTION_TICKS, acknowledge, build, elected, entry, leading, stored, work
 
@@ -289,6 +298,29 @@ def test_a_leader_sends_cold_entries_only_when_it_may_read_them() -> None:
     node.raft.can_read_from = lambda _peer, _index: True
     node.step(Message(MessageType.HEARTBEAT_RESP, to=1, from_=2, term=1))
     assert appends_to(work(node), 2) == [(1, [2])]
+
+
+def test_a_leader_announces_commits_only_when_it_is_told_to() -> None:
+    node = leading()
+    node.raft.announces_commits = False
+    node.propose(b"quiet")
+    work(node)
+    for peer in (2, 3):
+        acknowledge(node, peer, 2)
+    assert (work(node), node.raft.raft_log.committed) == ([], 2)
+    node.announce_commits()
+    assert [(message.to, message.commit) for message in work(node)] == [(2, 2), (3, 2)]
+    node.announce_commits()
+    assert work(node) == []
+
+
+def test_a_leader_always_announces_the_commit_of_a_configuration_change() -> None:
+    node = leading()
+    node.raft.announces_commits = False
+    node.propose_conf_change(ConfChange(ConfChangeType.REMOVE_NODE, 3))
+    work(node)
+    acknowledge(node, 2, 2)
+    assert {(message.to, message.commit) for message in work(node)} == {(2, 2), (3, 2)}
 
 
 class UnreadableStorage(MemoryStorage):

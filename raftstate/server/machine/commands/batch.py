@@ -84,14 +84,6 @@ def run_batch(
     else:
         floor, ceiling = session.floor, session.floor + SESSION_WINDOW
         room_bytes = SESSION_BYTES_MAX - session.stored_bytes
-    # The commands that run now. A put without a previous pair needs only its serial and its revision.
-    serials: list[int] = []
-    revisions: list[int] = []
-    answers: list[Answer] = []
-    replacements: dict[int, Answer] = {}
-    not_run = BatchResult([], [], [])  # repeated answers, and refusals for lack of room
-    repeated_bytes = repeated_pairs = 0
-    has_many_pairs = False
     faults, budget = checked.faults, keyspace.budget
     budget.begin_batch()
     # The most common batch has only new puts that nothing can refuse. It needs none of the checks below.
@@ -103,6 +95,14 @@ def run_batch(
     ):
         return _put_all(keyspace, checked)
 
+    # The commands that run now. A put without a previous pair needs only its serial and its revision.
+    serials: list[int] = []
+    revisions: list[int] = []
+    answers: list[Answer] = []
+    replacements: dict[int, Answer] = {}
+    not_run = BatchResult([], [], [])  # repeated answers, and refusals for lack of room
+    repeated_bytes = repeated_pairs = 0
+    has_many_pairs = False
     for position, command in enumerate(batch.commands[:]):  # a loop over the field itself is slower
         serial = command.serial
         if serial in results or serial < floor:

@@ -2,7 +2,7 @@
 
 The core announces each new commit index at once. Followers that nobody reads from learn it from the next
 append or heartbeat instead, because these announcements would be half of all messages. The others get them,
-but don't answer them.
+but don't answer them. While no follower has readers, the core doesn't even make them.
 
 A follower's log is behind by the age of the oldest entry that it lacks. For its lag, see `consensus.lag`.
 """
@@ -32,6 +32,8 @@ COARSE_NS, COARSE_MAX = 100_000_000, 6_000
 """The same for at least the last ten minutes, with a precision of a tenth of a second. If a follower is
 further behind, the age of the oldest sample is reported.
 """
+_NEVER_NS = -1 << 63
+_INDEX = itemgetter(0)
 
 
 class Appends:
@@ -44,6 +46,7 @@ class Appends:
         self._heartbeat_ns = heartbeat_ns
         self._asked_ns: dict[int, int] = {}
         """When each follower last asked for a read index (monotonic)."""
+        self._last_asked_ns = _NEVER_NS
         self._entries_ns: dict[int, int] = {}
         """When entries were last sent to each follower (monotonic)."""
         self._withheld: dict[int, Message] = {}
@@ -54,7 +57,8 @@ class Appends:
 
         A sole voter sends no heartbeat with its answer, and older releases take no commit index from that.
         """
-        self._asked_ns[peer] = self._clock.monotonic_ns()
+        self._asked_ns[peer] = self._last_asked_ns = self._clock.monotonic_ns()
+        self._raw.announce_commits()
         withheld = self._withheld.pop(peer, None)
         if withheld is not None:
             self._network.send(peer, withheld)
@@ -65,9 +69,10 @@ class Appends:
         if message.entries:
             self._entries_ns[message.to] = self._clock.monotonic_ns()
         elif not self._needs_answer(message):
-            since_ns = self._clock.monotonic_ns() - self._asked_ns.get(message.to, -1 << 63)
-            if since_ns >= READ_HEARTBEATS * self._heartbeat_ns:
+            recent_ns = self._clock.monotonic_ns() - READ_HEARTBEATS * self._heartbeat_ns
+            if self._asked_ns.get(message.to, _NEVER_NS) <= recent_ns:
                 self._withheld[message.to] = message
+                self._raw.raft.announces_commits = self._last_asked_ns > recent_ns
                 return
             message.context = NO_ANSWER
         if not self._network.send(message.to, message):
@@ -129,7 +134,9 @@ class LogAges:
         node's leadership count from its beginning.
         """
         for samples in (self._fine.samples, self._coarse.samples):
-            position = bisect_right(samples, match_index, key=itemgetter(0))
+            # Most followers lack only the newest entries, and the middle of a deque is slow to reach.
+            is_near = len(samples) > 1 and samples[-2][0] <= match_index
+            position = bisect_right(samples, match_index, len(samples) - 1 if is_near else 0, key=_INDEX)
             if position == len(samples):
                 return 0
             if position > 0:  # otherwise the entry may be older than the first sample

@@ -384,6 +384,22 @@ def test_a_follower_that_serves_reads_learns_of_a_commit_at_once() -> None:
     assert other.driver.committed_index == before + 1
 
 
+def test_a_leader_makes_announcements_of_commits_only_while_a_follower_has_readers() -> None:
+    cluster = SimCluster(3, 1)
+    leader = cluster.elect()
+    follower = next(node for node in cluster.nodes.values() if node is not leader)
+    announces = []
+    for has_readers in (False, True, False):
+        cluster.run_for(0.5)
+        if has_readers:
+            reads = cluster.read(follower.id)
+            cluster.run_until(lambda reads=reads: reads)
+        outcomes = cluster.put(leader.id, "k")
+        cluster.run_until(lambda outcomes=outcomes: outcomes)
+        announces.append(leader.driver.raw.raft.announces_commits)
+    assert announces == [False, True, False]
+
+
 def test_a_leader_that_is_not_fit_to_lead_hands_over_and_does_not_stand_again() -> None:
     cluster = SimCluster(3, 22)
     unfit = cluster.elect()

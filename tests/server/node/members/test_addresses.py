@@ -3,6 +3,7 @@ recorded."""
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from chaos.sim.world.members import MemberCluster
@@ -138,7 +139,7 @@ def test_a_node_that_follows_a_leader_it_has_never_heard_of_says_what_to_do(
     assert "never heard of" not in caplog.text
     known = node.driver.applied
     others = tuple(member for member in known.members if member.id != leader.id)
-    node.driver.applied = known._replace(members=others)
+    node.driver.applied = msgspec.structs.replace(known, members=others)
     cluster.run_for(UNKNOWN_LEADER_NS / 1e9 + 2)
     assert caplog.text.count("never heard of") == 1
     assert f"`raftstate member replace n{node.id} --out DIR`" in caplog.text
