@@ -21,7 +21,9 @@ from bench.load import VALUE_BYTES
 from bench.processes import last_words, servers
 from bench.systems import UnavailableError
 from raftstate._util.address import split_address
+from raftstate._util.eager import Eager
 from raftstate.pb.etcd import rpc_pb2 as pb
+from raftstate.server.rpc.port.call import read
 from raftstate.server.rpc.port.core import Call, CoreServer
 from raftstate.server.rpc.server import PORT_OPTIONS
 from raftstate.supervisor import START_TIMEOUT_S, free_ports
@@ -70,25 +72,24 @@ async def _until_open(endpoint: str) -> None:
 async def _answer(call: Call) -> None:
     with suppress(ConnectionResetError):  # the client cancels its stream after one renewal
         if call.path == _RENEW:
-            while await call.read() is not None:
+            while await read(call) is not None:
                 await call.write(_ANSWERS[_RENEW])
             call.finish()
         else:
-            await call.read()
+            await read(call)
             call.finish(message=_ANSWERS[call.path])
 
 
 async def _serve(address: str) -> None:
-    async with asyncio.TaskGroup() as tasks:
+    def ended(_call: Eager, _result: None, error: BaseException | None) -> None:
+        if error is not None:
+            raise error
 
-        def accept(call: Call) -> None:
-            tasks.create_task(_answer(call))
-
-        server = CoreServer(PORT_OPTIONS, accept)
-        server.listen(address)
-        server.start()
-        gc.freeze()
-        await asyncio.Event().wait()
+    server = CoreServer(PORT_OPTIONS, lambda call: Eager(_answer(call), ended).step())
+    server.listen(address)
+    server.start()
+    gc.freeze()
+    await asyncio.Event().wait()
 
 
 if __name__ == "__main__":

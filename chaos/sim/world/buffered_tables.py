@@ -34,10 +34,10 @@ class BufferedTables(BufferedWrites[MemoryTables]):
             self._continue(before)
             raise
 
-    def view(self) -> BufferedTables:
+    def view(self) -> View:
         """Return the tables as they are now. Like a real reader, they share the buffers with the writer."""
         version = self._end_write()
-        view = BufferedTables(self.stored.copy(), version.commit())
+        view = View(self.stored.copy(), version.commit())
         self._continue(version)
         return view
 
@@ -84,3 +84,16 @@ class BufferedTables(BufferedWrites[MemoryTables]):
     def dump(self) -> dict[str, dict[bytes, bytes]]:
         """Return all rows, to compare two states."""
         return {table.name: dict(self.scan(table)) for table in Table}
+
+
+class View(BufferedTables):
+    """Stands in for a `ReadTransaction`."""
+
+    def __enter__(self) -> View:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.end()
+
+    def end(self) -> None:
+        """Do nothing, because a view holds no reader slot."""

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from chaos.sim.world.buffered_tables import BufferedTables
+from chaos.sim.world.buffered_tables import BufferedTables, View
 from chaos.sim.world.clock import MS, EpochClock
 from chaos.sim.world.memory_tables import MemoryTables
 from chaos.sim.world.snapshot_disk import Prepared
@@ -75,10 +75,9 @@ class SimState:
             if node.state_is_full or (lacks_room and node.cluster.random.random() < 0.7):
                 raise _full()
 
-    @contextmanager
-    def read(self, budget: object = None) -> Iterator[BufferedTables]:
+    def read(self, budget: object = None) -> View:
         """The tables at this moment. A read must not see entries that are applied while it runs."""
-        yield self.tables.view()
+        return self.tables.view()
 
     @property
     def durable_applied_index(self) -> int:

@@ -1,23 +1,10 @@
-"""The real clock, the clock for leases, and a way to await the driver's callbacks."""
+"""The real clock, and the clock for leases."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
-
-
-def resolver(future: asyncio.Future[T]) -> Callable[[T], None]:
-    """Return a callback that resolves a future, unless it was cancelled meanwhile."""
-
-    def resolve(outcome: T) -> None:
-        if not future.done():
-            future.set_result(outcome)
-
-    return resolve
 
 
 class LoopClock:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Hashable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING
 
+from raftstate._util.eager import Waiter
 from raftstate._util.threads import Workers
 from raftstate.errors import (
     ClosedError,
@@ -32,7 +33,6 @@ from raftstate.server.machine.counts import KeyCounter
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import Code, Item, ItemResult, Member, SessionId
 from raftstate.server.machine.users import Users
-from raftstate.server.node.clock import resolver
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.consensus.freshness import Freshness
@@ -315,9 +315,9 @@ class LocalService(DriverPart):
         leader_id, leader_address and leader_silent_ms), `ResourceExhaustedError`, `FailedPreconditionError`
         and `ClosedError`. `IndefiniteError`: the outcome is unknown after `timeout_s`.
         """
-        waiting: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        waiting: Waiter[Outcome] = Waiter()
         request = self.driver.submit(
-            item, commands, int(timeout_s * 1e9), resolver(waiting), client, txn_operations, answer_bytes
+            item, commands, int(timeout_s * 1e9), waiting.resolve, client, txn_operations, answer_bytes
         )
         try:
             outcome = await waiting
@@ -459,8 +459,8 @@ class LocalService(DriverPart):
         members), `UnimplementedError` (the machine version is too low), `NoLeaderError` and `ClosedError`.
         `IndefiniteError`: the outcome is unknown.
         """
-        waiting: asyncio.Future[MembersChanged | Rejected] = asyncio.get_running_loop().create_future()
-        self.membership.submit(request, int(timeout_s * 1e9), resolver(waiting))
+        waiting: Waiter[MembersChanged | Rejected] = Waiter()
+        self.membership.submit(request, int(timeout_s * 1e9), waiting.resolve)
         outcome = await waiting
         if isinstance(outcome, Rejected):
             raise self._error(outcome)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
+from raftstate._util.eager import Waiter, need_task
 from raftstate._util.threads import Workers
 from raftstate.errors import (
     ClosedError,
@@ -21,7 +23,6 @@ from raftstate.errors import (
 )
 from raftstate.server.machine.counts import KeyCounter
 from raftstate.server.machine.reader import Reader
-from raftstate.server.node.clock import resolver
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.freshness import Confirmed, Freshness
 from raftstate.server.node.peers.messages import Rejected
@@ -31,12 +32,31 @@ from raftstate.server.storage.waits import WaitBudget
 
 if TYPE_CHECKING:  # so that this module can be imported without lmdb
     from raftstate.server.storage.log.log import LogStore
+    from raftstate.server.storage.state.open_generation import ReadTransaction
     from raftstate.server.storage.state.state import StateStore
 
 OPEN_READS_MAX = 384
 """Below LMDB's 512 reader slots, because checkpoints need two and reads must not take them."""
 COLD_THREADS = 8
 """Reads that may wait for the disk at once. A disk serves several about as fast as one."""
+
+
+class _Read:
+    """The context of one read."""
+
+    def __init__(
+        self,
+        begin: Callable[[], Awaitable[tuple[LocalReader, ReadTransaction]]],
+        end: Callable[[ReadTransaction], None],
+    ) -> None:
+        self._begin, self._end = begin, end
+
+    async def __aenter__(self) -> LocalReader:
+        reader, self._tables = await self._begin()
+        return reader
+
+    async def __aexit__(self, *_: object) -> None:
+        self._end(self._tables)
 
 
 @dataclass(eq=False, repr=False)
@@ -58,26 +78,26 @@ class Readers:
 
     def __post_init__(self) -> None:
         self._clock = self.driver.world.clock
-        self._committed_at_start = self.driver.committed_index
-        """The last index that this node knew to be committed at its start. No read returns an older state."""
+        self._oldest_index = self.driver.committed_index
+        """No read returns an older state. At first, the last index that this node knew to be committed."""
         self.open_count = 0
         """The number of open reads, each with a reader slot of the state."""
-        self._slots = asyncio.Semaphore(OPEN_READS_MAX)
+        self._waiting: deque[asyncio.Future[None]] = deque()
+        """The reads that wait for a slot."""
         self._reads = Workers("raftstate-read")
         self._cold_reads = Workers("raftstate-cold-read", COLD_THREADS)
         self.budget = WaitBudget()
         self._short_ranges = ShortRanges(self._clock)
         self.key_counter = KeyCounter()
 
-    @asynccontextmanager
-    async def open(
+    def open(
         self,
         consistency: ReadConsistency,
         *,
         max_staleness_ms: int,
         timeout_s: float,
         min_applied_index: int = 0,
-    ) -> AsyncIterator[LocalReader]:
+    ) -> AbstractAsyncContextManager[LocalReader]:
         """Return a context for reads. Entering it waits until the state is fresh enough and includes the log
         entry `min_applied_index`. `max_staleness_ms` only applies to BOUNDED.
 
@@ -87,45 +107,64 @@ class Readers:
         A bounded read uses the newest existing confirmation. If that is too old, the read waits at most as
         long as a linearizable one.
         """
+        return _Read(
+            partial(self._begin, consistency, max_staleness_ms, timeout_s, min_applied_index), self._end
+        )
+
+    async def _begin(
+        self, consistency: ReadConsistency, max_staleness_ms: int, timeout_s: float, min_applied_index: int
+    ) -> tuple[LocalReader, ReadTransaction]:
         self.before_read()  # it may halt the driver
         if not self.driver.running:
             raise ClosedError("this node is not serving")
         self._require_may_read()
         self.require_state()
         confirmed = await self._wait_until_fresh(consistency, max_staleness_ms, timeout_s, min_applied_index)
-        if self._slots.locked():
+        if self.open_count >= OPEN_READS_MAX:
             await self._wait_for_slot(timeout_s)
         else:
-            await self._slots.acquire()
-        self.open_count += 1
+            self.open_count += 1
+        tables = None
         try:
             self._require_may_read()
             needed = self.driver.applied_index if confirmed is not None else min_applied_index
-            with self.state.read(self.budget) as tables:
-                try:
-                    reader = Reader(tables, self.key_counter)
-                except DataLossError as error:
-                    self.on_damage(error)
-                    raise
-                if reader.applied_index < needed:
-                    raise InvariantError(
-                        f"a read sees index {reader.applied_index}, but {needed} was applied before it began"
-                    )
-                yield LocalReader(
-                    reader,
-                    partial(self._bound_us, confirmed, consistency, max_staleness_ms),
-                    self.driver.lease_clock_ms,
-                    self._reads,
-                    self._cold_reads,
-                    self.budget,
-                    self._short_ranges,
-                    self._require_may_read,
-                    self.on_damage,
-                    self.sleep_s,
+            tables = self.state.read(self.budget)
+            try:
+                reader = Reader(tables, self.key_counter)
+            except DataLossError as error:
+                self.on_damage(error)
+                raise
+            if reader.applied_index < needed:
+                raise InvariantError(
+                    f"a read sees index {reader.applied_index}, but {needed} was applied before it began"
                 )
-        finally:
-            self.open_count -= 1
-            self._slots.release()
+        except BaseException:
+            self._end(tables)
+            raise
+        local_reader = LocalReader(
+            reader,
+            partial(self._bound_us, confirmed, consistency, max_staleness_ms),
+            self.driver.lease_clock_ms,
+            self._reads,
+            self._cold_reads,
+            self.budget,
+            self._short_ranges,
+            self._require_may_read,
+            self.on_damage,
+            self.sleep_s,
+        )
+        return local_reader, tables
+
+    def _end(self, tables: ReadTransaction | None) -> None:
+        """End a read. Its slot goes to the next read that waits."""
+        if tables is not None:
+            tables.end()
+        while self._waiting:
+            slot = self._waiting.popleft()
+            if not slot.done():
+                slot.set_result(None)
+                return
+        self.open_count -= 1
 
     def close(self) -> None:
         """End the reading threads after their current read."""
@@ -134,10 +173,17 @@ class Readers:
 
     async def _wait_for_slot(self, timeout_s: float) -> None:
         """Wait for a reader slot, because one confirmation can release the reads of a thousand clients."""
+        slot: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting.append(slot)
         try:
+            await need_task()
             async with asyncio.timeout(timeout_s):
-                await self._slots.acquire()
-        except TimeoutError:
+                await slot
+        except (TimeoutError, asyncio.CancelledError) as error:
+            if not slot.cancel() and not slot.cancelled():  # it has got the slot just now
+                self._end(None)
+            if not isinstance(error, TimeoutError):
+                raise
             raise ResourceExhaustedError(
                 f"{self.open_count} reads are under way at this node, its limit; try again, or another node"
             ) from None
@@ -187,7 +233,7 @@ class Readers:
         """Return the index that must be applied before any read. Raises `DataLossError` if a damaged log
         record prevents that; other nodes are being asked for it.
         """
-        index, damaged = self._committed_at_start, self.log.first_damaged_index
+        index, damaged = self._oldest_index, self.log.first_damaged_index
         if damaged is not None and self.driver.applied_index < damaged <= index:
             raise DataLossError(
                 f"this node has applied {self.driver.applied_index} of the {index} entries that it knew to "
@@ -195,13 +241,21 @@ class Readers:
             )
         return index
 
+    def promise(self, index: int) -> bool:
+        """Make every later read include a log entry, if that costs no wait for others. Return whether so."""
+        if index > self.driver.applied_index:
+            if not self.driver.can_apply_at_once(index):
+                return False
+            self._oldest_index = max(self._oldest_index, index)
+        return True
+
     async def wait_for(self, index: int, deadline_ns: int) -> None:
         """Wait until this node has applied a log entry."""
         if index <= self.driver.applied_index:
             return
-        waiting: asyncio.Future[int | Rejected] = asyncio.get_running_loop().create_future()
+        waiting: Waiter[int | Rejected] = Waiter()
         timeout_ns = max(0, deadline_ns - self._clock.boot_ns())
-        self.driver.wait_for(index, timeout_ns, resolver(waiting))
+        self.driver.wait_for(index, timeout_ns, waiting.resolve)
         outcome = await waiting
         if isinstance(outcome, Rejected):
             if self.driver.running:

@@ -20,11 +20,15 @@ import asyncio
 import hashlib
 import hmac
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import NamedTuple
+from functools import cached_property
+from typing import Any
 
+import msgspec
+
+from raftstate._util.eager import Eager, current
 from raftstate.config.settings import CLIENT_MEMORY_BYTES_DEFAULT
 from raftstate.errors import PermissionDeniedError, RaftstateError, UnauthenticatedError
 from raftstate.pb.v1 import pipeline_pb2
@@ -47,7 +51,7 @@ LEADER_CONFIRM_S = 3.0
 """The same for a new stream at the leader. If a slow leader refused it, the client would only come back."""
 
 
-class Proof(NamedTuple):
+class Proof(msgspec.Struct, frozen=True, gc=False):
     """The proof of a caller's identity. `certificate`: the common name in the client's certificate."""
 
     token: str = ""
@@ -60,32 +64,53 @@ _NO_PROOF = Proof()
 
 class Caller:
     """The caller of a request or a stream. `gate` None: the program that the node runs in, which may do
-    everything. `memory`: the account of its stream.
+    everything. `break_stream`: see `Account`.
     """
 
+    is_admitted = True
+    """False: the node has no room for its connection (`ClientFiles.admits`)."""
+    upload: Reservation | None = None
+    """The memory for the request that was read last, if that is large."""
+    recheck: Callable[[], Awaitable[object]] | None = None
+    """Called when users or roles have changed. Raises if the caller's stream must end. None stands for
+    `rights`, which as a default would leave each call's objects to the garbage collector.
+    """
+    _answer: Reservation | None = None
+    _streaming: Eager | asyncio.Task[Any] | None = None
+    """Runs the caller's stream."""
+    _end_error: RaftstateError | None = None
+
     def __init__(
-        self, gate: Gate | None = None, proof: Proof = _NO_PROOF, memory: Account | None = None
+        self,
+        gate: Gate | None = None,
+        proof: Proof = _NO_PROOF,
+        break_stream: Callable[[], None] = lambda: None,
     ) -> None:
-        self.memory = memory or Account()
-        self.is_admitted = True
-        """False: the node has no room for its connection (`ClientFiles.admits`)."""
-        self._gate = gate
-        self._proof = proof
-        self.answer = Reservation(None if gate is None else gate.answers, proof.address, self.memory)
-        """The memory for the answer of a call, or for a stream that makes one answer at a time."""
-        self.upload: Reservation | None = None
-        """The memory for the request that was read last, if that is large."""
+        self._gate, self._proof, self._break_stream = gate, proof, break_stream
+        self.is_program = gate is None
+        self.address = "(this process)" if gate is None else proof.address or "(unknown)"
         self._token_hash = hash_of(proof.token) if proof.token else b""
-        self.recheck: Callable[[], Awaitable[object]] | None = None
-        """Called when users or roles have changed. Raises if the caller's stream must end. None stands for
-        `rights`, which as a default would leave each call's objects to the garbage collector.
-        """
-        self._scope: asyncio.Timeout | None = None
-        self._end_error: RaftstateError | None = None
+        self._is_owner = gate is None or (self._token_hash != b"" and gate.is_owner(self._token_hash))
+        self._is_closed = False
+
+    @cached_property
+    def memory(self) -> Account:
+        """The account of its stream. It is made at its first use, like `answer`. Few calls need them."""
+        return Account(self._break_stream)
+
+    @property
+    def answer(self) -> Reservation:
+        """The memory for the answer of a call, or for a stream that makes one answer at a time."""
+        if self._answer is None:
+            self._answer = self.new_answer()
+            self._answer.is_closed = self._is_closed
+        return self._answer
 
     def new_answer(self) -> Reservation:
         """Return the memory for one of a stream's many answers."""
-        return Reservation(self.answer.pool, self._proof.address, self.memory)
+        return Reservation(
+            None if self._gate is None else self._gate.answers, self._proof.address, self.memory
+        )
 
     def new_upload(self) -> Reservation:
         """Return the memory for the copies of a large request."""
@@ -103,7 +128,7 @@ class Caller:
         if gate is not None and not upload.take(copies_bytes):
             if not gate.memory.has_room(size_bytes) or gate.heap_room()[0] < 0:
                 raise gate.uploads.refuse(f"a request of {size_bytes:,} bytes has no room to wait")
-            with gate.memory.holding(Account(self.memory.break_stream), self.address, size_bytes):
+            with gate.memory.holding(Account(self._break_stream), self.address, size_bytes):
                 await upload.wait(copies_bytes, timeout_s)
 
     def take_upload(self) -> Reservation:
@@ -118,25 +143,18 @@ class Caller:
 
     def close(self) -> None:
         """Give all memory of a call back, because it has ended."""
-        self.end_upload()
-        self.answer.close()
-
-    @property
-    def is_program(self) -> bool:
-        """Whether it is the program that the node runs in."""
-        return self._gate is None
+        self._is_closed = True
+        if self.upload is not None:
+            self.upload.close()
+        if self._answer is not None:
+            self._answer.close()
 
     @property
     def name(self) -> str:
         """The user's name, for the log."""
-        if self._gate is None or self._gate.is_owner(self._token_hash):
+        if self._gate is None or self._is_owner:
             return OWNER
         return self._gate.user_of(self._token_hash, self._proof) or "(nobody)"
-
-    @property
-    def address(self) -> str:
-        """The caller's address, for the log."""
-        return "(this process)" if self._gate is None else self._proof.address or "(unknown)"
 
     @property
     def name_and_mark(self) -> tuple[str, int] | None:
@@ -147,6 +165,13 @@ class Caller:
             return None
         name = self.name
         return name, self._gate.service.users.mark_of(name)
+
+    def is_known(self) -> bool:
+        """Return whether the cluster is open or has this user, as far as this node knows now."""
+        gate = self._gate
+        if gate is None or self._is_owner or gate.service.users.is_open:
+            return True
+        return gate.user_of(self._token_hash, self._proof) is not None
 
     async def rights(
         self, *, max_age_ms: int | None = RIGHTS_MS_MAX, confirm_s: float = CONFIRM_S
@@ -167,7 +192,7 @@ class Caller:
         service = gate.service
         if service.users.is_open:
             return None
-        if gate.is_owner(self._token_hash):
+        if self._is_owner:
             return service.users.rights_of(OWNER)
         if max_age_ms is not None:
             await service.confirm_users(max_age_ms, timeout_s=confirm_s)
@@ -199,29 +224,29 @@ class Caller:
 
     async def require(self, method: str, request: object) -> None:
         """Check that the caller may make a request. Raises as `rights`, and `PermissionDeniedError`."""
-        gate = self._gate
-        if gate is None:
+        if self._gate is None or (self._gate.service.users.is_open and not method.startswith("Users/")):
             return
         max_age_ms = RIGHTS_MS_MAX
         if method.startswith(("Users/", "Cluster/")):
             # A user who has just lost the right to manage the cluster could use that time to regain it.
             max_age_ms = 0
         rights = await self.rights(max_age_ms=None if method == "Cluster/Status" else max_age_ms)
-        if rights is not None and missing_right(rights, METHODS[method](request)) is not None:
-            rights = await self.rights(max_age_ms=0)
         fault = None if rights is None else missing_right(rights, METHODS[method](request))
+        if fault is not None:
+            rights = await self.rights(max_age_ms=0)
+            fault = None if rights is None else missing_right(rights, METHODS[method](request))
         if fault is not None:
             self.count_refusals("permission_denied")
             raise PermissionDeniedError(fault.message, field=fault.field)
-        if rights is None and method.startswith("Users/") and not gate.is_owner(self._token_hash):
+        if rights is None and method.startswith("Users/") and not self._is_owner:
             raise PermissionDeniedError(
                 "this cluster has no administrator, and is open to everybody. Until it has one, only the"
                 " owner of a node can see or change users and roles: run the same command with"
                 " `--data DIR` on a node's machine. DIR is the node's data directory"
             )
 
-    @asynccontextmanager
-    async def streaming(self) -> AsyncIterator[None]:
+    @contextmanager
+    def streaming(self) -> Iterator[None]:
         """Serve a stream in this context. If the caller loses the right to it, the stream ends, and this
         raises the reason. Raises `ResourceExhaustedError` if the node has no room for it.
         """
@@ -230,20 +255,25 @@ class Caller:
             return
         if not self.is_admitted:
             raise self._gate.files.refuse()
+        self._gate.memory.open_stream(self.memory, self.address)
+        self._gate.track(self)
+        self._streaming = current()
         try:
-            async with asyncio.timeout(None) as self._scope:
-                with self._gate.memory.counting(self.memory, self.address), self._gate.tracking(self):
-                    yield
-        except TimeoutError:
-            if self._end_error is None:
+            yield
+        except asyncio.CancelledError:
+            if self._end_error is None or self._streaming.uncancel():
                 raise
             raise self._end_error from None
+        finally:
+            self._streaming = None
+            self._gate.streaming.discard(self)
+            self._gate.memory.close(self.memory)
 
     def end_stream(self, error: RaftstateError) -> None:
-        """End the caller's stream with this error."""
-        if self._scope is not None and self._end_error is None:
+        """End the caller's stream with this error, unless it has ended."""
+        if self._streaming is not None and self._end_error is None:
             self._end_error = error
-            self._scope.reschedule(0)
+            self._streaming.cancel()
 
 
 _PROGRAM = Caller()
@@ -279,7 +309,8 @@ class Gate:
         self._secret_hash = hash_of(secret) if secret else b""
         self.refusals = {"unauthenticated": 0, "permission_denied": 0}
         """Refused requests. Those on a stream end no call, so gRPC's status codes don't show them."""
-        self._streaming: set[Caller] = set()
+        self.streaming: set[Caller] = set()
+        """The callers whose streams are open."""
         self._tracking: asyncio.Task[None] | None = None
         self.origins: dict[str, str] = {}
         """The real addresses of connections relayed within this machine; see `tls_listener.relay`."""
@@ -295,35 +326,29 @@ class Gate:
             return users.by_token(token_hash)
         return proof.certificate if proof.certificate in users else None
 
-    @contextmanager
-    def tracking(self, caller: Caller) -> Iterator[None]:
+    def track(self, caller: Caller) -> None:
         """Make sure that a caller's stream ends soon after the caller has lost the right to it."""
-        self._streaming.add(caller)
+        self.streaming.add(caller)
         if self._tracking is None:
             self._tracking = asyncio.get_running_loop().create_task(
                 self._recheck_callers(self.service.users), name="raftstate-access"
             )
-        try:
-            yield
-        finally:
-            self._streaming.discard(caller)
 
     async def _recheck_callers(self, seen: Users) -> None:
         """Check the callers of all streams again whenever users or roles have changed since `seen`. A stream
         itself only checks before it sends something, so a silent one would stay open.
         """
         try:
-            while self._streaming:
+            while self.streaming:
                 await asyncio.sleep(POLL_S)
                 if self.service.users is seen:
                     continue
                 seen = self.service.users
-                for caller in list(self._streaming):
+                for caller in list(self.streaming):
                     try:
                         await (caller.recheck or caller.rights)()
                     except RaftstateError as error:
-                        if caller in self._streaming:  # it may have ended meanwhile
-                            caller.end_stream(error)
+                        caller.end_stream(error)
         finally:
             self._tracking = None
 

@@ -1,59 +1,67 @@
 """Lets unary calls that arrive together share one piece of work, such as a batch or a read transaction.
 
-A group starts in the next turn of the loop, so a call to a quiet node waits for nothing. If many are under
-way, the next group waits a little for them, because each round costs as much as a dozen calls.
+A group starts in the next turn of the loop, so a call to a quiet node waits for nothing. A round costs as
+much as a dozen calls, so a group waits while further calls are likely to join it:
 
-A round of writes also costs every node a sync. Callers often write again at once, and would just miss the
-next group. So on a busy node that group waits for them, too, but no longer than their round took.
+- while many calls are under way;
+- on a busy node, for the callers of the last group. They often call again at once, and would just miss it.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Hashable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Generic, TypeVar
 
+from raftstate._util.eager import Eager, Waiter
+from raftstate.errors import ClosedError, IndefiniteError
 from raftstate.server.machine.limits import BATCH_COMMANDS_MAX
+from raftstate.server.rpc.loop_budget import BUSY_CPU_FRACTION
 from raftstate.server.rpc.refusals import RefusedError, refusal_of_error
 
 GROUP_BYTES_MAX = 64 << 10
 DEADLINE_FRACTION = 0.9
 """A call keeps at least this fraction of its time if it shares a group with an earlier deadline."""
-BUSY_CALLS_MIN = 8
-BUSY_WRITES_MIN = 3
-"""On a busy node, this many writes with the group's own key are worth a wait. Sharing saves a sync."""
-BUSY_CPU_FRACTION = 0.25
-"""A node is busy if its loop has run for more than this fraction of the last round. Otherwise the round has
-mostly waited for disks or distant nodes, and fewer rounds would only delay the callers.
-"""
-LINGER_S_MAX = 0.05
-"""While `BUSY_CALLS_MIN` calls are under way, a group waits for at most this long, and gathers more calls.
-On nodes that are short of CPU time, a round of writes takes about as long.
-"""
+MANY_CALLS_MIN = 8
+"""This many calls are worth a wait on any node, whatever their keys."""
+BUSY_CALLS_MIN = 3
+"""On a busy node, this many calls with the group's own key are worth a wait."""
 RETURNING_FRACTION = 0.75
-"""A group of writes waits for this fraction of the last group's callers. The slowest are not worth a wait."""
+"""A group waits for this fraction of the last group's callers, and no longer than their round took."""
+LINGER_S_MAX = 0.05
+"""The longest wait. On nodes that are short of CPU time, a round of writes takes about as long."""
 
 Key = TypeVar("Key", bound=Hashable)
 Request = TypeVar("Request")
 Result = TypeVar("Result")
 
 
-@dataclass(slots=True)
-class _Group(Generic[Request, Result]):
-    earliest_s: float
-    latest_s: float
-    """The range of the calls' deadlines, on the loop's clock."""
-    may_linger: bool
-    size_bytes: int = 0
-    calls: list[tuple[Request, asyncio.Future[Result]]] = field(default_factory=list)
-    task: asyncio.Task[None] = field(init=False)
+class _Group(Generic[Key, Request, Result]):
+    def __init__(self, key: Key, deadline_s: float, may_linger: bool) -> None:
+        self.key, self.may_linger = key, may_linger
+        self.earliest_s = self.latest_s = deadline_s
+        """The range of the calls' deadlines, on the loop's clock."""
+        self.size_bytes = 0
+        self.calls: dict[Waiter[Result], Request] = {}
+        self.began_s, self.began_cpu_ns = 0.0, 0
+        self.running: Eager | None = None
 
-    def can_take(self, size_bytes: int, now_s: float, deadline_s: float) -> bool:
+    def take(self, size_bytes: int, now_s: float, deadline_s: float) -> bool:
+        """Make room for a call, if it fits. Return whether it does."""
         earliest_s, latest_s = min(self.earliest_s, deadline_s), max(self.latest_s, deadline_s)
         has_room = self.size_bytes + size_bytes <= GROUP_BYTES_MAX and len(self.calls) < BATCH_COMMANDS_MAX
-        return has_room and earliest_s - now_s >= (latest_s - now_s) * DEADLINE_FRACTION
+        if not has_room or earliest_s - now_s < (latest_s - now_s) * DEADLINE_FRACTION:
+            return False
+        self.earliest_s, self.latest_s = earliest_s, latest_s
+        return True
+
+    def leave(self, call: Waiter[Result]) -> None:
+        """Remove a call that was cancelled."""
+        self.calls.pop(call, None)
+        if not self.calls and self.running is not None:
+            self.running.cancel()  # so the node drops the work if it still waits for its turn
 
 
 @dataclass(slots=True)
@@ -62,8 +70,7 @@ class _Expected:
 
     key: Hashable
     calls: int
-    until_s: float
-    arrived: asyncio.Future[None] = field(default_factory=asyncio.Future)
+    timer: asyncio.TimerHandle
 
 
 class CallGroups(Generic[Key, Request, Result]):
@@ -73,118 +80,115 @@ class CallGroups(Generic[Key, Request, Result]):
         serve: takes a group's key, its requests and its timeout in seconds. It returns a result or an error
             for each request. If it raises, every call is refused.
         write: whether the calls may change something.
-        cpu_ns: returns the CPU time of the loop's thread. Without it, the node never counts as busy.
+        cpu_ns: returns the CPU time of the loop's thread.
     """
 
     def __init__(
         self,
-        serve: Callable[[Key, list[Request], float], Awaitable[Sequence[Result | Exception]]],
+        serve: Callable[[Key, list[Request], float], Coroutine[None, None, Sequence[Result | Exception]]],
         *,
         write: bool,
-        cpu_ns: Callable[[], int] = lambda: 0,
+        cpu_ns: Callable[[], int],
     ) -> None:
         self._serve = serve
         self._write = write
         self._cpu_ns = cpu_ns
         self._is_busy = False
-        self._open: dict[Key, list[_Group[Request, Result]]] = {}
-        self._under_way: dict[asyncio.Task[None], tuple[Key, int]] = {}
-        """The task of each group that has started -> its key, and the number of its calls."""
+        self._open: dict[Key, list[_Group[Key, Request, Result]]] = {}
+        self._lingering: dict[_Group[Key, Request, Result], asyncio.TimerHandle] = {}
+        """The groups that wait, each with the timer for its longest wait."""
+        self._under_way: dict[Key, int] = {}
+        """The number of calls in the groups that have started."""
         self._expected: _Expected | None = None
 
-    async def call(
+    def call(
         self, key: Key, request: Request, size_bytes: int, timeout_s: float, *, may_linger: bool = True
-    ) -> Result:
+    ) -> Awaitable[Result]:
         """Add a request to a group that has not started yet, and wait for its result.
 
         `may_linger`: whether it may wait for earlier groups.
         """
         loop = asyncio.get_running_loop()
         now_s, groups = loop.time(), self._open.setdefault(key, [])
-        deadline_s = now_s + timeout_s
         for group in groups:
-            if (may_linger or not group.may_linger) and group.can_take(size_bytes, now_s, deadline_s):
+            if (may_linger or not group.may_linger) and group.take(size_bytes, now_s, now_s + timeout_s):
                 break
         else:
-            group = _Group(deadline_s, deadline_s, may_linger)
-            group.task = loop.create_task(self._run(key, group), name="raftstate-group")
-            group.task.add_done_callback(partial(self._ended, key, group))
+            group = _Group(key, now_s + timeout_s, may_linger)
             groups.append(group)
-        answered: asyncio.Future[Result] = loop.create_future()
-        group.calls.append((request, answered))
-        group.size_bytes += size_bytes
-        group.earliest_s = min(group.earliest_s, deadline_s)
-        group.latest_s = max(group.latest_s, deadline_s)
-        if self._expected is not None and self._expected.key == key:
-            self._expected.calls -= 1
-            if not self._expected.calls:
-                self._expect(None)
-        try:
-            return await answered
-        except asyncio.CancelledError:
-            if all(future.done() for _, future in group.calls):
-                self._close(key, group)
-                group.task.cancel()  # so the node drops the work if it still waits for its turn
-            raise
-
-    async def _run(self, key: Key, group: _Group[Request, Result]) -> None:
-        now = asyncio.get_running_loop().time
-        if group.may_linger:
-            await self._linger(key, min(LINGER_S_MAX, (group.earliest_s - now()) * (1 - DEADLINE_FRACTION)))
-        self._close(key, group)
-        calls = [(request, answered) for request, answered in group.calls if not answered.done()]
-        if not calls:  # all callers have gone
-            return
-        self._under_way[group.task] = key, len(calls)
-        requests = [request for request, _ in calls]
-        began_s, began_cpu_ns = now(), self._cpu_ns()
-        try:
-            results = await self._serve(key, requests, max(0.0, group.earliest_s - began_s))
-        except Exception as error:  # noqa: BLE001 - every call gets it, and unexpected errors are logged
-            refusal = refusal_of_error(error, write=self._write)
-            results = [RefusedError(refusal) for _ in calls]
-        took_s = now() - began_s
-        self._is_busy = (self._cpu_ns() - began_cpu_ns) / 1e9 > took_s * BUSY_CPU_FRACTION
-        if self._is_busy and len(calls) >= BUSY_WRITES_MIN:
-            until_s = now() + min(took_s, LINGER_S_MAX)
-            self._expect(_Expected(key, int(len(calls) * RETURNING_FRACTION), until_s))
-        for (_, answered), result in zip(calls, results, strict=True):
-            if answered.done():
-                continue
-            if isinstance(result, Exception):
-                answered.set_exception(result)
+            if may_linger and self._is_worth_a_wait(key):
+                linger_s = min(LINGER_S_MAX, timeout_s * (1 - DEADLINE_FRACTION))
+                self._lingering[group] = loop.call_later(linger_s, self._start, group)
             else:
-                answered.set_result(result)
+                loop.call_soon(self._start, group)
+        answered: Waiter[Result] = Waiter(group.leave)
+        group.calls[answered] = request
+        group.size_bytes += size_bytes
+        expected = self._expected
+        if expected is not None and expected.key == key:
+            expected.calls -= 1
+            if not expected.calls:
+                self._expect(None)
+        return answered
 
-    async def _linger(self, key: Key, timeout_s: float) -> None:
-        """Wait for the last group if many calls are under way, and then for the calls that are expected."""
-        now = asyncio.get_running_loop().time
-        until_s = now() + timeout_s
-        under_way = self._under_way.values()
-        if sum(calls for _, calls in under_way) >= BUSY_CALLS_MIN or (
-            self._is_busy and sum(calls for each, calls in under_way if each == key) >= BUSY_WRITES_MIN
-        ):
-            await asyncio.wait([next(reversed(self._under_way))], timeout=timeout_s)
-        if self._expected is not None and self._expected.key == key:
-            left_s = min(until_s, self._expected.until_s) - now()
-            if left_s > 0:
-                await asyncio.wait([self._expected.arrived], timeout=left_s)
+    def _is_worth_a_wait(self, key: Key) -> bool:
+        return (
+            sum(self._under_way.values()) >= MANY_CALLS_MIN
+            or (self._is_busy and self._under_way.get(key, 0) >= BUSY_CALLS_MIN)
+            or (self._expected is not None and self._expected.key == key)
+        )
 
     def _expect(self, expected: _Expected | None) -> None:
-        """Replace the calls that are expected, and end all waits for the earlier ones."""
+        """Replace the calls that are expected."""
         if self._expected is not None:
-            self._expected.arrived.set_result(None)
+            self._expected.timer.cancel()
         self._expected = expected
+        self._end_waits()
 
-    def _close(self, key: Key, group: _Group[Request, Result]) -> None:
-        """Let no more calls join a group."""
-        others = [each for each in self._open.pop(key, ()) if each is not group]
-        if others:
-            self._open[key] = others
+    def _end_waits(self) -> None:
+        """Start the groups that have no more reason to wait."""
+        for group in list(self._lingering):
+            if not self._is_worth_a_wait(group.key):
+                self._lingering.pop(group).cancel()
+                asyncio.get_running_loop().call_soon(self._start, group)
 
-    def _ended(self, key: Key, group: _Group[Request, Result], task: asyncio.Task[None]) -> None:
-        """Leave no caller waiting if the task was cancelled, as at the end of the event loop."""
-        self._close(key, group)
-        self._under_way.pop(task, None)
-        for _, answered in group.calls:
-            answered.cancel()
+    def _start(self, group: _Group[Key, Request, Result]) -> None:
+        self._lingering.pop(group, None)
+        groups = self._open[group.key]
+        groups.remove(group)
+        if not groups:
+            del self._open[group.key]
+        calls = group.calls = {each: request for each, request in group.calls.items() if not each.done()}
+        if calls:
+            self._under_way[group.key] = self._under_way.get(group.key, 0) + len(calls)
+            group.began_s, group.began_cpu_ns = asyncio.get_running_loop().time(), self._cpu_ns()
+            serving = self._serve(group.key, list(calls.values()), max(0.0, group.earliest_s - group.began_s))
+            group.running = Eager(serving, partial(self._ended, group, list(calls)))
+            group.running.step()
+
+    def _ended(
+        self,
+        group: _Group[Key, Request, Result],
+        calls: list[Waiter[Result]],
+        _running: Eager,
+        results: Sequence[Result | Exception],
+        error: BaseException | None,
+    ) -> None:
+        loop, key = asyncio.get_running_loop(), group.key
+        if others := self._under_way.pop(key) - len(calls):
+            self._under_way[key] = others
+        group.running, group.calls = None, {}
+        if error is not None:
+            if not isinstance(error, Exception):  # all callers have gone, or the event loop ends
+                error = (IndefiniteError if self._write else ClosedError)("the node has stopped the call")
+            refusal = refusal_of_error(error, write=self._write)
+            results = [RefusedError(refusal) for _ in calls]
+        took_s = loop.time() - group.began_s
+        self._is_busy = (self._cpu_ns() - group.began_cpu_ns) / 1e9 > took_s * BUSY_CPU_FRACTION
+        if self._is_busy and len(calls) >= BUSY_CALLS_MIN:
+            timer = loop.call_later(min(took_s, LINGER_S_MAX), self._expect, None)
+            self._expect(_Expected(key, int(len(calls) * RETURNING_FRACTION), timer))
+        elif self._lingering:
+            self._end_waits()
+        for answered, result in zip(calls, results, strict=True):
+            answered.resolve(result, at_once=True)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from functools import partial
+from itertools import repeat
 from math import inf
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2, txn_pb2
+from raftstate.protocol.limits import encode_key
 from raftstate.server.machine.commands.budget import pair_bytes
 from raftstate.server.machine.limits import VALUE_BYTES_MAX
 from raftstate.server.machine.reader import Found, RangePage
@@ -18,13 +20,13 @@ from raftstate.server.machine.types import KeyValue, covers
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.reader import LocalReader
 from raftstate.server.node.service import STALENESS_MS_DEFAULT
-from raftstate.server.rpc.access import current_caller
+from raftstate.server.rpc.access import Caller, current_caller
 from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX, NoRoomError, Reservation
 from raftstate.server.rpc.call_groups import CallGroups
 from raftstate.server.rpc.conversion import fill_kv, fill_kvs, fill_txn, open_reader, pair_count, read_header
 from raftstate.server.rpc.loop_budget import LoopBudget
-from raftstate.server.rpc.plain_writes import PlainWrites
-from raftstate.server.rpc.validation import check_get, check_range, check_sort
+from raftstate.server.rpc.plain_writes import PlainWrites, reply
+from raftstate.server.rpc.validation import check_range, check_sort
 from raftstate.server.rpc.writing import outcome
 
 RANGE_BYTES_MAX = 3 << 20
@@ -44,8 +46,23 @@ takes longer than followers wait for a heartbeat.
 PAIR_BYTES = 1 << 10
 """This many bytes of a value take about as much time as a small pair."""
 
-_Get = tuple[kv_pb2.GetRequest, Reservation]
-_Got = tuple[common_pb2.ResponseHeader, KeyValue | int | None]
+
+class ReadHeader:
+    """The header for the gets of one read. It is built at its first use, because etcd's API needs less."""
+
+    def __init__(self, reader: LocalReader, build: Callable[[], common_pb2.ResponseHeader]) -> None:
+        self.revision, self._build = reader.revision, build
+        self._message: common_pb2.ResponseHeader | None = None
+
+    def message(self) -> common_pb2.ResponseHeader:
+        """Return the header of our contract."""
+        if self._message is None:
+            self._message = self._build()
+        return self._message
+
+
+_Get = tuple[kv_pb2.GetRequest, Caller]
+_Got = tuple[ReadHeader, KeyValue | int | None]
 """A number is the size of a value for which the call has no memory yet."""
 
 
@@ -59,13 +76,13 @@ def confirm_s(request: kv_pb2.GetRequest | kv_pb2.RangeRequest, timeout_s: float
 class KVHandlers:
     """Answers for one node."""
 
-    def __init__(self, service: LocalService, loop_budget: LoopBudget, writes: PlainWrites) -> None:
+    def __init__(self, service: LocalService) -> None:
         self._service = service
-        self._writes = writes
-        self._loop_budget = loop_budget
+        self.writes = PlainWrites(service)
+        self.loop_budget = LoopBudget()
         self._large_budget = LoopBudget()  # small answers don't wait in this line
-        self._usual_gets = CallGroups(self._get_together, write=False)
-        self._other_gets = CallGroups(self._get_together, write=False)
+        self._usual_gets = CallGroups(self._get_together, write=False, cpu_ns=service.cpu_ns)
+        self._other_gets = CallGroups(self._get_together, write=False, cpu_ns=service.cpu_ns)
 
     async def put(self, request: kv_pb2.PutRequest, timeout_s: float) -> kv_pb2.PutResponse:
         """Store a value under a key."""
@@ -73,8 +90,8 @@ class KVHandlers:
         put = command.put
         put.key, put.value, put.lease = request.key, request.value, request.lease
         put.prev_kv, put.needs = request.prev_kv, request.needs
-        head, answer = await self._writes.apply(command, request.context, timeout_s)
-        response = kv_pb2.PutResponse(header=head)
+        head, answer = await self.writes.apply(command, timeout_s, request.context)
+        response = reply(kv_pb2.PutResponse, head, answer)
         if answer.prev_kvs:
             fill_kv(response.prev_kv, answer.prev_kvs[0])
         return response
@@ -86,9 +103,9 @@ class KVHandlers:
                 key=request.key, range_end=request.range_end, prev_kv=request.prev_kv
             )
         )
-        head, answer = await self._writes.apply(command, request.context, timeout_s)
-        response = kv_pb2.DeleteResponse(header=head, deleted=answer.deleted)
-        await self._loop_budget.spend(len(answer.prev_kvs))
+        head, answer = await self.writes.apply(command, timeout_s, request.context)
+        response = reply(kv_pb2.DeleteResponse, head, answer, deleted=answer.deleted)
+        await self.loop_budget.spend(len(answer.prev_kvs))
         fill_kvs(response.prev_kvs, answer.prev_kvs)
         return response
 
@@ -99,25 +116,24 @@ class KVHandlers:
                 "txn is missing; give one, even if it has no compares or operations", field="txn"
             )
         command = pipeline_pb2.Command(txn=request.txn)
-        head, answer = await self._writes.apply(command, request.context, timeout_s)
+        head, answer = await self.writes.apply(command, timeout_s, request.context)
         done = outcome(answer.txn)
-        response = kv_pb2.TxnResponse(header=head)
-        await self._loop_budget.spend(pair_count(done))
+        response = reply(kv_pb2.TxnResponse, head, answer)
+        await self.loop_budget.spend(pair_count(done))
         fill_txn(response.result, done)
         return response
 
     async def compact(self, request: kv_pb2.CompactRequest, timeout_s: float) -> kv_pb2.CompactResponse:
         """Forget the history before a revision."""
         command = pipeline_pb2.Command(compact=pipeline_pb2.CompactCommand(revision=request.revision))
-        head, _ = await self._writes.apply(command, request.context, timeout_s)
-        return kv_pb2.CompactResponse(header=head)
+        return reply(kv_pb2.CompactResponse, *await self.writes.apply(command, timeout_s, request.context))
 
     async def erase(self, request: kv_pb2.EraseRequest, timeout_s: float) -> kv_pb2.EraseResponse:
         """Delete a key together with its history."""
         erase = pipeline_pb2.EraseCommand(key=request.key, keep_other_history=request.keep_other_history)
         command = pipeline_pb2.Command(erase=erase)
-        head, answer = await self._writes.apply(command, request.context, timeout_s)
-        return kv_pb2.EraseResponse(header=head, deleted=answer.deleted)
+        head, answer = await self.writes.apply(command, timeout_s, request.context)
+        return reply(kv_pb2.EraseResponse, head, answer, deleted=answer.deleted)
 
     async def revision_at(
         self, request: kv_pb2.RevisionAtRequest, timeout_s: float
@@ -134,10 +150,18 @@ class KVHandlers:
         return kv_pb2.RevisionAtResponse(header=head, **points)
 
     async def get(self, request: kv_pb2.GetRequest, timeout_s: float) -> kv_pb2.GetResponse:
-        """Return the pair under a key. Gets that want the same state share a read transaction."""
-        check_get(request)
+        """Return the pair under a key."""
+        head, found = await self.find(request, timeout_s)
+        response = kv_pb2.GetResponse(header=head.message())
+        if found is not None:
+            fill_kv(response.kv, found)
+        return response
+
+    async def find(self, request: kv_pb2.GetRequest, timeout_s: float) -> tuple[ReadHeader, KeyValue | None]:
+        """Return the parts of a get's response. Gets that want the same state share a read transaction."""
+        encode_key(request.key)
         caller, began_s = current_caller.get(), time.monotonic()
-        call = request, caller.answer
+        call = request, caller
         if caller.is_program:  # an embedded node answers without any wait
             [(head, found)] = await self._get_together(None, [call], timeout_s)
         else:
@@ -156,15 +180,13 @@ class KVHandlers:
         while isinstance(found, int):
             await caller.answer.wait(found, began_s + timeout_s - time.monotonic())
             [(head, found)] = await self._get_together(None, [call], began_s + timeout_s - time.monotonic())
-        response = kv_pb2.GetResponse(header=head)
-        if found is not None:
+        if found is not None and len(found.value) >= LARGE_BYTES_MIN:
             await self._pace_if_large(len(found.value))
-            fill_kv(response.kv, found)
-        return response
+        return head, found
 
     async def _get_together(self, _state: Hashable, calls: list[_Get], timeout_s: float) -> list[_Got]:
         first, keys = calls[0][0], [request.key for request, _ in calls]
-        wanted = [(key, first.revision) for key in dict.fromkeys(keys)]
+        wanted = list(zip(dict.fromkeys(keys), repeat(first.revision)))
         pairs: dict[bytes, KeyValue | int | None] = {}
         large: dict[bytes, KeyValue | int | None] = {}
         results = []
@@ -177,16 +199,16 @@ class KVHandlers:
                     if isinstance(found, Exception):
                         raise found  # for its revision, which all share, or for damage, which ends all reads
                     pairs[key] = found
-            for key, (_, answer) in zip(keys, calls, strict=True):
+            for key, (_, caller) in zip(keys, calls, strict=True):
                 pair = pairs[key]
-                if isinstance(pair, int) and answer.take(pair):
+                if isinstance(pair, int) and caller.answer.take(pair):
                     if key not in large:
                         await self._pace_if_large(pair)
                         large[key] = await reader.get(key, revision=first.revision)
                     pair = large[key]
                 results.append(pair)
-            head = read_header(self._service, reader, of_past=first.revision > 0)
-        return [(head, pair) for pair in results]
+        head = ReadHeader(reader, partial(read_header, self._service, reader, of_past=first.revision > 0))
+        return list(zip(repeat(head), results))
 
     async def read_large(self, reader: LocalReader, wanted: tuple[bytes, int], size_bytes: int) -> Found:
         """Get a (key, revision) whose value `get_many` has left out. Its memory must be reserved."""
@@ -212,7 +234,7 @@ class KVHandlers:
         answer.hold(size_bytes)
         response = kv_pb2.RangeResponse(header=head, more=found.more, count=found.count)
         await self._pace_if_large(size_bytes)
-        await self._loop_budget.spend(len(found.kvs))
+        await self.loop_budget.spend(len(found.kvs))
         fill_kvs(response.kvs, found.kvs)
         return response
 

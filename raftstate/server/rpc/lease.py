@@ -7,16 +7,15 @@ from functools import partial
 from typing import Any
 
 from raftstate.errors import InvalidArgumentError, LeaseNotFoundError, PermissionDeniedError
-from raftstate.pb.v1 import common_pb2, kv_pb2, lease_pb2, pipeline_pb2
+from raftstate.pb.v1 import lease_pb2, pipeline_pb2
 from raftstate.server.machine.limits import KEY_BYTES_MAX
 from raftstate.server.machine.reader import LeaseStatus
-from raftstate.server.machine.types import LeaseDone
 from raftstate.server.machine.users import READ, WRITE, Rights
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.reader import LocalReader
 from raftstate.server.rpc.access import current_caller
 from raftstate.server.rpc.conversion import open_reader, read_header
-from raftstate.server.rpc.plain_writes import PlainWrites
+from raftstate.server.rpc.plain_writes import PlainWrites, reply
 from raftstate.server.rpc.writing import outcome
 
 KEYS_BYTES_MAX = 3 << 20
@@ -45,24 +44,26 @@ class LeaseHandlers:
         command = pipeline_pb2.Command(
             lease_grant=pipeline_pb2.LeaseGrantCommand(id=request.id, ttl_ms=request.ttl_ms)
         )
-        head, lease = await self._write(command, request.context, timeout_s)
-        return lease_pb2.LeaseGrantResponse(header=head, id=lease.id, ttl_ms=lease.ttl_ms)
+        head, answer = await self._writes.apply(command, timeout_s, request.context)
+        lease = outcome(answer.lease)
+        return reply(lease_pb2.LeaseGrantResponse, head, answer, id=lease.id, ttl_ms=lease.ttl_ms)
 
     async def renew(
         self, request: lease_pb2.LeaseRenewRequest, timeout_s: float
     ) -> lease_pb2.LeaseRenewResponse:
         """Restart a lease's time to live."""
         command = pipeline_pb2.Command(lease_renew=pipeline_pb2.LeaseRenewCommand(id=request.id))
-        head, lease = await self._write(command, request.context, timeout_s)
-        return lease_pb2.LeaseRenewResponse(header=head, id=lease.id, ttl_ms=lease.ttl_ms)
+        head, answer = await self._writes.apply(command, timeout_s, request.context)
+        lease = outcome(answer.lease)
+        return reply(lease_pb2.LeaseRenewResponse, head, answer, id=lease.id, ttl_ms=lease.ttl_ms)
 
     async def revoke(
         self, request: lease_pb2.LeaseRevokeRequest, timeout_s: float
     ) -> lease_pb2.LeaseRevokeResponse:
         """End a lease and delete its keys."""
         command = pipeline_pb2.Command(lease_revoke=pipeline_pb2.LeaseRevokeCommand(id=request.id))
-        head, answer = await self._writes.apply(command, request.context, timeout_s)
-        return lease_pb2.LeaseRevokeResponse(header=head, deleted=answer.deleted)
+        head, answer = await self._writes.apply(command, timeout_s, request.context)
+        return reply(lease_pb2.LeaseRevokeResponse, head, answer, deleted=answer.deleted)
 
     async def time_to_live(
         self, request: lease_pb2.LeaseTimeToLiveRequest, timeout_s: float
@@ -116,13 +117,6 @@ class LeaseHandlers:
             leases, more = await reader.leases(above=request.above, limit=limit, owner=owner)
             head = read_header(self._service, reader)
         return lease_pb2.LeaseListResponse(header=head, more=more, leases=map(_fields, leases))
-
-    async def _write(
-        self, command: pipeline_pb2.Command, context: kv_pb2.WriteContext, timeout_s: float
-    ) -> tuple[common_pb2.ResponseHeader, LeaseDone]:
-        """Apply a grant or a renewal. Return the header of its reply, and the lease."""
-        head, answer = await self._writes.apply(command, context, timeout_s)
-        return head, outcome(answer.lease)
 
 
 def list_bytes(count: int) -> int:

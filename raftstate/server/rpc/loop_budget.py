@@ -8,6 +8,10 @@ PAIRS_A_TURN = 2_000
 """Pairs converted in one turn of the loop, unless a single answer has more. Each takes about 1 us, and as
 much again to send.
 """
+BUSY_CPU_FRACTION = 0.25
+"""A node is busy if its loop runs for more than this fraction of the time. Otherwise its calls mostly wait
+for disks or distant nodes, and gathering more of them would only delay them.
+"""
 
 
 class LoopBudget:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import NamedTuple
 
 import grpc
@@ -51,30 +52,24 @@ class Meter:
         self.started[kind] += 1
         self.handled[kind, status.name] = self.handled.get((kind, status.name), 0) + 1
 
-    def counting(self, kind: CallKind) -> _Counted:
-        """Return a context that counts the call served in it, its duration, and the status with which it
-        ends.
-        """
-        return _Counted(self, kind)
+    def count_ended(self, kind: CallKind, status: str, took_s: float) -> None:
+        """Count the end of a call that is counted in `started`."""
+        self.handled[kind, status] = self.handled.get((kind, status), 0) + 1
+        if kind.type == "unary":
+            self.seconds[kind].observe(took_s)
 
-
-class _Counted:
-    """See `Meter.counting`. Each call needs one, and a generator would take longer."""
-
-    def __init__(self, meter: Meter, kind: CallKind) -> None:
-        self._meter = meter
-        self._kind = kind
-        self._began_ns = time.perf_counter_ns()
-
-    def __enter__(self) -> None:
-        self._meter.started[self._kind] += 1
-
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        status = "OK" if error is None else _status_of(error).name
-        handled, histogram = self._meter.handled, self._meter.seconds.get(self._kind)
-        handled[self._kind, status] = handled.get((self._kind, status), 0) + 1
-        if histogram is not None:
-            histogram.observe_ns(time.perf_counter_ns() - self._began_ns)
+    @contextmanager
+    def counting(self, kind: CallKind) -> Iterator[None]:
+        """Count the call that is served in this context."""
+        self.started[kind] += 1
+        status, began_s = grpc.StatusCode.OK, time.perf_counter()
+        try:
+            yield
+        except BaseException as error:
+            status = _status_of(error)
+            raise
+        finally:
+            self.count_ended(kind, status.name, time.perf_counter() - began_s)
 
 
 def _status_of(error: BaseException) -> grpc.StatusCode:

@@ -19,9 +19,7 @@ from raftstate.server.rpc.audit import MANAGING, note
 from raftstate.server.rpc.cluster import ClusterHandlers
 from raftstate.server.rpc.kv import KVHandlers
 from raftstate.server.rpc.lease import LeaseHandlers
-from raftstate.server.rpc.loop_budget import LoopBudget
 from raftstate.server.rpc.pipeline import PipelineHandlers
-from raftstate.server.rpc.plain_writes import PlainWrites
 from raftstate.server.rpc.read_stream import ReadHandlers
 from raftstate.server.rpc.refusals import RefusedError, refusal_of_error
 from raftstate.server.rpc.session import SessionHandlers
@@ -39,7 +37,7 @@ class UnaryMethod(NamedTuple):
     name: str
     """The service's name and the method's, for example "KV/Put"."""
     request: type[Message]
-    handler: Callable[[Any, float], Awaitable[Message]]
+    handler: Callable[[Any, float], Awaitable[Any]]
     """Takes the request and its timeout in seconds. Returns the response or raises."""
     write: bool
     """Whether it may change something. Then an unexpected failure leaves the outcome unknown."""
@@ -57,10 +55,10 @@ class StreamMethod(NamedTuple):
 Method = UnaryMethod | StreamMethod
 
 
-def methods_of(service: LocalService) -> dict[str, Method]:
-    """Return a node's methods by name, grouped by service."""
-    loop_budget, writes = LoopBudget(), PlainWrites(service)
-    kv, lease = KVHandlers(service, loop_budget, writes), LeaseHandlers(service, writes)
+def methods_of(service: LocalService, kv: KVHandlers | None = None) -> dict[str, Method]:
+    """Return a node's methods by name, grouped by service. `kv`: given if another contract shares it."""
+    kv = kv or KVHandlers(service)
+    loop_budget, lease = kv.loop_budget, LeaseHandlers(service, kv.writes)
     session, cluster, users = SessionHandlers(service), ClusterHandlers(service), UserHandlers(service)
     methods: tuple[Method, ...] = (
         UnaryMethod("KV/Put", kv_pb2.PutRequest, kv.put, write=True),
@@ -115,7 +113,7 @@ _PROGRAM = Caller()
 
 async def call(
     method: UnaryMethod, request: bytes | Message, timeout_s: float, caller: Caller = _PROGRAM
-) -> Message:
+) -> Any:
     """Call a method.
 
     Args:
@@ -136,7 +134,7 @@ async def call(
         message = parse(method.request, request) if isinstance(request, bytes) else request
         await caller.require(method.name, message)
         current_caller.set(caller)
-        name_and_mark = caller.name_and_mark
+        name_and_mark = None if method.write else caller.name_and_mark
         if method.name in MANAGING:
             user = caller.name
         response = await method.handler(message, timeout_s)
@@ -162,7 +160,7 @@ async def serve(method: StreamMethod, stream: Stream, caller: Caller = _PROGRAM)
     try:
         await caller.authenticate_stream()
         current_caller.set(caller)
-        async with caller.streaming():
+        with caller.streaming():
             await method.handler(watched)
     except Exception as error:
         if error in watched.failures:

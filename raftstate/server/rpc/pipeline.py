@@ -1,8 +1,8 @@
 """The Pipeline service: batches in, answers out, over one stream. A busy cluster gets most of its writes this
 way.
 
-    read ──> check ──> node.write ──┐   one task a batch, IN_FLIGHT_BATCHES_MAX at a time
-    read ──> check ──> node.write ──┼──> ready ──> one of these tasks writes all that is ready
+    read ──> check ──> node.write ──┐   IN_FLIGHT_BATCHES_MAX at a time, without tasks
+    read ──> check ──> node.write ──┼──> ready ──> one of them writes all that is ready
     ...                             ┘
 
 A batch goes into the log byte for byte as it arrived, unless some of its commands fail their check and have
@@ -23,6 +23,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
+from raftstate._util.eager import EagerGroup, Waiter
 from raftstate.pb.v1 import pipeline_pb2
 from raftstate.protocol.framing import LARGE_BYTES
 from raftstate.server.machine.commands.budget import answer_pairs, pair_bytes
@@ -35,7 +36,7 @@ from raftstate.server.rpc.audit import note_commands, note_refused
 from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX, Reservation
 from raftstate.server.rpc.conversion import answer_message, write_header
 from raftstate.server.rpc.loop_budget import LoopBudget
-from raftstate.server.rpc.refusals import RefusedError, refusal_of_error, refusal_of_fault
+from raftstate.server.rpc.refusals import RefusedError, raise_if_fault, refusal_of_error, refusal_of_fault
 from raftstate.server.rpc.stream import Stream
 from raftstate.server.rpc.validation import check_cluster
 from raftstate.server.rpc.writing import (
@@ -78,12 +79,12 @@ class PipelineHandlers:
 
 
 class _Window:
-    """The batches in flight on a stream. Only one task waits on it at a time."""
+    """The batches in flight on a stream. Only the stream's reader waits on it."""
 
     def __init__(self) -> None:
         self.batches = 0
         self._size_bytes = 0
-        self._changed = asyncio.Event()
+        self._changed: Waiter[None] | None = None
         self._memory = current_caller.get().memory
 
     def enter(self, batches: int, size_bytes: int) -> None:
@@ -95,12 +96,13 @@ class _Window:
         self.batches -= batches
         self._size_bytes -= size_bytes
         self._memory.add(-size_bytes)
-        self._changed.set()
+        if self._changed is not None:
+            self._changed.resolve(None)
 
     async def wait_open(self) -> None:
         while self.batches >= IN_FLIGHT_BATCHES_MAX or self._size_bytes >= IN_FLIGHT_BYTES_MAX:
-            self._changed.clear()
-            await self._changed.wait()
+            self._changed = Waiter()
+            await self._changed
 
 
 class _Done(msgspec.Struct):
@@ -116,12 +118,14 @@ class _Done(msgspec.Struct):
 
 
 class _Pipeline:
-    """A stream: a reader, and a task for each batch."""
+    """A stream: a reader, and a coroutine for each batch."""
 
     def __init__(self, service: LocalService, loop_budget: LoopBudget, stream: Stream) -> None:
         self._service = service
         self._loop_budget = loop_budget
         self._stream = stream
+        self._group = EagerGroup()
+        self._parse_fault: Fault | None = None
         self._window = _Window()
         self._ready: list[_Done] = []
         self._is_writing = False
@@ -130,40 +134,33 @@ class _Pipeline:
     async def serve(self) -> None:
         """Read until the client ends the stream. Return when everything is answered."""
         try:
-            async with asyncio.TaskGroup() as tasks:
-                parse_fault = await self._read_batches(tasks)
-        except ExceptionGroup as group:
-            # The first failure cancelled all other tasks. Usually the client has disconnected.
-            raise group.exceptions[0] from None
+            await self._group.run(self._read_batches())
         finally:
             for memory in self._reserved:
                 memory.close()
-        if parse_fault is not None:
-            raise RefusedError(refusal_of_fault(parse_fault))
+        raise_if_fault(self._parse_fault)
 
-    async def _read_batches(self, tasks: asyncio.TaskGroup) -> Fault | None:
-        """Start a task for each batch that arrives.
-
-        Return None at the end of the stream, or a fault if a message is not a batch.
-        """
+    async def _read_batches(self) -> None:
+        """Begin each batch that arrives, until the stream ends or a message is not a batch."""
         while True:
             await self._window.wait_open()
             raw = await self._stream.read()
             if raw is None:
-                return None
+                return
             batch = parse_batch(raw)
             if isinstance(batch, Fault):
-                return batch
+                self._parse_fault = batch
+                return
             self._window.enter(1, len(raw))
             upload = None
             if len(raw) > LARGE_BYTES:
                 batch, upload = _outline(batch), current_caller.get().take_upload()
                 self._reserved.add(upload)
-            tasks.create_task(self._run(raw, batch, upload))
+            self._group.start(self._run(raw, batch, upload))
             del raw, batch  # an idle stream must not keep its last request
 
     async def _run(self, raw: bytes, batch: pipeline_pb2.CommandBatch, upload: Reservation | None) -> None:
-        """Answer a batch. If another task is writing, leave the answers to it: they may share a message."""
+        """Answer a batch. If another is writing, leave the answers to it: they may share a message."""
         done = await self._answer(raw, batch, upload)
         self._ready.append(done)
         if self._is_writing:

@@ -17,7 +17,9 @@ run the later commands, so each of them gets a batch of its own, too. No other c
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
+from operator import attrgetter
+from typing import TypeVar
 
 from raftstate.errors import DeadlineError, InvalidArgumentError
 from raftstate.pb.v1.common_pb2 import ResponseHeader
@@ -31,7 +33,7 @@ from raftstate.server.machine.types import MACHINE_VERSION, Answer, Batch, Batch
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.rpc.access import current_caller
 from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX, Reservation
-from raftstate.server.rpc.call_groups import GROUP_BYTES_MAX, CallGroups
+from raftstate.server.rpc.call_groups import BUSY_CALLS_MIN, GROUP_BYTES_MAX, CallGroups
 from raftstate.server.rpc.conversion import write_header
 from raftstate.server.rpc.port.turns import FEW_CALLS_MAX
 from raftstate.server.rpc.refusals import RefusedError, raise_if_fault, refusal_of_error, refusal_of_fault
@@ -56,7 +58,8 @@ at least `CALL_BYTES_MIN`. Further ones get batches of their own, so that nobody
 """
 
 Written = tuple[ResponseHeader, Answer]
-"""The header of a reply, and an answer without a fault."""
+"""The header for all replies of a batch, and an answer without a fault. See `reply`."""
+Response = TypeVar("Response")
 _GroupKey = tuple[Author, str | None]
 """The second part is the address of a connection that has batches of its own."""
 _Call = tuple[Command, str]
@@ -67,6 +70,7 @@ class _NotRunError(RefusedError):
     """A command was left out of a shared batch."""
 
 
+_RANGE_END = attrgetter("range_end")
 _LEFT_OUT = refusal_of_fault(exhausted("a command with a large answer needs a batch of its own"))
 
 
@@ -79,14 +83,16 @@ class PlainWrites:
         self._renewals = CallGroups(self._renew_group, write=True, cpu_ns=service.cpu_ns)
         self._open_bytes: dict[str, int] = {}
         """A connection's address -> the size of its open calls that share batches."""
+        self._busy_renewer = ""
+        """The address of a connection that had several of the last batch's renewals. It may come back."""
 
-    async def apply(self, command: Command, context: WriteContext, timeout_s: float) -> Written:
+    async def apply(self, command: Command, timeout_s: float, context: WriteContext | None = None) -> Written:
         """Apply one command.
 
         Args:
             command: without a serial, and not checked yet. It is modified.
-            context: the request's context: its cluster, session and serial, if any.
             timeout_s: how long the node may take, in seconds.
+            context: the request's context: its cluster, session and serial, if any.
 
         Raises:
             RefusedError: the command is invalid, or it was not applied, or its outcome is unknown.
@@ -96,23 +102,33 @@ class PlainWrites:
         """
         service, address = self._service, current_caller.get().address
         author = author_of_call(service)  # before any wait, because rights may change meanwhile
-        check_cluster(context.cluster_id, service.cluster_id)
+        is_numbered = False
+        if context is not None:
+            check_cluster(context.cluster_id, service.cluster_id)
+            is_numbered = bool(context.serial or context.floor or context.HasField("session"))
         if service.machine_version < MACHINE_VERSION:
             alone = _batch_of_one(command, context)
             _, check = _checked(alone)  # no version will take an invalid command, so it doesn't wait for one
             raise_if_fault((check.faults or await refuse_too_new(service, alone, timeout_s)).get(0))
-        size_bytes = command.ByteSize()
-        if command.HasField("txn"):
-            txn = command.txn
-            size_bytes += OPERATION_BYTES * (len(txn.compares) + len(txn.success) + len(txn.failure))
-        is_numbered = context.serial or context.floor or context.HasField("session")
-        if size_bytes <= SHARED_BYTES_MAX and not is_numbered and _can_share(command):
+        kind = command.WhichOneof("op")
+        size_bytes = _shared_bytes(command, kind)
+        if size_bytes <= SHARED_BYTES_MAX and not is_numbered:
             now = asyncio.get_running_loop().time
-            deadline_s = now() + timeout_s
+            deadline_s, counted_bytes = now() + timeout_s, max(size_bytes, CALL_BYTES_MIN)
+            open_bytes = self._open_bytes[address] = self._open_bytes.get(address, 0) + counted_bytes
+            key, call = (author, address if open_bytes > COMMON_BYTES_MAX else None), (command, address)
             try:
-                return await self._share(author, command, address, size_bytes, timeout_s)
+                if kind != "lease_renew":
+                    return await self._writes.call(key, call, size_bytes, timeout_s)
+                # Only the leader knows how long a renewal can wait, so it gathers those of a fleet.
+                is_busy = open_bytes > FEW_CALLS_MAX * CALL_BYTES_MIN or address == self._busy_renewer
+                return await self._renewals.call(key, call, size_bytes, timeout_s, may_linger=is_busy)
             except _NotRunError:
                 timeout_s = deadline_s - now()
+            finally:
+                self._open_bytes[address] -= counted_bytes
+                if not self._open_bytes[address]:
+                    del self._open_bytes[address]
             if timeout_s <= 0:
                 raise DeadlineError("the write's turn did not come in time; nothing was written")
         answer = current_caller.get().answer
@@ -122,28 +138,13 @@ class PlainWrites:
             raise written
         return written
 
-    async def _share(
-        self, author: Author, command: Command, address: str, size_bytes: int, timeout_s: float
-    ) -> Written:
-        counted_bytes = max(size_bytes, CALL_BYTES_MIN)
-        open_bytes = self._open_bytes[address] = self._open_bytes.get(address, 0) + counted_bytes
-        try:
-            key, call = (author, address if open_bytes > COMMON_BYTES_MAX else None), (command, address)
-            if not command.HasField("lease_renew"):
-                return await self._writes.call(key, call, size_bytes, timeout_s)
-            # Only the leader knows how long a renewal can wait, so it gathers those of a fleet.
-            is_busy = open_bytes > FEW_CALLS_MAX * CALL_BYTES_MIN
-            return await self._renewals.call(key, call, size_bytes, timeout_s, may_linger=is_busy)
-        finally:
-            self._open_bytes[address] -= counted_bytes
-            if not self._open_bytes[address]:
-                del self._open_bytes[address]
-
     async def _renew_group(
         self, key: _GroupKey, calls: list[_Call], timeout_s: float
     ) -> list[Written | Exception]:
         # Under one name for all batches, the leader would take a fleet for a client that renews in a loop.
         (author, _), (_, address) = key, calls[0]
+        is_busy = sum(each == address for _, each in calls) >= BUSY_CALLS_MIN
+        self._busy_renewer = address if is_busy else ""
         return await self._write_group((author, address), calls, timeout_s)
 
     async def _write_group(
@@ -203,40 +204,57 @@ class PlainWrites:
                     answer_bytes=answer_bytes,
                     timeout_s=timeout_s,
                 )
-            finally:
+            except BaseException:
                 service.checked.discard(checked_key)
+                raise
+            (service.checked.discard_later if memory is None else service.checked.discard)(checked_key)
         except Exception as error:  # noqa: BLE001 - every command gets it, and unexpected errors are logged
             refusal = refusal_of_error(error, write=True)
             return {command.serial: RefusedError(refusal) for command in batch.commands}
         head = write_header(service, index=index, revision=0)
         for answer in (*map(Answer, result.serials, result.revisions), *result.answers):
             if answer.fault is None:
-                own_head = ResponseHeader(revision=answer.revision)
-                own_head.MergeFrom(head)
-                results[answer.serial] = own_head, answer
+                results[answer.serial] = head, answer
             else:
                 kind = _NotRunError if is_not_run(answer.fault) else RefusedError
                 results[answer.serial] = kind(refusal_of_fault(answer.fault))
         return results
 
 
-def _can_share(command: Command | RequestOp) -> bool:
+def reply(kind: Callable[..., Response], head: ResponseHeader, answer: Answer, **fields: object) -> Response:
+    """Return the response to a write, with the write's own revision in its header."""
+    response = kind(header=head, **fields)
+    response.header.revision = answer.revision  # type: ignore[attr-defined]
+    return response
+
+
+def _shared_bytes(command: Command, kind: str | None) -> int:
+    """Return how much a command counts in a shared batch; more than `SHARED_BYTES_MAX` if it can't share."""
+    size_bytes = command.ByteSize()
+    if kind == "txn":
+        txn = command.txn
+        compares, success, failure = txn.compares, txn.success, txn.failure
+        size_bytes += OPERATION_BYTES * (len(compares) + len(success) + len(failure))
+        can_share = size_bytes <= SHARED_BYTES_MAX and not any(map(_RANGE_END, compares[:]))
+        can_share = can_share and all(_can_share(op, op.WhichOneof("op")) for op in success[:] + failure[:])
+    else:
+        can_share = _can_share(command, kind)
+    return size_bytes if can_share else SHARED_BYTES_MAX + 1
+
+
+def _can_share(command: Command | RequestOp, kind: str | None) -> bool:
     """Return whether a command can't make the machine refuse or admit another one of its batch.
 
     A range, a revoked lease or a read of the past may cover as many keys as a whole batch may. And the
     machine reads the key `REQUIRED` only at the start of a batch.
     """
-    kind = command.WhichOneof("op")
     if kind == "put":
         return command.put.key != REQUIRED
     if kind == "delete":
         return not command.delete.range_end and command.delete.key != REQUIRED
     if isinstance(command, RequestOp):
-        return not (command.range.range_end or command.range.revision)
-    if kind == "txn":
-        txn = command.txn
-        has_range = any(each.range_end for each in txn.compares[:])
-        return not has_range and all(map(_can_share, txn.success[:] + txn.failure[:]))
+        read = command.range
+        return not (read.range_end or read.revision)
     return kind in ("lease_grant", "lease_renew")
 
 
@@ -249,7 +267,8 @@ def _checked(batch: CommandBatch) -> tuple[bytes, BatchCheck]:
     return raw, check
 
 
-def _batch_of_one(command: Command, context: WriteContext) -> CommandBatch:
+def _batch_of_one(command: Command, context: WriteContext | None) -> CommandBatch:
+    context = context or WriteContext()
     in_session = context.HasField("session")
     if not in_session and (context.serial or context.floor):
         raise InvalidArgumentError(

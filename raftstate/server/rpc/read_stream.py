@@ -11,9 +11,9 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import closing
-from functools import partial
 from typing import NamedTuple
 
+from raftstate._util.eager import EagerGroup
 from raftstate.errors import InvalidArgumentError, NoLeaderError
 from raftstate.pb.v1 import kv_pb2
 from raftstate.protocol.limits import encode_key
@@ -75,38 +75,35 @@ class ReadHandlers:
 
     async def read(self, stream: Stream) -> None:
         """Serve one stream to its end. Raises `InvalidArgumentError` if a message is not a batch."""
-        try:
-            await self._serve(stream)
-        except ExceptionGroup as group:
-            raise _first_error(group) from None  # it has cancelled all others
+        batches = EagerGroup()
+        await batches.run(self._read_batches(stream, batches))
 
-    async def _serve(self, stream: Stream) -> None:
-        replies = _Replies(stream)
-        room = asyncio.Semaphore(BATCHES_MAX)
+    async def _read_batches(self, stream: Stream, batches: EagerGroup) -> None:
+        replies, room = _Replies(stream), asyncio.Semaphore(BATCHES_MAX)
         memory = current_caller.get().memory
 
-        def release(size_bytes: int, _: object) -> None:
-            memory.add(-size_bytes)
-            room.release()
+        async def answer(batch: kv_pb2.ReadBatch, size_bytes: int) -> None:
+            memory.add(size_bytes)
+            try:
+                await self._answer(batch, replies)
+            finally:
+                memory.add(-size_bytes)
+                room.release()
 
-        async with asyncio.TaskGroup() as tasks:
-            while True:
-                await room.acquire()
-                raw = await stream.read()
-                if raw is None:
-                    return
-                batch = decode(kv_pb2.ReadBatch, raw)
-                if has_unknown(batch):
-                    check_known(batch)
-                if len(batch.reads) > READS_MAX:
-                    raise InvalidArgumentError(
-                        f"a batch has at most {READS_MAX} reads, this one has {len(batch.reads)}",
-                        field="reads",
-                    )
-                memory.add(len(raw))
-                answering = tasks.create_task(self._answer(batch, replies))
-                answering.add_done_callback(partial(release, len(raw)))
-                del raw, batch, answering  # an idle stream must not keep its last request
+        while True:
+            await room.acquire()
+            raw = await stream.read()
+            if raw is None:
+                return
+            batch = decode(kv_pb2.ReadBatch, raw)
+            if has_unknown(batch):
+                check_known(batch)
+            if len(batch.reads) > READS_MAX:
+                raise InvalidArgumentError(
+                    f"a batch has at most {READS_MAX} reads, this one has {len(batch.reads)}", field="reads"
+                )
+            batches.start(answer(batch, len(raw)))
+            del raw, batch  # an idle stream must not keep its last request
 
     async def _answer(self, batch: kv_pb2.ReadBatch, replies: _Replies) -> None:
         timeout_s = batch.timeout_ms / 1_000 if batch.timeout_ms else TIMEOUT_S_DEFAULT
@@ -118,14 +115,11 @@ class ReadHandlers:
         if refused:
             await send(kv_pb2.ReadReply(answers=refused))
         groups, others = _group_reads(batch.reads)
-        if len(groups) == 1 and not others:  # the usual case needs no further task
+        if len(groups) == 1 and not others:  # the usual case
             await self._get(groups[0], times, send)
             return
-        async with asyncio.TaskGroup() as tasks:
-            for gets in groups:
-                tasks.create_task(self._get(gets, times, send))
-            for read in others:
-                tasks.create_task(self._range(read, times, replies, send))
+        reads = [self._get(gets, times, send) for gets in groups]
+        await EagerGroup().run(*reads, *(self._range(read, times, replies, send) for read in others))
 
     async def _range(self, read: kv_pb2.ReadCommand, times: _Times, replies: _Replies, send: _Send) -> None:
         async with replies.ranges:
@@ -321,8 +315,3 @@ def _group_reads(reads: Iterable[kv_pb2.ReadCommand]) -> tuple[list[list[_Get]],
         else:
             others.append(read)
     return list(gets.values()), others
-
-
-def _first_error(group: ExceptionGroup[Exception]) -> Exception:
-    error = group.exceptions[0]
-    return _first_error(error) if isinstance(error, ExceptionGroup) else error

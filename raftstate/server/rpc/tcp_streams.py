@@ -19,7 +19,6 @@ from raftstate._util import tls_listener
 from raftstate._util.tls_listener import Acceptor, Security
 from raftstate.protocol.framing import HEAD_BYTES, Frames, FrameTooLongError, Kind, opened_by
 from raftstate.server.rpc.access import Caller, Gate, Proof
-from raftstate.server.rpc.budgets.memory import Account
 from raftstate.server.rpc.meter import Meter
 from raftstate.server.rpc.methods import Method, StreamMethod, serve
 from raftstate.server.rpc.port.serving import kind_of
@@ -162,7 +161,7 @@ class StreamServer(FrameServer):
         # After a refusal the client uses gRPC, which reports the problem.
         if token == self.token and isinstance(method, StreamMethod):
             proof = Proof(user_token, frames.certificate_name, frames.peer)
-            caller = Caller(self._gate, proof, Account(frames.abort))
+            caller = Caller(self._gate, proof, frames.abort)
             await self._serve_stream(frames, method, caller)
 
 

@@ -24,6 +24,7 @@ from raftstate.server.rpc.refusals import raise_if_fault
 
 M = TypeVar("M", bound=Message)
 E = TypeVar("E", bound=IntEnum)
+_CONSISTENCIES = {each.value: each for each in ReadConsistency}
 
 
 class SortOrder(IntEnum):
@@ -82,11 +83,6 @@ def check_cluster(asked: int, cluster_id: int) -> None:
         )
 
 
-def check_get(request: kv_pb2.GetRequest) -> None:
-    """Check the key of a Get. Raises `InvalidArgumentError`."""
-    encode_key(request.key)
-
-
 def check_range(request: kv_pb2.RangeRequest) -> None:
     """Check the keys of a Range. Raises `InvalidArgumentError`."""
     _check_interval(request.key, request.range_end)
@@ -114,7 +110,8 @@ def check_watch(create: watch_pb2.WatchCreate) -> None:
 
 def check_consistency(value: int) -> ReadConsistency:
     """Return the requested freshness of a read. Raises `InvalidArgumentError`."""
-    return _check_enum(ReadConsistency, "consistency", value)
+    known = _CONSISTENCIES.get(value)
+    return _check_enum(ReadConsistency, "consistency", value) if known is None else known
 
 
 def check_sort(order: int, target: int) -> Sort | None:

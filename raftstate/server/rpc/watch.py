@@ -18,6 +18,7 @@ from itertools import chain, takewhile
 
 from google.protobuf.message import Message
 
+from raftstate._util.eager import need_task
 from raftstate.errors import ClosedError, InvalidArgumentError, NoLeaderError
 from raftstate.pb.v1 import watch_pb2
 from raftstate.server.machine.types import covers
@@ -184,6 +185,7 @@ class _WatchStream:
         self._checks_leader = False
 
     async def serve(self) -> None:
+        await need_task()
         try:
             async with asyncio.TaskGroup() as tasks:
                 watched = tasks.create_task(self._watches.until_given_up())

@@ -139,7 +139,7 @@ async def test_a_large_request_does_not_wait_for_the_whole_burst_of_another_conn
     address = f"127.0.0.1:{served.server.port}"
     async with grpc.aio.insecure_channel(address, [("grpc.primary_user_agent", "2")]) as channel:
         other = kv_pb2_grpc.KVStub(channel).Put(kv_pb2.PutRequest(key=b"k", value=bytes(50_000)))
-        await until_async(lambda: max(large_line.sizes) > 50_000)
+        await until_async(lambda: max(large_line.sizes, default=0) > 50_000)
         large_line.opened.set()
         await asyncio.gather(other, *burst)
     assert large_line.sizes.index(max(large_line.sizes)) == serving.LARGE_IN_LINE_MAX

@@ -73,6 +73,15 @@ class Deferral:
             self._driver.handle_damage(error)
         self._apply(entries)
 
+    def holds(self, index: int) -> bool:
+        """Return whether only this wait keeps an entry from being applied."""
+        raft_log = self._raw.raft.raft_log
+        return (
+            bool(self._first)
+            and self._first[0].index == self._driver.applied_index + 1
+            and index <= min(raft_log.committed, raft_log.unstable.offset - 1, raft_log.readable_to)
+        )
+
     def _is_awaited(self, first: list[Entry]) -> bool:
         driver, raft = self._driver, self._raw.raft
         return (

@@ -287,6 +287,10 @@ class Driver:
             self.ask_for_commits()
         self.watch_deadlines(timeout_ns)
 
+    def can_apply_at_once(self, index: int) -> bool:
+        """Return whether an entry is not applied only because nobody has waited for it."""
+        return self._ready.deferral.holds(index) and not self.stalls.why_stuck
+
     def _apply_now(self) -> None:
         self.lag.note_due()
         self.guard(self._ready.deferral.end)

@@ -13,14 +13,13 @@ to wait. Otherwise it asks only when a read needs it.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import ceil
 from typing import NamedTuple
 
+from raftstate._util.eager import Waiter
 from raftstate.errors import DeadlineError, NoLeaderError, RaftstateError
-from raftstate.server.node.clock import resolver
 from raftstate.server.node.consensus.read_index import ReadDone
 from raftstate.server.node.environment import Clock, Timer
 from raftstate.server.node.peers.messages import Rejected
@@ -98,7 +97,7 @@ class Freshness:
     def __post_init__(self) -> None:
         self._answer_ns_max = int(ANSWER_NS_MAX * self.stretch)
         self._newest: Confirmed | None = None
-        self._waiting: dict[asyncio.Future[Confirmed | Rejected], _Bound] = {}
+        self._waiting: dict[Waiter[Confirmed | Rejected], _Bound] = {}
         """The bounded reads that wait. The answer to anybody's question may be enough for them."""
         self._last_read_ns: int | None = None
         """The time of the last bounded read (boot time)."""
@@ -132,9 +131,8 @@ class Freshness:
 
         Raises `NoLeaderError` if no leader confirms it in time, and `ClosedError` if the node stops.
         """
-        waiting: asyncio.Future[Confirmed | Rejected] = asyncio.get_running_loop().create_future()
-
-        self._ask(int(timeout_s * 1e9), resolver(waiting))
+        waiting: Waiter[Confirmed | Rejected] = Waiter()
+        self._ask(int(timeout_s * 1e9), waiting.resolve)
         outcome = await waiting
         if isinstance(outcome, Rejected):
             raise self.error_of(outcome)
@@ -201,10 +199,10 @@ class Freshness:
 
     async def _next_confirmation(self, bound: _Bound, deadline_ns: int) -> Confirmed | Rejected:
         """Ask the leader. Wait for its answer, or for an earlier one that meets the bound."""
-        waiting: asyncio.Future[Confirmed | Rejected] = asyncio.get_running_loop().create_future()
+        waiting: Waiter[Confirmed | Rejected] = Waiter()
         self._waiting[waiting] = bound
         try:
-            self._ask(max(0, deadline_ns - self.clock.boot_ns()), resolver(waiting))
+            self._ask(max(0, deadline_ns - self.clock.boot_ns()), waiting.resolve)
             return await waiting
         finally:
             del self._waiting[waiting]
@@ -274,7 +272,7 @@ class Freshness:
             if before is None or confirmed.asked_ns > before.asked_ns:  # once for all reads of a round
                 for waiting, bound in self._waiting.items():
                     if not waiting.done() and self._newest_within(bound) is not None:
-                        waiting.set_result(confirmed)
+                        waiting.resolve(confirmed)
             done(confirmed)
 
         self.read(timeout_ns, answered)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from raftstate._util.eager import need_task
 from raftstate.errors import (
     FailedPreconditionError,
     InvalidArgumentError,
@@ -38,6 +39,7 @@ class Handover(DriverPart):
 
     async def transfer(self, target_id: int, timeout_s: float) -> int:
         """See `LocalService.transfer_leader`."""
+        await need_task()
         raft = self._driver.raw.raft
         voters = self._driver.applied.conf_state.voters
         if target_id and target_id not in voters:

@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping, Sequence
 from raftstate._util.logs import get_logger
 from raftstate._util.threads import to_thread
 from raftstate.errors import DataLossError, RaftstateError
-from raftstate.server.node.clock import LoopClock, resolver
+from raftstate.server.node.clock import LoopClock
 from raftstate.server.node.environment import GoneError, PreparedState, SnapshotBuild
 from raftstate.server.node.peers.frames import Reason, Welcome
 from raftstate.server.node.peers.links import LinkEvents, LocalPeer, PeerLinks
@@ -145,5 +145,5 @@ async def _until_fetched(
 
 async def _fetch_once(fetch: RepairFetch, source: int, min_index: int) -> PreparedState | BaseException:
     result: asyncio.Future[PreparedState | BaseException] = asyncio.get_running_loop().create_future()
-    fetch.begin(source, min_index, resolver(result))
+    fetch.begin(source, min_index, lambda outcome: None if result.done() else result.set_result(outcome))
     return await result

@@ -11,7 +11,7 @@ Large requests and answers wait for their share of this budget (`reservations`).
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 
 from raftstate._util.logs import get_logger
 from raftstate.errors import ResourceExhaustedError
@@ -28,7 +28,7 @@ log = get_logger("raftstate.server.rpc")
 
 
 class Account:
-    """The memory that one stream holds. It counts only while `ClientMemory.counting` runs.
+    """The memory that one stream holds. It counts only while it is open in `ClientMemory`.
 
     `break_stream`: ends the stream at once, and drops its buffers.
     """
@@ -63,8 +63,8 @@ class ClientMemory:
         self._accounts: dict[Account, str] = {}
         """The open accounts, each with its client's address."""
 
-    def counting(self, account: Account, address: str) -> AbstractContextManager[None]:
-        """Count an account while its stream is served. Raises `ResourceExhaustedError` at the limit."""
+    def open_stream(self, account: Account, address: str) -> None:
+        """Begin to count the account of a stream. Raises `ResourceExhaustedError` at the limit."""
         if 2 * len(self._accounts) * STREAM_BYTES >= self.limit_bytes:
             self.refused += 1
             message = (
@@ -73,7 +73,8 @@ class ClientMemory:
             )
             log.warning("a new stream is refused", reason=message)
             raise ResourceExhaustedError(message, field=MEMORY_FIELD)
-        return self.holding(account, address)
+        self.open(account, address)
+        account.add(STREAM_BYTES)
 
     def has_room(self, size_bytes: int) -> bool:
         """Return whether a request of this size may wait. It leaves room for the calls that are served."""

@@ -23,6 +23,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from raftstate._util.eager import need_task
 from raftstate._util.logs import get_logger
 from raftstate.errors import ResourceExhaustedError
 from raftstate.protocol.limits import MEMORY_FIELD
@@ -173,6 +174,7 @@ class Reservations:
 
     async def wait(self, reservation: Reservation, size_bytes: int, timeout_s: float | None) -> None:
         """See `Reservation.wait`."""
+        await need_task()
         granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._line.setdefault(reservation.address, {})[granted] = reservation, size_bytes
         self._admit()

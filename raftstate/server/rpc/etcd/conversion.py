@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from raftstate.pb.etcd import rpc_pb2 as pb
-from raftstate.pb.v1 import common_pb2, txn_pb2
+from raftstate.pb.v1 import txn_pb2
 from raftstate.server.machine.limits import KEY_BYTES_MAX
 from raftstate.server.machine.types import KeyValue
 from raftstate.server.rpc.etcd.errors import NO_KEY, invalid
 
-Pair = KeyValue | common_pb2.KeyValue
 Operation = pb.RangeRequest | pb.PutRequest | pb.DeleteRequest
 
 _TARGETS = "version", "create_revision", "mod_revision", "value", "lease"
-_RESULTS = "RESULT_EQUAL", "RESULT_GREATER", "RESULT_LESS", "RESULT_NOT_EQUAL"
+_EQUAL, _NOT_EQUAL = txn_pb2.Compare.RESULT_EQUAL, txn_pb2.Compare.RESULT_NOT_EQUAL
+_RESULTS = _EQUAL, txn_pb2.Compare.RESULT_GREATER, txn_pb2.Compare.RESULT_LESS, _NOT_EQUAL
 
 
 def unsigned(number: int) -> int:
@@ -27,7 +25,7 @@ def signed(number: int) -> int:
     return number - (number >> 63 << 64)
 
 
-def fill_pair(message: pb.KeyValue, pair: Pair) -> None:
+def fill_pair(message: pb.KeyValue, pair: KeyValue) -> None:
     """Write one of our pairs into an empty message."""
     message.key, message.value, message.version = pair.key, pair.value, pair.version
     message.create_revision, message.mod_revision = pair.create_revision, pair.mod_revision
@@ -35,7 +33,7 @@ def fill_pair(message: pb.KeyValue, pair: Pair) -> None:
         message.lease = signed(pair.lease)
 
 
-def interval(request: pb.RangeRequest | pb.DeleteRequest | pb.Compare) -> dict[str, Any]:
+def interval(request: pb.RangeRequest | pb.DeleteRequest | pb.Compare) -> tuple[bytes, bytes]:
     """Return a request's key and range_end. Bounds that are too long become ones that cover the same keys."""
     key, end = request.key, request.range_end
     if not key:
@@ -45,7 +43,7 @@ def interval(request: pb.RangeRequest | pb.DeleteRequest | pb.Compare) -> dict[s
         end = end or key
     if len(end) > KEY_BYTES_MAX:
         end = end[:KEY_BYTES_MAX] + b"\0"
-    return {"key": key, "range_end": end}
+    return key, end
 
 
 def is_filtered(request: pb.RangeRequest) -> bool:
@@ -59,31 +57,45 @@ def read_limit(request: pb.RangeRequest) -> int:
     return 0 if is_filtered(request) else max(0, request.limit)
 
 
-def put_fields(put: pb.PutRequest) -> dict[str, Any]:
-    """Return the fields of our put."""
-    return {"key": put.key, "value": put.value, "lease": unsigned(put.lease), "prev_kv": put.prev_kv}
+def fill_put(ours: txn_pb2.PutCommand, put: pb.PutRequest) -> None:
+    """Write a put into an empty message."""
+    ours.key, ours.value = put.key, put.value
+    if put.lease or put.prev_kv:
+        ours.lease, ours.prev_kv = unsigned(put.lease), put.prev_kv
 
 
-def our_compare(compare: pb.Compare) -> txn_pb2.Compare:
-    """Convert a compare."""
+def fill_delete(ours: txn_pb2.DeleteCommand, delete: pb.DeleteRequest) -> None:
+    """Write a delete into an empty message."""
+    ours.key, ours.range_end = interval(delete)
+    ours.prev_kv = delete.prev_kv
+
+
+def fill_compare(ours: txn_pb2.Compare, compare: pb.Compare) -> txn_pb2.Compare:
+    """Write a compare into an empty message, and return that."""
     if not (0 <= compare.target < len(_TARGETS) and 0 <= compare.result < len(_RESULTS)):
         raise invalid("unknown kind of compare").error()
     target, result = _TARGETS[compare.target], _RESULTS[compare.result]
     operand = getattr(compare, target)
     if target != "value" and operand < 0:
         if target != "lease":  # every key is above a negative number, and none is equal to its unsigned form
-            result = "RESULT_EQUAL" if compare.result in (compare.EQUAL, compare.LESS) else "RESULT_NOT_EQUAL"
+            result = _EQUAL if compare.result in (compare.EQUAL, compare.LESS) else _NOT_EQUAL
         operand = unsigned(operand)
-    return txn_pb2.Compare(result=result, **interval(compare), **{target: operand})
+    ours.key, ours.range_end = interval(compare)
+    ours.result = result
+    setattr(ours, target, operand)
+    return ours
 
 
-def our_operation(operation: Operation) -> txn_pb2.RequestOp:
-    """Convert an operation of a transaction."""
+def fill_operation(ours: txn_pb2.RequestOp, operation: Operation) -> None:
+    """Write an operation of a transaction into an empty message."""
     if isinstance(operation, pb.PutRequest):
-        return txn_pb2.RequestOp(put=put_fields(operation))
-    if isinstance(operation, pb.DeleteRequest):
-        return txn_pb2.RequestOp(delete={"prev_kv": operation.prev_kv, **interval(operation)})
-    names = "keys_only", "count_only", "sort_order", "sort_target"
-    same = {name: getattr(operation, name) for name in names}
-    limits = {"limit": read_limit(operation), "revision": max(0, operation.revision)}
-    return txn_pb2.RequestOp(range=same | limits | interval(operation))
+        fill_put(ours.put, operation)
+    elif isinstance(operation, pb.DeleteRequest):
+        fill_delete(ours.delete, operation)
+    else:
+        read = ours.range
+        read.key, read.range_end = interval(operation)
+        if len(operation.ListFields()) > 1:  # most have only a key
+            read.limit, read.revision = read_limit(operation), max(0, operation.revision)
+            for name in "keys_only", "count_only", "sort_order", "sort_target":
+                setattr(read, name, getattr(operation, name))

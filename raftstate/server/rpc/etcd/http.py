@@ -12,6 +12,7 @@ from typing import Any
 import h11
 
 from raftstate._util.address import join_socket_address
+from raftstate._util.eager import need_task
 from raftstate.errors import InvalidArgumentError
 from raftstate.server.rpc.budgets.memory import Account
 from raftstate.server.rpc.etcd.errors import TOO_LARGE
@@ -88,9 +89,13 @@ class HttpConnection:
 
     async def _next_event(self, timeout_s: float) -> object:
         try:
-            async with asyncio.timeout(timeout_s):
-                while (event := self._http.next_event()) is h11.NEED_DATA:
-                    self._http.receive_data(await self._read())
+            event = self._http.next_event()
+            if event is h11.NEED_DATA:
+                await need_task()
+                async with asyncio.timeout(timeout_s):
+                    while event is h11.NEED_DATA:
+                        self._http.receive_data(await self._read())
+                        event = self._http.next_event()
         except TimeoutError:
             raise InvalidArgumentError("the request has taken too long to arrive") from None
         except h11.RemoteProtocolError as error:
@@ -171,6 +176,7 @@ class HttpConnection:
         self._writer.write(data)
         self.memory.add(len(data))
         try:
+            await need_task()
             async with asyncio.timeout(WRITE_S):
                 await self._writer.drain()
         except OSError as error:  # includes `TimeoutError`

@@ -12,6 +12,7 @@ from itertools import chain
 
 from grpc import StatusCode
 
+from raftstate._util.eager import Eager
 from raftstate.errors import InvalidArgumentError
 from raftstate.pb.etcd import rpc_pb2 as pb
 from raftstate.server.rpc.etcd import json_codec
@@ -21,7 +22,7 @@ from raftstate.server.rpc.etcd.methods import Form, Method
 from raftstate.server.rpc.etcd.serving import LOGIN_BYTES_MAX
 from raftstate.server.rpc.etcd.stream import REQUEST_BYTES_MAX
 from raftstate.server.rpc.loop_budget import LoopBudget
-from raftstate.server.rpc.port.call import Metadata
+from raftstate.server.rpc.port.call import Metadata, Received
 
 BODY_BYTES_MAX = REQUEST_BYTES_MAX * 3 // 2
 """base64 adds a third."""
@@ -71,12 +72,16 @@ class JsonCall:
         self._is_stream = method.form is Form.STREAM
         self._requests: deque[bytes] | None = None
         self._is_within_message = False
+        self._reading: Eager | None = None
         self._end: asyncio.Future[tuple[Status, bytes | None]] = asyncio.get_running_loop().create_future()
 
     async def wait_and_end(self) -> None:
         """Wait until the handler finishes the call, and send its last message or its error."""
         try:
             status, message = await self._end
+            while self._reading is not None:  # the connection can't be read by two at once
+                self._reading.cancel()
+                await asyncio.sleep(0)
             if self._is_within_message:
                 raise ConnectionResetError("the call has ended within a message")
             if message is not None:
@@ -85,6 +90,8 @@ class JsonCall:
             if status.code is not StatusCode.OK:
                 await send_error(self._http, status, is_stream=self._is_stream)
         finally:
+            if self._reading is not None:
+                self._reading.cancel()
             on_closed, self.on_closed = self.on_closed, lambda _: None
             on_closed(self._end.cancelled())
 
@@ -108,8 +115,19 @@ class JsonCall:
         """See `PortCall`."""
         return self._http.certificate_name
 
-    async def read(self) -> bytes | None:
+    def receive(self, done: Callable[[Received], None]) -> None:
         """See `PortCall`. As in etcd, a stream's requests all come before its first answer."""
+
+        def ended(_reading: Eager, raw: bytes | None, error: BaseException | None) -> None:
+            self._reading = None
+            if error is not None and not isinstance(error, Exception):
+                error = ConnectionResetError("the call has ended")
+            done(raw if error is None else error)
+
+        self._reading = Eager(self._read(), ended)
+        self._reading.step()
+
+    async def _read(self) -> bytes | None:
         if self._requests is None:
             body = await self._http.read_body(
                 LOGIN_BYTES_MAX if self._method.form is Form.LOGIN else BODY_BYTES_MAX
@@ -122,7 +140,7 @@ class JsonCall:
             await asyncio.sleep(0)  # a body may have thousands of requests
         return self._requests.popleft() if self._requests else None
 
-    async def send_headers(self) -> None:
+    def send_headers(self, *, at_once: bool = True) -> None:
         """Do nothing. The head leaves with the first message, so that an early error gets its HTTP status."""
 
     async def write(self, message: bytes) -> None:

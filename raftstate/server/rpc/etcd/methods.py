@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 from enum import Enum, auto
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
@@ -38,7 +38,7 @@ class Method(NamedTuple):
     json_path: str
     request: type[Message]
     response: type[Message]
-    handler: Callable[..., Awaitable[Any]]
+    handler: Callable[..., Coroutine[None, None, Any]]
     form: Form = Form.UNARY
 
 

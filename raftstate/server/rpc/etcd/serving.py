@@ -4,27 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from weakref import WeakValueDictionary
 
-from raftstate.errors import RaftstateError
+from google.protobuf.message import Message
+from grpc import StatusCode
+
+from raftstate._util.eager import need_task
 from raftstate.pb.etcd import rpc_pb2 as pb
-from raftstate.server.rpc import methods as our_methods
-from raftstate.server.rpc.access import Caller, Gate, current_caller
-from raftstate.server.rpc.etcd.answers import serialized
+from raftstate.server.rpc.access import Caller
 from raftstate.server.rpc.etcd.cluster import use_https
-from raftstate.server.rpc.etcd.errors import NO_LEADER, TIMED_OUT, TOO_LARGE, Status, translate
+from raftstate.server.rpc.etcd.errors import NO_LEADER, TIMED_OUT, TOO_LARGE, translate
 from raftstate.server.rpc.etcd.methods import Form, Method, methods_of, refused_methods
 from raftstate.server.rpc.etcd.node import RETRY_S, Node
 from raftstate.server.rpc.etcd.stream import EtcdStream, parse_request
 from raftstate.server.rpc.meter import CallKind, Meter
-from raftstate.server.rpc.port.call import PortCall
+from raftstate.server.rpc.port.call import Metadata, PortCall, read
 from raftstate.server.rpc.port.core import Call
-from raftstate.server.rpc.port.serving import Handlers, Route, time_to_answer_s
+from raftstate.server.rpc.port.serving import Handlers, Route, Work, time_to_answer_s
 from raftstate.server.rpc.port.streams import CallStream
-from raftstate.server.rpc.refusals import Refusal, refusal_of_error
+from raftstate.server.rpc.refusals import Refusal
 from raftstate.server.rpc.watch import LEADER_SILENT_MS_MAX
 
 OPERATORS_PATHS = ("/etcdserverpb.Cluster/", "/etcdserverpb.Maintenance/", "/etcdserverpb.Auth/")
@@ -34,72 +35,68 @@ LOGIN_S_MAX = 5.0
 """Anybody may log in, so that request must be small and prompt."""
 LOGIN_READS_MAX = 16
 """gRPC takes a whole request before its size can be checked. A connection gets one of these places."""
+_REQUIRES_LEADER = "hasleader", "true"
 
 
 class EtcdHandlers:
-    """Serves etcd's methods on `port`. `own`: our methods."""
+    """Serves etcd's methods on `port`."""
 
-    def __init__(
-        self, port: Handlers, own: Mapping[str, our_methods.Method], meter: Meter, gate: Gate
-    ) -> None:
-        self._port, self._meter, self._gate = port, meter, gate
+    def __init__(self, port: Handlers, node: Node, meter: Meter) -> None:
+        self._port, self.node, self._meter = port, node, meter
         self._login_reads = asyncio.Semaphore(LOGIN_READS_MAX)
         self._login_lines: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self.node = Node(gate, own)
         self.methods = [*methods_of(self.node), *refused_methods()]
         for method in self.methods:
             _, service, name = method.path.split("/")
             is_stream = method.form is Form.STREAM
             kind = CallKind(service, name, "bidi_stream" if is_stream else "unary")
+            begin = {Form.STREAM: self._stream, Form.LOGIN: self._log_in}.get(method.form, self._begin)
+            answer = self._answer_as_stream if method.form is Form.WAITING else self._answer
             route = Route(
-                partial(self._serve, method, kind),
+                partial(begin, method),
+                None if is_stream else partial(answer, method),
+                _token_in,
                 partial(_refuse, method),
+                _break,
                 kind,
                 is_urgent=method.path.startswith(URGENT_PATHS),
                 needs_room=not method.path.startswith(OPERATORS_PATHS),
             )
             port.add(method.path, route)
 
-    async def _serve(self, method: Method, kind: CallKind, call: PortCall) -> None:
-        caller = self._port.caller_of(call, _token_of(call))
-        # After CANCELLED, etcd's clients would not resume their watches.
-        caller.memory.break_stream = partial(call.abort, *TIMED_OUT)
-        current_caller.set(caller)
-        with self._meter.counting(kind):
-            try:
-                await (self._stream if method.form is Form.STREAM else self._answer)(method, call, caller)
-            except ConnectionResetError:
-                raise
-            except Exception as error:
-                # Our methods have judged each write's outcome. Only an unexpected error leaves it open.
-                refusal = refusal_of_error(error, write=not isinstance(error, RaftstateError))
-                raise _translate(method, call, refusal).error() from error
-            finally:
-                caller.close()
+    def _begin(self, _method: Method, call: PortCall, caller: Caller) -> Work | None:
+        if _REQUIRES_LEADER in call.metadata and self.node.service.driver.stalls.doubts_leader():
+            return self._answer_with_leader(call, caller)
+        return None
 
-    async def _answer(self, method: Method, call: PortCall, caller: Caller) -> None:
-        if _requires_leader(call):
+    async def _answer_with_leader(self, call: PortCall, caller: Caller) -> Message | bytes | None:
+        await self._require_leader(waits_for_election=False)
+        return await self._port.read_and_answer(call, caller)
+
+    async def _log_in(self, method: Method, call: PortCall, caller: Caller) -> Message | bytes | None:
+        if _REQUIRES_LEADER in call.metadata:
             await self._require_leader(waits_for_election=False)
-        if method.form is Form.LOGIN:
-            request = parse_request(method.request, await self._login_request(call, caller))
-        else:
-            await caller.rights(max_age_ms=None)  # read nothing from a caller who is no user
-            request = parse_request(method.request, await self._port.request_of(call, caller))
+        return await self._answer(method, call, caller, await self._login_request(call))
+
+    def _answer(self, method: Method, call: PortCall, _caller: Caller, raw: bytes) -> Work:
+        answering = method.handler(parse_request(method.request, raw), self._timeout_s(call))
+        if method.response is pb.MembersResponse and call.has_tls():
+            return _with_https(answering)
+        return answering
+
+    def _timeout_s(self, call: PortCall) -> float:
         remaining_s, timeout_s = call.remaining_s(), self.node.timeout_s
-        if remaining_s is not None:
-            timeout_s = min(timeout_s, time_to_answer_s(remaining_s))
-        if method.form is Form.WAITING:
-            async with self._streaming(call, caller):
-                caller.memory.add(request.ByteSize())
-                caller.end_upload()  # it may wait for ever, and others need their turn
-                response = await method.handler(request, timeout_s)
-        else:
-            response = await method.handler(request, timeout_s)
-        if isinstance(response, pb.MembersResponse) and call.has_tls():
-            use_https(response)
-        raw = serialized(response)
-        del request, response  # a client may take long to read a large answer
-        await self._port.finish(call, caller, raw)
+        return timeout_s if remaining_s is None else min(timeout_s, time_to_answer_s(remaining_s))
+
+    async def _answer_as_stream(self, method: Method, call: PortCall, caller: Caller, raw: bytes) -> Message:
+        request, timeout_s = parse_request(method.request, raw), self._timeout_s(call)
+        del raw  # it may be large, and the call may wait for ever
+        await self._admit_stream(call, caller)
+        with caller.streaming(), self._ending_without_leader(call, caller):
+            caller.memory.add(request.ByteSize())
+            caller.end_upload()  # others need their turn
+            response: Message = await method.handler(request, timeout_s)
+        return response
 
     async def _require_leader(self, *, waits_for_election: bool) -> None:
         """Raise if there is no leader. Wait while that is in doubt, or a write's outcome would be unknown."""
@@ -110,44 +107,45 @@ class EtcdHandlers:
                 raise NO_LEADER.error()
             await asyncio.sleep(RETRY_S)
 
-    async def _login_request(self, call: PortCall, caller: Caller) -> bytes:
+    async def _login_request(self, call: PortCall) -> bytes:
         if not isinstance(call, Call):  # the gateway limits the size and the time by itself
-            return await self._port.request_of(call, caller)
-        line = self._login_lines.setdefault(call.peer, asyncio.Lock())
-        try:
-            async with asyncio.timeout(LOGIN_S_MAX), line, self._login_reads:
-                raw = await call.read() or b""
-        except TimeoutError:
-            raise TIMED_OUT.error() from None
+            raw = await read(call) or b""
+        else:
+            await need_task()
+            line = self._login_lines.setdefault(call.peer, asyncio.Lock())
+            try:
+                async with asyncio.timeout(LOGIN_S_MAX), line, self._login_reads:
+                    raw = await read(call) or b""
+            except TimeoutError:
+                raise TIMED_OUT.error() from None
         self._meter.received_bytes += len(raw)
         if len(raw) > LOGIN_BYTES_MAX:
             raise TOO_LARGE.error()
         return raw
 
     async def _stream(self, method: Method, call: PortCall, caller: Caller) -> None:
-        async with self._streaming(call, caller):
-            await call.send_headers()  # some clients wait for them before they send
-            await method.handler(self._stream_of(call, caller))
-        call.finish()
+        await self._admit_stream(call, caller)
+        with caller.streaming(), self._ending_without_leader(call, caller):
+            # Some clients wait for them before they send. Go's opens a stream for a single renewal.
+            call.send_headers(at_once=method.response is not pb.LeaseResponse)
+            await method.handler(EtcdStream(CallStream(call, self._meter, caller.memory), caller))
 
-    def _stream_of(self, call: PortCall, caller: Caller) -> EtcdStream:
-        return EtcdStream(CallStream(call, self._meter, caller.memory), caller)
-
-    @asynccontextmanager
-    async def _streaming(self, call: PortCall, caller: Caller) -> AsyncIterator[None]:
-        """As `Caller.streaming`. If the client requires a leader, this also ends when the node is cut off."""
-        if _requires_leader(call):
+    async def _admit_stream(self, call: PortCall, caller: Caller) -> None:
+        if _REQUIRES_LEADER in call.metadata:
             await self._require_leader(waits_for_election=True)  # a refusal ends the watches of Go's client
         await caller.rights(max_age_ms=None)  # each request checks the rights themselves
-        async with caller.streaming():
-            checking = (
-                asyncio.create_task(self._end_without_leader(caller)) if _requires_leader(call) else None
-            )
-            try:
-                yield
-            finally:
-                if checking is not None:
-                    checking.cancel()
+
+    @contextmanager
+    def _ending_without_leader(self, call: PortCall, caller: Caller) -> Iterator[None]:
+        """If the client requires a leader, end its stream when this node is cut off."""
+        if _REQUIRES_LEADER not in call.metadata:
+            yield
+            return
+        checking = asyncio.create_task(self._end_without_leader(caller))
+        try:
+            yield
+        finally:
+            checking.cancel()
 
     async def _end_without_leader(self, caller: Caller) -> None:
         while (left_s := self._leader_left_s()) > 0:  # noqa: ASYNC110 - silence has no event
@@ -160,19 +158,27 @@ class EtcdHandlers:
         return (LEADER_SILENT_MS_MAX * service.timing.stretch - service.leader_silent_ms) / 1e3
 
 
-def _token_of(call: PortCall) -> str:
+async def _with_https(answering: Awaitable[pb.MembersResponse]) -> pb.MembersResponse:
+    response = await answering
+    use_https(response)
+    return response
+
+
+def _token_in(metadata: Metadata) -> str:
     """Return a call's token. etcd's clients send it in one of two fields, with or without "Bearer"."""
-    tokens = (str(value) for name, value in call.metadata if name in ("token", "authorization"))
-    return next(tokens, "").strip().rpartition(" ")[2]
+    for name, value in metadata:
+        if name in ("token", "authorization"):
+            return str(value).strip().rpartition(" ")[2]
+    return ""
 
 
-def _requires_leader(call: PortCall) -> bool:
-    return ("hasleader", "true") in call.metadata
+def _break(call: PortCall) -> None:
+    call.abort(*TIMED_OUT)  # after CANCELLED, etcd's clients would not resume their watches
 
 
-def _translate(method: Method, call: PortCall, refusal: Refusal) -> Status:
-    return translate(refusal, is_stream=method.form is Form.STREAM, has_token=bool(_token_of(call)))
-
-
-def _refuse(method: Method, call: PortCall, refusal: Refusal) -> None:
-    call.finish(*_translate(method, call, refusal))
+def _refuse(method: Method, call: PortCall, refusal: Refusal) -> StatusCode:
+    status = translate(
+        refusal, is_stream=method.form is Form.STREAM, has_token=bool(_token_in(call.metadata))
+    )
+    call.finish(*status)
+    return status.code

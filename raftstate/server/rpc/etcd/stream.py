@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
+from raftstate._util.eager import need_task
 from raftstate.errors import InvalidArgumentError
 from raftstate.server.machine.limits import VALUE_BYTES_MAX
 from raftstate.server.rpc.access import Caller
@@ -62,6 +63,7 @@ class EtcdStream:
 @asynccontextmanager
 async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
     """Return a group that raises its first error, because a call has only one status."""
+    await need_task()
     try:
         async with asyncio.TaskGroup() as tasks:
             try:

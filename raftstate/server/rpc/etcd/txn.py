@@ -7,25 +7,32 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import chain, repeat
+from typing import Any
 from weakref import WeakValueDictionary
 
 from raftstate.pb.etcd import rpc_pb2 as pb
-from raftstate.pb.v1 import kv_pb2, txn_pb2
+from raftstate.pb.v1 import kv_pb2
+from raftstate.pb.v1.pipeline_pb2 import Command
 from raftstate.server.machine.limits import TXN_OPERATIONS_MAX, VALUE_BYTES_MAX
 from raftstate.server.machine.rows.tables import LargeValueError
-from raftstate.server.machine.types import Code
+from raftstate.server.machine.types import Code, DeleteDone, OperationDone, PutDone, RangeDone, TxnDone
 from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX
+from raftstate.server.rpc.conversion import pair_count
 from raftstate.server.rpc.etcd.answers import Buffer
-from raftstate.server.rpc.etcd.conversion import Operation, fill_pair, interval, our_compare, our_operation
+from raftstate.server.rpc.etcd.conversion import Operation, fill_compare, fill_operation, fill_pair, interval
 from raftstate.server.rpc.etcd.errors import COMPACTED, TIMED_OUT, TOO_MANY, code_of
 from raftstate.server.rpc.etcd.node import Node
 from raftstate.server.rpc.etcd.ranges import Ranges, fill_range
-from raftstate.server.rpc.etcd.txn_checks import Part, checked_parts, keeps_something, operations
+from raftstate.server.rpc.etcd.txn_checks import Part, checked_parts, keeps_something
 from raftstate.server.rpc.etcd.txn_plan import Plan, Planner
 from raftstate.server.rpc.refusals import RefusedError
+from raftstate.server.rpc.writing import outcome
 
 _PART_COST = 8
 """Converting a compare or an operation takes about as long as this many pairs."""
+_FEW_PARTS_MAX = 4
+"""These take less time than the call itself, so the port's turns limit them."""
 
 
 class Transactions:
@@ -40,7 +47,8 @@ class Transactions:
         """Compare, and run a branch. Return the serialized response."""
         deadline_s = time.monotonic() + timeout_s
         parts = checked_parts(request)
-        await self._node.loop_budget.spend(_PART_COST * len(parts))
+        if len(parts) > _FEW_PARTS_MAX:
+            await self._node.loop_budget.spend(_PART_COST * len(parts))
         kinds = set(map(type, parts))
         if not kinds & {pb.PutRequest, pb.DeleteRequest}:
             ranges = [each for each in parts if isinstance(each, pb.RangeRequest)]
@@ -49,10 +57,16 @@ class Transactions:
             return await self._node.large_answers.build(partial(self._read, request, parts, timeout_s))
         if any(map(_needs_plan, parts)):
             return await self._plan_and_commit(request, parts, deadline_s)
-        success, failure = operations(request.success), operations(request.failure)
-        ours = await self._commit(list(map(our_compare, request.compare[:])), success, failure, timeout_s)
-        succeeded = ours.result.succeeded
-        return self._response(Plan(succeeded, success if succeeded else failure), ours)
+        flat: list[Any] = parts  # the compares, and then each branch
+        success_at = len(request.compare)
+        failure_at = success_at + len(request.success)
+        command, success, failure = Command(), flat[success_at:failure_at], flat[failure_at:]
+        for compare in flat[:success_at]:
+            fill_compare(command.txn.compares.add(), compare)
+        revision, done = await self._commit(command, success, failure, timeout_s)
+        return await self._response(
+            Plan(done.succeeded, success if done.succeeded else failure), revision, done
+        )
 
     async def _read(
         self, request: pb.TxnRequest, parts: list[Part], timeout_s: float, buffer: Buffer
@@ -86,36 +100,39 @@ class Transactions:
                     planner = Planner(ranges)
                     plan = await planner.plan(request)
                 steps = list(plan.operations())
+                command = Command(txn={"compares": planner.guards})
                 with _naming_bad_revisions(ranges, steps):
-                    ours = await self._commit(planner.guards, steps, [], deadline_s - time.monotonic())
-                if ours.result.succeeded:
-                    return self._response(plan, ours)
+                    revision, done = await self._commit(command, steps, [], deadline_s - time.monotonic())
+                if done.succeeded:
+                    return await self._response(plan, revision, done)
         raise TIMED_OUT.error()
 
     async def _commit(
-        self,
-        compares: list[txn_pb2.Compare],
-        success: list[Operation],
-        failure: list[Operation],
-        left_s: float,
-    ) -> kv_pb2.TxnResponse:
-        if len(compares) + len(success) + len(failure) > TXN_OPERATIONS_MAX:
+        self, command: Command, success: list[Operation], failure: list[Operation], left_s: float
+    ) -> tuple[int, TxnDone]:
+        """Add the branches to a command that has its compares, and apply it. Return its revision, too."""
+        txn = command.txn
+        if len(txn.compares) + len(success) + len(failure) > TXN_OPERATIONS_MAX:
             raise TOO_MANY.error()
-        txn = txn_pb2.TxnCommand(
-            compares=compares, success=map(our_operation, success), failure=map(our_operation, failure)
-        )
-        ours: kv_pb2.TxnResponse = await self._node.write("KV/Txn", kv_pb2.TxnRequest(txn=txn), left_s)
-        return ours
+        txn.SetInParent()
+        for ours, branch in (txn.success, success), (txn.failure, failure):
+            for operation in branch:
+                fill_operation(ours.add(), operation)
+        answer = await self._node.write(command, left_s)
+        return answer.revision, outcome(answer.txn)
 
-    def _response(self, plan: Plan, ours: kv_pb2.TxnResponse) -> bytes:
-        results, revision = ours.result.responses[:], ours.header.revision
-        changes = (at for at, each in enumerate(results) if each.HasField("put") or each.delete.deleted)
-        first_change = next(changes, 0)
-        response = pb.TxnResponse(header=self._node.header(revision))
+    async def _response(self, plan: Plan, revision: int, done: TxnDone) -> bytes:
+        if pairs := pair_count(done):
+            await self._node.loop_budget.spend(pairs)
+        first_change = 0
+        for at, each in enumerate(done.responses):
+            if isinstance(each, PutDone) or (isinstance(each, DeleteDone) and each.deleted):
+                first_change = at
+                break
         # The operations before the first change show the revision before it.
-        _fill_results(
-            response, plan, ((each, revision - (at < first_change)) for at, each in enumerate(results))
-        )
+        revisions = chain(repeat(revision - 1, first_change), repeat(revision))
+        response = self._node.response(pb.TxnResponse, revision)
+        _fill_results(response, plan, zip(done.responses, revisions, strict=False))
         return response.SerializeToString()
 
 
@@ -145,9 +162,10 @@ def _with_same_rights(parts: list[Part]) -> kv_pb2.TxnRequest:
     request = kv_pb2.TxnRequest()
     for each in parts:
         if isinstance(each, pb.Compare):
-            request.txn.compares.add(**interval(each))
+            compare = request.txn.compares.add()
+            compare.key, compare.range_end = interval(each)
         elif not isinstance(each, pb.TxnRequest):
-            request.txn.success.append(our_operation(each))
+            fill_operation(request.txn.success.add(), each)
             if keeps_something(each):
                 request.txn.compares.add(key=each.key)
     return request
@@ -168,9 +186,7 @@ async def _answer_reads(plan: Plan, header: pb.Header, ranges: Ranges, buffer: B
                     await ranges.answer(step, buffer)
 
 
-def _fill_results(
-    response: pb.TxnResponse, plan: Plan, results: Iterator[tuple[txn_pb2.ResponseOp, int]]
-) -> None:
+def _fill_results(response: pb.TxnResponse, plan: Plan, results: Iterator[tuple[OperationDone, int]]) -> None:
     """Give each of a plan's operations the next result, which comes with its revision."""
     response.header.SetInParent()
     response.succeeded = plan.succeeded
@@ -180,16 +196,17 @@ def _fill_results(
             _fill_results(added.response_txn, step, results)
             continue
         result, revision = next(results)
-        if isinstance(step, pb.RangeRequest):
+        if isinstance(result, RangeDone):
+            assert isinstance(step, pb.RangeRequest)
             found = added.response_range
-            found.header.revision, found.more, found.count = revision, result.range.more, result.range.count
-            fill_range(found, step, result.range.kvs)
-        elif isinstance(step, pb.DeleteRequest):
+            found.header.revision, found.more, found.count = revision, result.more, result.count
+            fill_range(found, step, result.kvs)
+        elif isinstance(result, DeleteDone):
             deleted = added.response_delete_range
-            deleted.header.revision, deleted.deleted = revision, result.delete.deleted
-            for pair in result.delete.prev_kvs:
+            deleted.header.revision, deleted.deleted = revision, result.deleted
+            for pair in result.prev_kvs:
                 fill_pair(deleted.prev_kvs.add(), pair)
         else:
             added.response_put.header.revision = revision
-            if result.put.HasField("prev_kv"):
-                fill_pair(added.response_put.prev_kv, result.put.prev_kv)
+            if result.prev_kv is not None:
+                fill_pair(added.response_put.prev_kv, result.prev_kv)

@@ -35,18 +35,23 @@ def keeps_something(part: Part) -> bool:
 
 
 def checked_parts(txn: pb.TxnRequest) -> list[Part]:
-    """Return all compares, operations and inner transactions, at any depth."""
+    """Return all compares, operations and inner transactions, in this order. Inner parts follow."""
     parts: list[Part] = []
-    _add_parts(txn, parts)
-    _writes(txn.success)
-    _writes(txn.failure)
+    successes, failures, own_count = _add_parts(txn, parts)
+    is_nested = len(parts) > own_count
+    if is_nested or successes > 1:
+        _writes(txn.success)
+    if is_nested or failures > 1:
+        _writes(txn.failure)
     return parts
 
 
-def _add_parts(txn: pb.TxnRequest, parts: list[Part]) -> None:
-    if len(parts) + len(txn.compare) + len(txn.success) + len(txn.failure) > TXN_OPERATIONS_MAX:
+def _add_parts(txn: pb.TxnRequest, parts: list[Part]) -> tuple[int, int, int]:
+    """Return the length of each branch, and the number of the transaction's own parts."""
+    compares, success, failure = txn.compare, txn.success, txn.failure
+    if len(parts) + len(compares) + len(success) + len(failure) > TXN_OPERATIONS_MAX:
         raise TOO_MANY.error()
-    own = [*txn.compare[:], *operations(txn.success), *operations(txn.failure)]
+    own = [*compares[:], *operations(success), *operations(failure)]
     parts += own
     for each in own:
         if isinstance(each, pb.TxnRequest):
@@ -55,10 +60,12 @@ def _add_parts(txn: pb.TxnRequest, parts: list[Part]) -> None:
             check_range(each)
         elif not each.key:
             raise NO_KEY.error()
-        elif isinstance(each, pb.PutRequest) and each.ignore_value and each.value:
-            raise invalid("value is provided").error()
-        elif isinstance(each, pb.PutRequest) and each.ignore_lease and each.lease:
-            raise invalid("lease is provided").error()
+        elif isinstance(each, pb.PutRequest):
+            if each.ignore_value and each.value:
+                raise invalid("value is provided").error()
+            if each.ignore_lease and each.lease:
+                raise invalid("lease is provided").error()
+    return len(success), len(failure), len(own)
 
 
 def _writes(branch: Sequence[pb.RequestOp]) -> tuple[list[bytes], list[_Span]]:

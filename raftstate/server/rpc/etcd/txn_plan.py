@@ -15,7 +15,7 @@ from raftstate.pb.etcd import rpc_pb2 as pb
 from raftstate.pb.v1.txn_pb2 import Compare
 from raftstate.server.machine.limits import VALUE_BYTES_MAX
 from raftstate.server.machine.types import KeyValue
-from raftstate.server.rpc.etcd.conversion import Operation, our_compare, signed
+from raftstate.server.rpc.etcd.conversion import Operation, fill_compare, signed
 from raftstate.server.rpc.etcd.errors import TOO_LARGE, invalid
 from raftstate.server.rpc.etcd.ranges import Ranges
 from raftstate.server.rpc.etcd.txn_checks import keeps_something, operations
@@ -55,7 +55,7 @@ class Planner:
 
     async def plan(self, txn: pb.TxnRequest) -> Plan:
         """Choose the branches, and add the guards for that choice."""
-        plan = Plan(await self._judge(list(map(our_compare, txn.compare))), [])
+        plan = Plan(await self._judge([fill_compare(Compare(), each) for each in txn.compare]), [])
         for each in operations(txn.success if plan.succeeded else txn.failure):
             if isinstance(each, pb.TxnRequest):
                 plan.steps.append(await self.plan(each))

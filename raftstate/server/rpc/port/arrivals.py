@@ -8,7 +8,7 @@ If the process has no room for the requests that it has asked for, the port is *
 slow ones. It then asks for only a few requests at a time, and the others wait in a short line. A connection
 passes that line once it has sent a small request.
 
-All waits share one timer. `asyncio.timeout` would make small calls several percent slower.
+All waits share one timer, because `asyncio.timeout` needs a task.
 """
 
 from __future__ import annotations
@@ -16,17 +16,21 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import OrderedDict, deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 
+import msgspec
+
+from raftstate._util.eager import Waiter, need_task
 from raftstate.protocol.framing import LARGE_BYTES
 from raftstate.server.machine.limits import VALUE_BYTES_MAX
 from raftstate.server.rpc.budgets.reservations import TRANSFER_S_MAX
-from raftstate.server.rpc.port.call import PortCall
+from raftstate.server.rpc.port.call import PortCall, Received
 
 CHECK_S = 0.01
 """The time between two checks. A wait may last this much longer than its timeout."""
 SLOW_CHECKS = 4
-"""A request is slow after this many checks. A small one takes up to three turns of the loop, however long."""
+"""A request is slow after this many checks. A small one may take some turns of the loop, however long."""
 STALLED_CHECKS = round(TRANSFER_S_MAX / CHECK_S)
 """After this many, it loses its room before newer ones do."""
 CROWDED_CHECKS = 20
@@ -47,6 +51,13 @@ class CrowdedOutError(Exception):
     """There is no memory for a request that may be large."""
 
 
+class _Wait(msgspec.Struct):
+    deadline_s: float | None
+    earlier_checks: int
+    done: Callable[[Received], None] | None
+    """None: the wait has ended."""
+
+
 class Arrivals:
     """The requests of one port. `room`: see `Heap.room`."""
 
@@ -54,9 +65,8 @@ class Arrivals:
         self._room = room
         self.is_crowded = False
         self._loop = asyncio.get_running_loop()
-        self._waits: dict[asyncio.Task[None], tuple[float | None, int, PortCall]] = {}
-        """The requests that were asked for, oldest first: the deadline, the earlier checks, and the call."""
-        self._ended: dict[asyncio.Task[None], tuple[type[Exception], PortCall]] = {}
+        self._waits: dict[PortCall, _Wait] = {}
+        """The requests that were asked for, oldest first."""
         self._checks = self._crowded_until = 0
         self._timer: asyncio.TimerHandle | None = None
         self._line: OrderedDict[str, deque[asyncio.Future[None]]] = OrderedDict()
@@ -67,40 +77,40 @@ class Arrivals:
         self._sends_small: dict[str, bool] = {}
         """Whether a connection's last request was small, since the port became crowded."""
 
-    async def wait_for(self, call: PortCall, timeout_s: float | None) -> bytes | None:
-        """Read a call's request. Raises `TimeoutError` after `timeout_s` seconds, and `CrowdedOutError`.
+    def receive(self, call: PortCall, timeout_s: float | None, done: Callable[[Received], None]) -> None:
+        """Ask for a call's request. `done` may get `TimeoutError` after `timeout_s`, or `CrowdedOutError`.
 
         `timeout_s` None: the request may never come. It counts only until it is stalled.
         """
-        task = asyncio.current_task(self._loop)
-        assert task is not None
-        self._waits[task] = None if timeout_s is None else self._loop.time() + timeout_s, self._checks, call
+        deadline_s = None if timeout_s is None else self._loop.time() + timeout_s
+        wait = self._waits[call] = _Wait(deadline_s, self._checks, done)
         self._timer = self._timer or self._loop.call_later(CHECK_S, self._check)
-        try:
-            raw = await call.read()
-        except asyncio.CancelledError:
-            error, _ = self._ended.pop(task, (None, call))
-            if error is None or task.uncancel():  # somebody else has cancelled the task
-                raise
-            raise error from None
-        finally:
-            is_taken = self._waits.pop(task, None) is None
-        if is_taken and timeout_s is not None:
-            raise ConnectionResetError("another thread has refused the call")
-        return raw
+        call.receive(partial(self._arrived, call, wait))
+
+    def _arrived(self, call: PortCall, wait: _Wait, received: Received) -> None:
+        if wait.done is not None:
+            if self._waits.pop(call, None) is None and wait.deadline_s is not None:
+                received = ConnectionResetError("another thread has refused the call")
+            wait.done(received)
+
+    def wait_for(self, call: PortCall, timeout_s: float | None) -> Awaitable[bytes | None]:
+        """Do the same as `receive`, for a coroutine."""
+        waiter: Waiter[bytes | None] = Waiter(lambda _: self._end(call, ConnectionResetError))
+        self.receive(call, timeout_s, partial(waiter.resolve, at_once=True))
+        return waiter
 
     def take_waiting(self, may_take: Callable[[PortCall], bool]) -> list[PortCall]:
         """Return calls that must be refused at once, if many wait. Any thread may call this.
 
         Their requests are never returned, so a refusal is definite. Only one thread can remove a wait.
         """
-        waits = self._waits.copy().items()
-        tasks = [
-            task for task, (_, at, call) in waits if self._checks - at >= TAKEN_CHECKS and may_take(call)
-        ]
-        taken = [self._waits.pop(task, None) for task in tasks[SLOW_MIN:]] if len(tasks) > FEW_MAX else []
-        ended = [call for _, call in self._ended.copy().values() if may_take(call)]
-        return [wait[-1] for wait in taken if wait is not None] + ended
+        calls = [call for call, age in self._ages().items() if age >= TAKEN_CHECKS and may_take(call)]
+        if len(calls) <= FEW_MAX:
+            return []
+        return [call for call in calls[SLOW_MIN:] if self._waits.pop(call, None) is not None]
+
+    def _ages(self) -> dict[PortCall, int]:
+        return {call: self._checks - wait.earlier_checks for call, wait in self._waits.copy().items()}
 
     async def in_turn(self, call: PortCall, timeout_s: float | None) -> bytes | None:
         """Do the same as `wait_for`, in the turn of the call's connection. Use it if the port is crowded."""
@@ -108,6 +118,7 @@ class Arrivals:
         peer, began_s, is_small = call.peer, self._loop.time(), False
         try:
             if not self._sends_small.get(peer):
+                await need_task()
                 self._join_line(peer, turn)
                 async with asyncio.timeout(timeout_s):
                     await turn
@@ -159,12 +170,12 @@ class Arrivals:
     def _check(self) -> None:
         self._checks += 1
         now_s = self._loop.time()
-        for task, (deadline_s, at, _) in self._waits.copy().items():
-            if deadline_s is None:
-                if self._checks - at > STALLED_CHECKS:
-                    del self._waits[task]
-            elif deadline_s <= now_s:
-                self._end(task, TimeoutError)
+        for call, wait in self._waits.copy().items():
+            if wait.deadline_s is None:
+                if self._checks - wait.earlier_checks > STALLED_CHECKS:
+                    self._waits.pop(call, None)
+            elif wait.deadline_s <= now_s:
+                self._end(call, TimeoutError)
         if len(self._waits) > SLOW_MIN:
             self._make_room()
         self.is_crowded = self._checks < self._crowded_until
@@ -184,14 +195,14 @@ class Arrivals:
             return
         self._crowded_until = self._checks + CROWDED_CHECKS
         if is_short:
-            ages = {task: self._checks - at for task, (_, at, _) in self._waits.copy().items()}
-            slow = [task for task, age in ages.items() if age >= SLOW_CHECKS]
-            slow.sort(key=lambda task: ages[task] > STALLED_CHECKS)
-            for task in slow[max(SLOW_MIN, int(room_bytes // VALUE_BYTES_MAX)) :]:
-                self._end(task, CrowdedOutError)
+            ages = self._ages()
+            slow = [call for call, age in ages.items() if age >= SLOW_CHECKS]
+            slow.sort(key=lambda call: ages[call] > STALLED_CHECKS)
+            for call in slow[max(SLOW_MIN, int(room_bytes // VALUE_BYTES_MAX)) :]:
+                self._end(call, CrowdedOutError)
 
-    def _end(self, task: asyncio.Task[None], error: type[Exception]) -> None:
-        wait = self._waits.pop(task, None)
-        if wait is not None:
-            self._ended[task] = error, wait[-1]
-            task.cancel()
+    def _end(self, call: PortCall, error: type[Exception]) -> None:
+        wait = self._waits.pop(call, None)
+        if wait is not None and wait.done is not None:
+            done, wait.done = wait.done, None
+            done(error())

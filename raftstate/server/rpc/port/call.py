@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Protocol
 
 import grpc
 
+from raftstate._util.eager import Waiter
+
 Metadata = Sequence[tuple[str, str | bytes]]
+Received = bytes | Exception | None
+"""A message, or an error such as `ConnectionResetError`. None: the client sends no more."""
 
 
 class PortCall(Protocol):
@@ -39,13 +44,16 @@ class PortCall(Protocol):
     def certificate_name(self) -> str:
         """Return the common name in the client's certificate; empty: it has shown none."""
 
-    async def read(self) -> bytes | None:
-        """Return the client's next message; None: it sends no more. Raises `ConnectionResetError`."""
+    def receive(self, done: Callable[[Received], None], /) -> None:
+        """Ask for the client's next message, and call `done` once. Only one may be asked for at a time."""
 
-    async def send_headers(self) -> None:
-        """Tell the client that the call has begun. Raises `ConnectionResetError`."""
+    def send_headers(self, *, at_once: bool = True) -> None:
+        """Tell the client that the call has begun. Raises `ConnectionResetError`.
 
-    async def write(self, message: bytes) -> None:
+        `at_once` False: the headers may wait a moment, to leave together with the first message.
+        """
+
+    def write(self, message: bytes) -> Awaitable[None]:
         """Send a message, and wait until another can be sent. Raises `ConnectionResetError`."""
 
     def finish(
@@ -57,10 +65,17 @@ class PortCall(Protocol):
         *,
         message: bytes | None = None,
     ) -> None:
-        """End the call with a status, after a last message if there is one. A closed call is left alone."""
+        """End the call with a status, after a last message if there is one. Only the first end counts."""
 
     def cancel(self) -> None:
         """End the call without an answer."""
 
     def abort(self, status: grpc.StatusCode, details: str, /) -> None:
         """Do the same as `cancel`, but send this status if that is still possible."""
+
+
+def read(call: PortCall) -> Awaitable[bytes | None]:
+    """Return a call's next message, or raise. See `Received`."""
+    waiter: Waiter[bytes | None] = Waiter()
+    call.receive(partial(waiter.resolve, at_once=True))
+    return waiter

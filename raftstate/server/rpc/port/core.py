@@ -4,6 +4,9 @@
 it. So a busy node answers hardly any call, and a call costs three times as much. Here, one turn takes all
 events of the core's completion queue. A thread waits for the first one only, while the queue is empty.
 
+Work of one kind is done together: take many events, handle them, and then start their operations. That is a
+tenth faster than call by call, because the core's code and Python's push each other out of the CPU's caches.
+
 This module uses `cygrpc`, the layer below `grpc.server` and `grpc.aio`. grpcio doesn't promise to keep it as
 it is. So nothing else imports it, and a node refuses to start with a grpcio that lacks a part of it.
 """
@@ -13,16 +16,19 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
+from functools import lru_cache, partial
 from queue import SimpleQueue
 from typing import Any
 from urllib.parse import unquote
 
 import grpc
 
+from raftstate._util.eager import Waiter
 from raftstate._util.private_names import PrivateNames, missing_name_error, require
 from raftstate._util.threads import OwnThread
 from raftstate.errors import InvariantError
-from raftstate.server.rpc.port.call import Metadata
+from raftstate.server.rpc.loop_budget import BUSY_CPU_FRACTION
+from raftstate.server.rpc.port.call import Metadata, Received
 
 try:
     from grpc._cython import cygrpc
@@ -30,19 +36,30 @@ except ImportError as error:
     raise missing_name_error("grpcio", "grpc._cython.cygrpc") from error
 
 EVENTS_A_TURN = 384
-"""A call has four events. This many take some 20 ms; then heartbeats get their turn."""
+"""A call has three events. This many take some 20 ms; then heartbeats get their turn."""
+EVENTS_AT_ONCE = 64
 TURN_S_MAX = 0.025
 """Fewer may take that long, because the event of a large request copies it."""
 ACCEPTS_AHEAD = 32
-"""How many calls the core may hand over before the loop has seen any of them."""
+"""How many calls the core may hand over before the loop has seen any. The port renews half at a time."""
+WATCH_S = 0.05
+"""The port learns of a cancel only if it asks the core for one more event. It asks this often, for the calls
+that are still open. Most have ended by then.
+"""
+GATHER_CALLS_MIN, GATHER_S_MAX = 4, 0.005
+"""If a busy node has this many new calls open, the port lets events gather instead of waking for each.
+It waits as long as the oldest of those calls has been open, but at most this long.
+"""
 _NO_DEADLINE_S = 1e9
 """The core reports a deadline further away than this for a call without one."""
 _NO_FLAGS = 0
+_OK = 0
+_STATUS_OK = grpc.StatusCode.OK
 _CYGRPC = PrivateNames(
     "grpcio",
     "grpc._cython.cygrpc",
     "auth_context BatchOperationEvent.batch_operations BatchOperationEvent.success BatchOperationEvent.tag"
-    " Call.cancel Call.peer Call.start_server_batch CallDetails.deadline CallDetails.method CallError.ok"
+    " Call.cancel Call.peer Call.start_server_batch CallDetails.deadline CallDetails.method"
     " CompletionQueue.poll ConnectivityEvent.tag ReceiveCloseOnServerOperation.cancelled"
     " ReceiveMessageOperation.message RequestCallEvent.call RequestCallEvent.call_details"
     " RequestCallEvent.invocation_metadata RequestCallEvent.success RequestCallEvent.tag"
@@ -62,14 +79,14 @@ class Call:
         self._server = server
         self._core: Any = event.call
         """None once the call is closed. The core frees it then, and a server can't stop before."""
-        self._deadline: float = event.call_details.deadline
-        self._accepted = time.time()
-        self._has_sent_headers = False
-        self.path: str = event.call_details.method.decode(errors="replace")
+        details = event.call_details
+        self._deadline: float = details.deadline
+        self.accepted_s = time.time()
+        self._owes_headers = self._has_sent_headers = self._is_finished = False
+        self.path: str = details.method.decode(errors="replace")
         self.metadata: Metadata = event.invocation_metadata or ()
-        self.peer = unquote(self._core.peer().decode().partition(":")[2])  # without "ipv4:"
-        self.on_closed: Callable[[bool], object] = lambda _: None
-        self._start((cygrpc.ReceiveCloseOnServerOperation(_NO_FLAGS),), self._closed)
+        self.peer = _address(self._core.peer())
+        self.on_closed: Callable[[bool], object] = _ignore
 
     @property
     def is_open(self) -> bool:
@@ -83,7 +100,7 @@ class Call:
 
     def until_spent_s(self, fraction: float) -> float:
         """See `PortCall`."""
-        return self._accepted + (self._deadline - self._accepted) * fraction - time.time()
+        return self.accepted_s + (self._deadline - self.accepted_s) * fraction - time.time()
 
     def has_tls(self) -> bool:
         """See `PortCall`."""
@@ -97,47 +114,51 @@ class Call:
         names = (cygrpc.auth_context(self._core) or {}).get(b"x509_common_name") or (b"",)
         return str(names[0].decode(errors="replace"))
 
-    async def read(self) -> bytes | None:
-        """See `PortCall`."""
-        receiving = cygrpc.ReceiveMessageOperation(_NO_FLAGS)
-        await self._complete((receiving,))
-        message: bytes | None = receiving.message()
-        return message
-
-    async def send_headers(self) -> None:
+    def receive(self, done: Callable[[Received], None]) -> None:
         """See `PortCall`."""
         if self._core is None:
-            raise ConnectionResetError("the client has gone")
-        self._start(self._headers(), _ignore)  # the core keeps the order, so nothing needs to wait for this
+            done(ConnectionResetError("the client has gone"))
+        else:
+            operations = [cygrpc.ReceiveMessageOperation(_NO_FLAGS)]
+            self._server.operate(self._core, operations, partial(_received, done))
 
-    async def write(self, message: bytes) -> None:
+    def send_headers(self, *, at_once: bool = True) -> None:
         """See `PortCall`."""
-        await self._complete((*self._headers(), cygrpc.SendMessageOperation(message, _NO_FLAGS)))
+        self._owes_headers = True
+        if at_once or self not in self._server.unwatched:
+            self._send(None, _ignore)  # the core keeps the order, so nothing needs to wait for this
+
+    def write(self, message: bytes) -> Waiter[None]:
+        """See `PortCall`."""
+        waiter: Waiter[None] = Waiter()
+        self._send(message, partial(_sent, waiter))
+        return waiter
 
     def finish(
         self,
-        status: grpc.StatusCode = grpc.StatusCode.OK,
+        status: grpc.StatusCode = _STATUS_OK,
         details: str = "",
         trailers: Metadata = (),
         *,
         message: bytes | None = None,
     ) -> None:
         """See `PortCall`."""
-        if self._core is None:
+        if self._core is None or self._is_finished:
             return
-        operations = [*self._headers()]
-        if message is not None:
-            operations.append(cygrpc.SendMessageOperation(message, _NO_FLAGS))
-        operations.append(
-            cygrpc.SendStatusFromServerOperation(trailers, status.value[0], details.encode(), _NO_FLAGS)
-        )
-        # Sending wakes other threads and processes, and empties the CPU's caches. So all handlers of this
-        # turn run first, and then their answers leave together.
-        self._server.loop.call_soon(self._send_last, operations)
+        self._is_finished, operations = True, self._sending(message)
+        code = 0 if status is _STATUS_OK else status.value[0]
+        operations.append(cygrpc.SendStatusFromServerOperation(trailers, code, details.encode(), _NO_FLAGS))
+        completed: _Completed = _ignore
+        if self._server.unwatched.pop(self, False):
+            operations.append(cygrpc.ReceiveCloseOnServerOperation(_NO_FLAGS))
+            completed = self._closed
+        self._server.operate(self._core, operations, completed)
 
-    def _send_last(self, operations: Sequence[object]) -> None:
-        if self._core is not None:
-            self._start(operations, _ignore)
+    def watch(self) -> None:
+        """Ask the core to report the end of the call, and send the headers that have waited."""
+        if self._owes_headers and not self._has_sent_headers:
+            self._send(None, _ignore)
+        self._server.operate(self._core, [cygrpc.ReceiveCloseOnServerOperation(_NO_FLAGS)], self._closed)
 
     def cancel(self) -> None:
         """See `PortCall`. Any thread may call this."""
@@ -151,34 +172,41 @@ class Call:
         if core is not None:
             core.cancel(status.value[0], details.encode())
 
-    def _headers(self) -> tuple[object, ...]:
-        if self._has_sent_headers:
-            return ()
+    def _sending(self, message: bytes | None) -> list[object]:
+        operations = [] if self._has_sent_headers else [cygrpc.SendInitialMetadataOperation(None, _NO_FLAGS)]
         self._has_sent_headers = True
-        return (cygrpc.SendInitialMetadataOperation(None, _NO_FLAGS),)
+        if message is not None:
+            operations.append(cygrpc.SendMessageOperation(message, _NO_FLAGS))
+        return operations
 
-    async def _complete(self, operations: Sequence[object]) -> None:
+    def _send(self, message: bytes | None, completed: _Completed) -> None:
         if self._core is None:
             raise ConnectionResetError("the client has gone")
-        # The event refers to this future. As its result, it would keep its message in a cycle.
-        completed: asyncio.Future[bool] = self._server.loop.create_future()
-        self._start(
-            operations, lambda event: None if completed.done() else completed.set_result(event.success)
-        )
-        if not await completed:
-            raise ConnectionResetError("the client has gone")
-
-    def _start(self, operations: Sequence[object], completed: _Completed) -> None:
-        self._server.expect(self._core.start_server_batch(operations, completed))
+        self._server.operate(self._core, self._sending(message), completed)
 
     def _closed(self, event: Any) -> None:
         self._core = None
-        on_closed, self.on_closed = self.on_closed, lambda _: None
-        on_closed(event.batch_operations[0].cancelled())
+        on_closed, self.on_closed = self.on_closed, _ignore
+        on_closed(event.batch_operations[-1].cancelled())
+
+
+@lru_cache(maxsize=1_024)
+def _address(peer: bytes) -> str:
+    return unquote(peer.decode().partition(":")[2])  # without "ipv4:"
+
+
+def _received(done: Callable[[Received], None], event: Any) -> None:
+    done(
+        event.batch_operations[0].message() if event.success else ConnectionResetError("the client has gone")
+    )
+
+
+def _sent(waiter: Waiter[None], event: Any) -> None:
+    waiter.resolve(None if event.success else ConnectionResetError("the client has gone"), at_once=True)
 
 
 def _ignore(_event: object) -> None:
-    """The end of a call is reported by its own event."""
+    """Nothing waits for this event."""
 
 
 class CoreServer:
@@ -197,6 +225,16 @@ class CoreServer:
         self._server.register_completion_queue(self._queue)
         self._pending_events = 0
         """Requests to the core whose events are still to come."""
+        self._accepts = 0
+        """Those of them that hand over a new call."""
+        self.unwatched: dict[Call, bool] = {}
+        """The calls whose end the core would not report yet. See `WATCH_S`."""
+        self._operations: list[tuple[Any, Sequence[object], _Completed]] = []
+        """The operations that start together, each with its call in the core."""
+        self._watching: asyncio.TimerHandle | None = None
+        self._is_busy = False
+        self._measured_s = time.monotonic(), time.thread_time()
+        """When `_is_busy` was measured, and the loop's CPU time then."""
         self._keep_waiting: SimpleQueue[bool] = SimpleQueue()
         """Tells the thread to wait for the next event, or to end."""
         self._thread: OwnThread | None = None
@@ -221,8 +259,7 @@ class CoreServer:
         self._thread = OwnThread("raftstate-grpc", self._wait_for_events)
         self._thread.start()
         self._server.start()
-        for _ in range(ACCEPTS_AHEAD):
-            self._request_call()
+        self._request_calls()
         self._keep_waiting.put(True)
 
     async def stop(self, grace_s: float) -> None:
@@ -241,20 +278,52 @@ class CoreServer:
         if not self._stopped.is_set():
             self._server.cancel_all_calls()
 
-    def expect(self, outcome: int) -> None:
-        """Take note of a request to the core, given what the core has returned for it."""
-        if outcome != cygrpc.CallError.ok:
-            raise InvariantError(f"gRPC's core has refused a request with error {outcome}")
+    def operate(self, core: Any, operations: Sequence[object], completed: _Completed) -> None:
+        """Start operations of a call: at once if it is alone, or else with those of the other calls."""
         self._pending_events += 1
+        self._operations.append((core, operations, completed))
+        if len(self._operations) == 1:
+            if len(self.unwatched) > 1:
+                self.loop.call_soon(self._start_operations)
+            else:
+                self._start_operations()
 
-    def _request_call(self) -> None:
-        self.expect(self._server.request_call(self._queue, self._queue, self._on_call))
+    def _start_operations(self) -> None:
+        waiting, self._operations = self._operations, []
+        for core, operations, completed in waiting:
+            try:
+                if core.start_server_batch(operations, completed) != _OK:
+                    raise InvariantError("gRPC's core has refused an operation of a call")
+            except Exception as error:  # noqa: BLE001 - logged by the loop; the other calls must go on
+                self._pending_events -= 1
+                core.cancel()
+                self.loop.call_exception_handler({"message": "a gRPC operation failed", "exception": error})
+
+    def _request_calls(self) -> None:
+        while self._accepts < ACCEPTS_AHEAD:
+            if self._server.request_call(self._queue, self._queue, self._on_call) != _OK:
+                raise InvariantError("gRPC's core has refused to hand over calls")
+            self._accepts += 1
+            self._pending_events += 1
 
     def _on_call(self, event: Any) -> None:
-        if not self._is_stopping:
-            self._request_call()
+        self._accepts -= 1
+        if self._accepts <= ACCEPTS_AHEAD // 2 and not self._is_stopping:
+            self._request_calls()
         if event.success:
-            self._accept(Call(self, event))
+            call = Call(self, event)
+            self.unwatched[call] = True
+            self._watching = self._watching or self.loop.call_later(WATCH_S, self._watch_calls)
+            self._accept(call)
+
+    def _watch_calls(self) -> None:
+        calls, self.unwatched, self._watching = self.unwatched, {}, None
+        for call in calls:
+            call.watch()
+        (began_s, began_cpu_s), self._measured_s = self._measured_s, (time.monotonic(), time.thread_time())
+        self._is_busy = (
+            self._measured_s[1] - began_cpu_s > (self._measured_s[0] - began_s) * BUSY_CPU_FRACTION
+        )
 
     def _wait_for_events(self) -> None:
         while self._keep_waiting.get():
@@ -264,29 +333,39 @@ class CoreServer:
             except RuntimeError:  # the loop was closed without a stop of the server
                 return
 
-    def _take_events(self, event: Any = None) -> None:
-        """Handle this event, and those in the queue. If there were any, look again in the next turn."""
+    def _take_events(self, event: Any = None, may_gather: bool = False) -> None:
+        """Handle this event, and those in the queue. If there were any, look again soon."""
         taken, until_s = 0, time.monotonic() + TURN_S_MAX
-        if event is None:
-            event = self._queue.poll(0)
-        while event.tag is not None:
-            self._handle(event)
-            taken += 1
-            if taken == EVENTS_A_TURN or time.monotonic() > until_s:
-                break
-            event = self._queue.poll(0)
-        if taken:
-            self.loop.call_soon(self._take_events)
-        elif self._is_stopping and not self._pending_events:
+        events = [] if event is None else [event]
+        while taken < EVENTS_A_TURN and (events or self._poll(events, until_s)):
+            taken += len(events)
+            self._pending_events -= len(events)
+            while events:
+                event = events.pop(0)  # so that a large request is freed as soon as it is refused
+                try:
+                    event.tag(event)
+                except Exception as error:  # noqa: BLE001 - logged by the loop; the other calls must go on
+                    self.loop.call_exception_handler({"message": "a gRPC event failed", "exception": error})
+            if self._operations:
+                self._start_operations()
+        if taken or time.monotonic() >= until_s:
+            # A group starts in the next turn, and its messages leave in the one after. They go first.
+            self.loop.call_soon(self.loop.call_soon, self._take_events, None, True)
+        elif may_gather and self._is_busy and len(self.unwatched) >= GATHER_CALLS_MIN:
+            open_s = time.time() - next(iter(self.unwatched)).accepted_s
+            self.loop.call_later(min(open_s, GATHER_S_MAX), self._take_events)
+        elif self._is_stopping and not (self._pending_events or self.unwatched):
             self._keep_waiting.put(False)
             self._server.destroy()
             self._stopped.set()
         else:
             self._keep_waiting.put(True)
 
-    def _handle(self, event: Any) -> None:
-        self._pending_events -= 1
-        try:
-            event.tag(event)
-        except Exception as error:  # noqa: BLE001 - logged by the loop; the other calls must go on
-            self.loop.call_exception_handler({"message": "a gRPC event failed", "exception": error})
+    def _poll(self, events: list[Any], until_s: float) -> bool:
+        """Add events from the queue. Return whether there are any."""
+        while len(events) < EVENTS_AT_ONCE and time.monotonic() < until_s:
+            event = self._queue.poll(0)
+            if event.tag is None:
+                break
+            events.append(event)
+        return bool(events)

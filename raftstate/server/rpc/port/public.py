@@ -20,8 +20,9 @@ from google.protobuf.message import DecodeError, Message
 from grpc_health.v1 import health, health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
-from raftstate.server.rpc.port.call import PortCall
-from raftstate.server.rpc.port.serving import Handler
+from raftstate._util.eager import need_task
+from raftstate.server.rpc.port.call import PortCall, read
+from raftstate.server.rpc.port.serving import PublicHandler
 
 ARRIVING_MAX = 8
 ARRIVING_S = 0.05
@@ -64,7 +65,7 @@ class PublicServices:
         )
         self._arriving: dict[asyncio.Timeout, None] = {}
         self._ending: set[asyncio.Timeout] = set()
-        self.handlers: dict[str, Handler] = {
+        self.handlers: dict[str, PublicHandler] = {
             f"/{health.SERVICE_NAME}/Check": partial(_serve, self._check),
             f"/{health.SERVICE_NAME}/Watch": partial(_serve, self._watch),
             f"/{reflection.SERVICE_NAME}/ServerReflectionInfo": partial(_serve, self._reflect),
@@ -117,6 +118,7 @@ class PublicServices:
             await call.write(response.SerializeToString())
 
     async def _read(self, call: PortCall, kind: type[Message]) -> Message | None:
+        await need_task()
         if len(self._arriving) >= ARRIVING_MAX:
             oldest = next(iter(self._arriving))
             del self._arriving[oldest]
@@ -125,7 +127,7 @@ class PublicServices:
         try:
             async with asyncio.timeout(None) as arriving:
                 self._arriving[arriving] = None
-                raw = await call.read()
+                raw = await read(call)
             return None if raw is None else kind.FromString(raw)
         except TimeoutError:
             raise _AbortError(
@@ -149,7 +151,7 @@ class PublicServices:
             arriving.reschedule(0)
 
 
-async def _serve(handler: Handler, call: PortCall) -> None:
+async def _serve(handler: PublicHandler, call: PortCall) -> None:
     try:
         await handler(call)
     except _AbortError as error:

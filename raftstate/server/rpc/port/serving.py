@@ -1,5 +1,10 @@
 """Serves the table of methods over gRPC.
 
+A call is no task (`_util.eager`). It runs at once, and the event that it waits for resumes it by a plain
+call. Only a long call or a rare wait gets a task. Every call passes the same steps, whatever its contract:
+
+    accept ──> turn ──> user known? ──> request arrives ──> handler: rights, limits, work ──> count, answer
+
 Invalid bytes are answered with INVALID_ARGUMENT. gRPC's own servers say UNKNOWN, which tells clients that a
 write may have been applied.
 """
@@ -7,14 +12,19 @@ write may have been applied.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Coroutine, Mapping
-from contextlib import closing, suppress
+from contextlib import suppress
+from contextvars import Context
 from functools import partial
-from typing import NamedTuple
+from operator import methodcaller
 from weakref import WeakValueDictionary
 
 import grpc
+import msgspec
+from google.protobuf.message import Message
 
+from raftstate._util.eager import Eager, Waiter, need_task
 from raftstate._util.logs import get_logger
 from raftstate.errors import InvalidArgumentError, RaftstateError, ResourceExhaustedError
 from raftstate.protocol import framing
@@ -22,14 +32,13 @@ from raftstate.protocol.limits import FILES_FIELD, MEMORY_FIELD
 from raftstate.server.machine.limits import VALUE_BYTES_MAX
 from raftstate.server.node.service import TIMEOUT_S_DEFAULT
 from raftstate.server.rpc import methods
-from raftstate.server.rpc.access import Caller, Gate, Proof
-from raftstate.server.rpc.budgets.memory import Account
+from raftstate.server.rpc.access import Caller, Gate, Proof, current_caller
 from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX
 from raftstate.server.rpc.loop_budget import LoopBudget
 from raftstate.server.rpc.meter import CallKind, Meter
 from raftstate.server.rpc.methods import PACKAGE, Method, StreamMethod, UnaryMethod
 from raftstate.server.rpc.port.arrivals import Arrivals, CrowdedOutError
-from raftstate.server.rpc.port.call import Metadata, PortCall
+from raftstate.server.rpc.port.call import Metadata, PortCall, Received
 from raftstate.server.rpc.port.core import Call
 from raftstate.server.rpc.port.streams import CallStream, WriteStream
 from raftstate.server.rpc.port.turns import START_WAIT_FRACTION, Turns
@@ -72,16 +81,24 @@ FIRST_MESSAGE_S = 1.0
 drops a status that arrives while it sends, and the client could then not know that nothing was written.
 """
 
-Handler = Callable[[PortCall], Coroutine[None, None, None]]
-"""Serves a call, and finishes it."""
+Work = Coroutine[None, None, Message | bytes | None]
+"""Serves a call, and returns its last message, if any."""
+Begin = Callable[[PortCall, Caller], Work | None]
+Answer = Callable[[PortCall, Caller, bytes], Work]
+PublicHandler = Callable[[PortCall], Coroutine[None, None, None]]
 
 
-class Route(NamedTuple):
+class Route(msgspec.Struct, frozen=True):
     """How the calls of one method are served."""
 
-    handler: Handler
-    refuse: Callable[[PortCall, Refusal], None]
-    """Finishes a call with an error."""
+    begin: Begin | None
+    """Gets each new call first. If it returns no work, the port reads the call's request for `answer`."""
+    answer: Answer | None
+    token_in: Callable[[Metadata], str]
+    refuse: Callable[[PortCall, Refusal], grpc.StatusCode]
+    """Finishes a call with an error, and returns its status."""
+    break_call: Callable[[PortCall], None]
+    """Ends a call at once, because the node needs its memory."""
     kind: CallKind | None
     """None: its calls are not counted."""
     is_urgent: bool
@@ -89,8 +106,19 @@ class Route(NamedTuple):
     """Whether the port refuses its calls if the node has no room for their client."""
 
 
+class _Served(msgspec.Struct):
+    """A call that has started."""
+
+    call: PortCall
+    route: Route
+    caller: Caller
+    began_s: float | None
+    """None: the call's end has been counted."""
+    running: Eager | None = None
+
+
 class Handlers:
-    """Serves each call on a task of its own. If a client cancels a call, its task is cancelled, too.
+    """Serves the calls of a port. If a client cancels a call, its handler is cancelled, too.
 
     Args:
         node_methods: the node's methods.
@@ -100,7 +128,11 @@ class Handlers:
     """
 
     def __init__(
-        self, node_methods: Mapping[str, Method], public: Mapping[str, Handler], meter: Meter, gate: Gate
+        self,
+        node_methods: Mapping[str, Method],
+        public: Mapping[str, PublicHandler],
+        meter: Meter,
+        gate: Gate,
     ) -> None:
         self._meter = meter
         self._gate = gate
@@ -108,23 +140,25 @@ class Handlers:
         self._large_requests = LoopBudget(LARGE_BYTES_A_TURN)
         self._large_lines: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._arrivals = Arrivals(lambda: gate.heap_room())
-        self._tasks: dict[PortCall, asyncio.Task[None]] = {}
+        self._open: dict[PortCall, _Served] = {}
+        """The calls that have started, and have no answer yet."""
+        self._all_ended: Waiter[None] | None = None
         self._write_streams: dict[PortCall, Caller] = {}
         self._routes: dict[str, Route] = {}
         for path, handler in public.items():
-            self._add_own(path, handler)
+            self._add_own(path, partial(_without_caller, handler), None, None)
         for method in node_methods.values():
             kind, path = kind_of(method), f"/{PACKAGE}.{method.name}"
             if isinstance(method, UnaryMethod):
-                self._add_own(path, partial(self._answer, method, kind), kind)
+                self._add_own(path, None, partial(_answer, method), kind)
             else:
-                self._add_own(path, partial(self._stream, method, kind), kind, is_stream=True)
+                self._add_own(path, partial(self._stream, method), None, kind)
 
-    def _add_own(
-        self, path: str, handler: Handler, kind: CallKind | None = None, *, is_stream: bool = False
-    ) -> None:
-        needs_room = not is_stream and not path.startswith(OPERATORS_PATHS)  # `_stream` refuses streams
-        self.add(path, Route(handler, _refuse, kind, path.startswith(URGENT_PATHS), needs_room))
+    def _add_own(self, path: str, begin: Begin | None, answer: Answer | None, kind: CallKind | None) -> None:
+        is_stream = kind is not None and answer is None  # `_stream` refuses streams
+        needs_room = not is_stream and not path.startswith(OPERATORS_PATHS)
+        is_urgent, cancel = path.startswith(URGENT_PATHS), methodcaller("cancel")
+        self.add(path, Route(begin, answer, token_in, _refuse, cancel, kind, is_urgent, needs_room))
 
     def add(self, path: str, route: Route) -> None:
         """Serve a method."""
@@ -138,9 +172,9 @@ class Handlers:
         if route is None:
             call.finish(grpc.StatusCode.UNIMPLEMENTED, self._why_unknown(call.path))
             return
-        files = self._gate.files
-        if not files.admits(call.peer) and route.needs_room:
-            self._refuse_unread(call, refusal_of_error(files.refuse(), write=True))
+        is_admitted = self._gate.files.admits(call.peer)
+        if route.needs_room and not is_admitted:
+            self._refuse_unread(call, refusal_of_error(self._gate.files.refuse(), write=True))
             return
         call.on_closed = partial(self._closed, call)
         self._turns.add(call, is_urgent=route.is_urgent)
@@ -153,9 +187,10 @@ class Handlers:
         return "Method not found!"
 
     async def wait_ended(self) -> None:
-        """Wait for the tasks of calls that are closed."""
-        if self._tasks:
-            await asyncio.wait(self._tasks.values())
+        """Wait for the handlers of calls that are closed."""
+        if self._open:
+            self._all_ended = Waiter()
+            await self._all_ended
 
     def may_receive_much(self) -> bool:
         """See `heap.Port`."""
@@ -184,25 +219,81 @@ class Handlers:
             )
 
     def _start(self, call: PortCall) -> None:
-        handler = self._routes[call.path].handler
-        task = self._tasks[call] = asyncio.create_task(handler(call), name="raftstate-call")
-        task.add_done_callback(partial(self._ended, call))
+        route, gate = self._routes[call.path], self._gate
+        token = route.token_in(call.metadata)
+        proof = Proof(token, "" if token else call.certificate_name(), gate.origins.get(call.peer, call.peer))
+        caller = Caller(gate, proof, partial(route.break_call, call))
+        caller.is_admitted = route.needs_room or gate.files.admits(call.peer)
+        served = self._open[call] = _Served(call, route, caller, time.perf_counter())
+        if route.kind is not None:
+            self._meter.started[route.kind] += 1
+        work = route.begin and route.begin(call, caller)
+        if work is not None:
+            self._run(served, work)
+        elif self._arrivals.is_crowded or not caller.is_known():
+            self._run(served, self.read_and_answer(call, caller))
+        else:
+            self._arrivals.receive(
+                call, call.until_spent_s(START_WAIT_FRACTION), partial(self._received, served)
+            )
+
+    def _received(self, served: _Served, raw: Received) -> None:
+        call, caller, answer = served.call, served.caller, served.route.answer
+        assert answer is not None
+        try:
+            raw = self._checked(raw)
+            work = (
+                answer(call, caller, raw)
+                if len(raw) <= LARGE_BYTES
+                else self._answer_large(call, caller, raw)
+            )
+        except Exception as error:  # noqa: BLE001 - the client gets it
+            self._ended(served, None, None, error)
+        else:
+            self._run(served, work)
+
+    def _run(self, served: _Served, work: Work) -> None:
+        context = Context()
+        context.run(current_caller.set, served.caller)
+        served.running = Eager(work, partial(self._ended, served), context)
+        served.running.step()
 
     def _closed(self, call: PortCall, is_cancelled: bool) -> None:
         self._turns.remove(call)
-        if is_cancelled and call in self._tasks:
-            self._tasks[call].cancel()
+        served = self._open.get(call)
+        if is_cancelled and served is not None and served.running is not None:
+            served.running.cancel()
 
-    def _ended(self, call: PortCall, task: asyncio.Task[None]) -> None:
-        del self._tasks[call]
-        error = None if task.cancelled() else task.exception()
-        if task.cancelled() or isinstance(error, ConnectionResetError):
+    def _ended(
+        self, served: _Served, _running: object, answer: Message | bytes | None, error: BaseException | None
+    ) -> None:
+        """Answer a call whose work has ended, and count it."""
+        call, kind, began_s, served.running = served.call, served.route.kind, served.began_s, None
+        raw = answer if answer is None or isinstance(answer, bytes) else answer.SerializeToString()
+        is_large = raw is not None and len(raw) > SMALL_BYTES_MAX
+        if error is None and not is_large:
+            call.finish(message=raw)
+        status = "OK" if error is None else self._fail(call, error).name
+        if kind is not None and began_s is not None:
+            self._meter.count_ended(kind, status, time.perf_counter() - began_s)
+        if raw is not None:
+            self._meter.sent_bytes += len(raw)
+            if is_large:
+                served.began_s = None
+                self._run(served, _write_large(call, served.caller, raw))
+                return
+        del self._open[call]
+        served.caller.close()
+        if self._all_ended is not None and not self._open:
+            self._all_ended.resolve(None)
+
+    def _fail(self, call: PortCall, error: BaseException) -> grpc.StatusCode:
+        if isinstance(error, ConnectionResetError) or not isinstance(error, Exception):
             call.cancel()
-        elif isinstance(error, RefusedError):
-            self._routes[call.path].refuse(call, error.refusal)
-        elif error is not None:
-            log.error("call failed", method=call.path, error=repr(error))
-            call.finish(grpc.StatusCode.UNKNOWN, f"unexpected {type(error).__name__}")
+            return grpc.StatusCode.CANCELLED
+        # Each method has judged the outcome of its write. Only an unexpected error leaves it open.
+        refusal = refusal_of_error(error, write=not isinstance(error, RaftstateError))
+        return self._routes[call.path].refuse(call, refusal)
 
     def _overload(self, reason: str) -> RefusedError:
         error = ResourceExhaustedError(
@@ -216,101 +307,92 @@ class Handlers:
 
     def _refuse_unread(self, call: PortCall, refusal: Refusal) -> None:
         route = self._routes[call.path]
+        status = route.refuse(call, refusal)
         if route.kind is not None:
-            self._meter.count_refused(route.kind, refusal.status)
-        route.refuse(call, refusal)
+            self._meter.count_refused(route.kind, status)
 
-    def caller_of(self, call: PortCall, token: str) -> Caller:
-        """Return the caller, as identified by a token and the certificate of its connection."""
-        address = self._gate.origins.get(call.peer, call.peer)
-        proof = Proof(token, call.certificate_name(), address)
-        caller = Caller(self._gate, proof, Account(call.cancel))
-        caller.is_admitted = self._gate.files.admits(call.peer)
-        return caller
-
-    async def _answer(self, method: UnaryMethod, kind: CallKind, call: PortCall) -> None:
-        with self._meter.counting(kind):
-            caller = self.caller_of(call, token_in(call.metadata))
-            try:
-                try:
-                    # Read nothing from a caller who is no user, because gRPC would keep up to 20 MiB of it.
-                    await caller.rights(max_age_ms=None)  # `methods.call` checks the rights themselves
-                    raw = await self.request_of(call, caller)
-                except RaftstateError as error:
-                    raise RefusedError(refusal_of_error(error, write=False)) from error
-                response = await methods.call(method, raw, time_to_answer_s(call.remaining_s()), caller)
-            except BaseException:
-                caller.close()
-                raise
-        raw = response.SerializeToString()
-        del response  # a client may take long to read a large answer
-        await self.finish(call, caller, raw)
-
-    async def finish(self, call: PortCall, caller: Caller, raw: bytes) -> None:
-        """End a unary call with its answer. A large one counts until it has left."""
-        self._meter.sent_bytes += len(raw)
-        if len(raw) <= SMALL_BYTES_MAX:
-            caller.close()
-            call.finish(message=raw)
-            return
-        with closing(caller):
-            caller.end_upload()
-            caller.answer.hold(len(raw))
-            caller.answer.begin_transfer()
-            await call.write(raw)
-        call.finish()
-
-    async def request_of(self, call: PortCall, caller: Caller) -> bytes:
-        """Read the request of a unary call. If it is large, wait for its turn and its memory: the caller's
-        `upload`. Raises `RaftstateError`.
-        """
-        timeout_s = call.until_spent_s(START_WAIT_FRACTION)
+    async def read_and_answer(self, call: PortCall, caller: Caller) -> Message | bytes | None:
+        """Serve a unary call that may have to wait before its request is read."""
+        await caller.rights(max_age_ms=None)  # gRPC would keep up to 20 MiB of a request, for anybody
+        is_in_line = self._arrivals.is_crowded and call.path.endswith(UPLOAD_METHODS)
+        reading = self._arrivals.in_turn if is_in_line else self._arrivals.wait_for
         try:
-            if self._arrivals.is_crowded and call.path.endswith(UPLOAD_METHODS):
-                raw = await self._arrivals.in_turn(call, timeout_s)
-            else:
-                raw = await self._arrivals.wait_for(call, timeout_s)
-            if raw is None:
-                raise InvalidArgumentError("the call has no request")
-            self._meter.received_bytes += len(raw)
+            work = self._answer_large(
+                call, caller, self._checked(await reading(call, call.until_spent_s(START_WAIT_FRACTION)))
+            )
+        except (CrowdedOutError, TimeoutError) as error:
+            raise self._why_unread(error) from None
+        return await work
+
+    def _checked(self, received: Received) -> bytes:
+        """Return the request of a unary call, or raise why there is none."""
+        if isinstance(received, bytes):
+            self._meter.received_bytes += len(received)
+            return received
+        if received is None:
+            raise InvalidArgumentError("the call has no request")
+        raise self._why_unread(received)
+
+    def _why_unread(self, error: Exception) -> Exception:
+        if isinstance(error, CrowdedOutError):
+            return self._gate.uploads.refuse("the request was not read")
+        if isinstance(error, TimeoutError):
+            return self._overload("the request took most of its time to arrive and get its turn")
+        return error
+
+    async def _answer_large(self, call: PortCall, caller: Caller, raw: bytes) -> Message | bytes | None:
+        """Answer a request that may be large. If it is, it first waits for its memory and its turn."""
+        answer = self._routes[call.path].answer
+        assert answer is not None
+        try:
             if len(raw) > LARGE_BYTES:
-                try:
-                    await self._wait_for_turn(call, caller, len(raw))
-                except BaseException:
-                    del raw  # the traceback would keep it
-                    raise
-        except CrowdedOutError:
-            raise self._gate.uploads.refuse("the request was not read") from None
-        except TimeoutError:
-            raise self._overload("the request took most of its time to arrive and get its turn") from None
-        return raw
+                await self._wait_for_turn(call, caller, len(raw))
+            work = answer(call, caller, raw)
+        except TimeoutError as error:
+            raise self._why_unread(error) from None
+        finally:
+            del raw  # a traceback would keep it
+        return await work
 
     async def _wait_for_turn(self, call: PortCall, caller: Caller, size_bytes: int) -> None:
         copies_bytes = UPLOAD_FACTOR * min(size_bytes, VALUE_BYTES_MAX)  # a much larger one is invalid
         await caller.reserve_upload(size_bytes, copies_bytes, call.remaining_s())
+        await need_task()
         line = self._large_lines.setdefault(call.peer, asyncio.Semaphore(LARGE_IN_LINE_MAX))
         async with asyncio.timeout(call.until_spent_s(START_WAIT_FRACTION)), line:
             await self._large_requests.spend(size_bytes)
 
-    async def _stream(self, method: StreamMethod, kind: CallKind, call: PortCall) -> None:
-        with self._meter.counting(kind):
-            caller = self.caller_of(call, token_in(call.metadata))
-            await call.send_headers()  # some clients wait for them before they send
-            stream = CallStream(call, self._meter, caller.memory)
-            if method.write:
-                stream = WriteStream(call, self._meter, caller, self._arrivals, self._gate.memory)
-                self._write_streams[call] = caller
-            try:
-                await methods.serve(method, stream, caller)
-            except RefusedError as error:
-                if error.refusal.error.field in (FILES_FIELD, MEMORY_FIELD):
-                    with suppress(TimeoutError, CrowdedOutError):
-                        await self._arrivals.wait_for(call, FIRST_MESSAGE_S)
-                raise
-            finally:
-                self._write_streams.pop(call, None)
-                caller.end_upload()
-        call.finish()
+    async def _stream(self, method: StreamMethod, call: PortCall, caller: Caller) -> None:
+        call.send_headers()  # some clients wait for them before they send
+        stream = CallStream(call, self._meter, caller.memory)
+        if method.write:
+            stream = WriteStream(call, self._meter, caller, self._arrivals, self._gate.memory)
+            self._write_streams[call] = caller
+        try:
+            await methods.serve(method, stream, caller)
+        except RefusedError as error:
+            if error.refusal.error.field in (FILES_FIELD, MEMORY_FIELD):
+                with suppress(TimeoutError, CrowdedOutError):
+                    await self._arrivals.wait_for(call, FIRST_MESSAGE_S)
+            raise
+        finally:
+            self._write_streams.pop(call, None)
+
+
+def _answer(method: UnaryMethod, call: PortCall, caller: Caller, raw: bytes) -> Work:
+    return methods.call(method, raw, time_to_answer_s(call.remaining_s()), caller)
+
+
+async def _without_caller(handler: PublicHandler, call: PortCall, _caller: Caller) -> None:
+    await handler(call)
+
+
+async def _write_large(call: PortCall, caller: Caller, raw: bytes) -> None:
+    """Send an answer that counts until it has left."""
+    caller.end_upload()
+    caller.answer.hold(len(raw))
+    caller.answer.begin_transfer()
+    await call.write(raw)
 
 
 def _is_grpc_upload(call: PortCall) -> bool:
@@ -346,5 +428,6 @@ def token_in(metadata: Metadata) -> str:
     return token
 
 
-def _refuse(call: PortCall, refusal: Refusal) -> None:
+def _refuse(call: PortCall, refusal: Refusal) -> grpc.StatusCode:
     call.finish(refusal.status, status_text(refusal.error), ((TRAILER, refusal.error.SerializeToString()),))
+    return refusal.status

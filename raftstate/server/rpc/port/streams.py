@@ -10,7 +10,7 @@ from raftstate.server.rpc.access import Caller
 from raftstate.server.rpc.budgets.memory import Account, ClientMemory
 from raftstate.server.rpc.meter import Meter
 from raftstate.server.rpc.port.arrivals import Arrivals, CrowdedOutError
-from raftstate.server.rpc.port.call import PortCall
+from raftstate.server.rpc.port.call import PortCall, read
 
 
 class CallStream:
@@ -23,7 +23,7 @@ class CallStream:
 
     async def read(self) -> bytes | None:
         """See `Stream.read`."""
-        raw = await self._call.read()
+        raw = await read(self._call)
         self._meter.received_bytes += len(raw or b"")
         return raw
 
@@ -55,7 +55,7 @@ class WriteStream(CallStream):
     async def read(self) -> bytes | None:
         """See `Stream.read`."""
         try:
-            raw = await (self._read_first() if self._is_new else self._call.read())
+            raw = await (self._read_first() if self._is_new else read(self._call))
             size_bytes = len(raw or b"")
             self._meter.received_bytes += size_bytes
             if size_bytes > LARGE_BYTES:

@@ -8,9 +8,8 @@ refused before its request is read. So the client knows that nothing was written
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
 
 from raftstate.server.rpc.port.call import PortCall
 
@@ -30,13 +29,6 @@ START_WAIT_FRACTION = 0.75
 """A call is refused if its waits in the port add up to more than this fraction of its time."""
 
 
-@dataclass(slots=True)
-class _Connection:
-    open_calls: int = 0
-    waiting: deque[tuple[PortCall, float]] = field(default_factory=deque)
-    """Calls, each with the time of its arrival on the loop's clock."""
-
-
 class Turns:
     """The calls of one port. Each one goes either to `start`, or to `refuse` with the reason."""
 
@@ -44,9 +36,10 @@ class Turns:
         self._start = start
         self._refuse = refuse
         self._loop = asyncio.get_running_loop()
-        self._connections: dict[str, _Connection] = {}
-        self._in_line: deque[_Connection] = deque()
-        """The connections that have waiting calls."""
+        self._open_calls: dict[str, int] = {}
+        """By connection."""
+        self._waiting: OrderedDict[str, deque[tuple[PortCall, float]]] = OrderedDict()
+        """The waiting calls of each connection, with their arrivals. The next connection comes first."""
         self._counted_calls = 0
         """The open calls that count towards `CALLS_MAX`."""
         self._started = 0
@@ -54,36 +47,31 @@ class Turns:
 
     def add(self, call: PortCall, *, is_urgent: bool) -> None:
         """Take a new call. An urgent one passes the others of its connection. Call `remove` at its end."""
-        connection = self._connections.get(call.peer)
-        if connection is None:
-            connection = self._connections[call.peer] = _Connection()
-        connection.open_calls += 1
-        is_counted = connection.open_calls > FEW_CALLS_MAX
+        open_calls = self._open_calls[call.peer] = self._open_calls.get(call.peer, 0) + 1
+        is_counted = open_calls > FEW_CALLS_MAX
         self._counted_calls += is_counted
         if is_counted and self._counted_calls > CALLS_MAX + (RESERVE_CALLS if is_urgent else 0):
             self._refuse(call, f"this node has {CALLS_MAX} open calls, its limit")
-        elif self._started < STARTS_A_TURN and not self._in_line:
+        elif self._started < STARTS_A_TURN and not self._waiting:
             self._begin(call)
-        elif is_urgent or self._is_in_time(call, connection):
-            if not connection.waiting:
-                self._in_line.append(connection)
-            connection.waiting.insert(0 if is_urgent else len(connection.waiting), (call, self._loop.time()))
+        elif is_urgent or self._is_in_time(call):
+            waiting = self._waiting.setdefault(call.peer, deque())
+            waiting.insert(0 if is_urgent else len(waiting), (call, self._loop.time()))
         else:
             self._refuse(call, "the calls of this connection wait too long for their turn")
 
     def remove(self, call: PortCall) -> None:
         """Take note that a call is closed."""
-        connection = self._connections[call.peer]
-        self._counted_calls -= connection.open_calls > FEW_CALLS_MAX
-        connection.open_calls -= 1
-        if not connection.open_calls:
-            del self._connections[call.peer]
+        open_calls = self._open_calls.pop(call.peer)
+        self._counted_calls -= open_calls > FEW_CALLS_MAX
+        if open_calls > 1:
+            self._open_calls[call.peer] = open_calls - 1
 
-    def _is_in_time(self, call: PortCall, connection: _Connection) -> bool:
+    def _is_in_time(self, call: PortCall) -> bool:
         remaining_s = call.remaining_s()
-        if remaining_s is None or not connection.waiting:
+        if remaining_s is None or call.peer not in self._waiting:
             return True
-        _, arrived_s = connection.waiting[0]
+        _, arrived_s = self._waiting[call.peer][0]
         return self._loop.time() - arrived_s <= remaining_s * ADMIT_WAIT_FRACTION
 
     def _begin(self, call: PortCall) -> None:
@@ -94,11 +82,11 @@ class Turns:
 
     def _next_turn(self) -> None:
         self._started, now_s = 0, self._loop.time()
-        while self._in_line and self._started < STARTS_A_TURN:
-            connection = self._in_line.popleft()
-            call, arrived_s = connection.waiting.popleft()
-            if connection.waiting:
-                self._in_line.append(connection)
+        while self._waiting and self._started < STARTS_A_TURN:
+            peer, waiting = self._waiting.popitem(last=False)
+            call, arrived_s = waiting.popleft()
+            if waiting:
+                self._waiting[peer] = waiting
             if not call.is_open:
                 continue
             if call.until_spent_s(START_WAIT_FRACTION) < 0:
