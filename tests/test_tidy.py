@@ -95,6 +95,16 @@ NOT_OF_MODELS = re.compile(
     """,
     re.VERBOSE,
 )
+ALWAYS_IN_A_TASK = {
+    "first_start.ask",
+    "http.close",
+    "http.next_request",
+    "links._dial",
+    "scrub._pause",
+    "server._follow_health",
+    "tcp_streams._serve",
+}
+"""No call runs these functions. See `raftstate._util.eager`."""
 MODULES_IN_A_FOLDER_MAX = 25
 MODULES_AT_THE_TOP_MAX = 8
 THIRD_PARTY_OF_CORE = {"msgspec"}
@@ -255,6 +265,17 @@ def test_only_one_module_of_the_jobs_reads_frames_and_the_insides_of_asyncio() -
     of_jobs = [path for path in modules() if name_of(path).startswith(("models.queue", "models.base.steps"))]
     users = [name_of(path) for path in of_jobs if insides.search(path.read_text())]
     assert users == ["models.queue.run.introspection"]
+
+
+def test_code_that_a_call_may_run_asks_for_a_task_before_it_needs_one() -> None:
+    without = set()
+    for path in (*(PACKAGE / "server/rpc").rglob("*.py"), *(PACKAGE / "server/node").rglob("*.py")):
+        for function in ast.walk(ast.parse(path.read_text())):
+            if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
+                before, *needs = re.split(r"asyncio\.(timeout|wait_for|TaskGroup|current_task)\(", ast.unparse(function))
+                if needs and "await need_task()" not in before:
+                    without.add(f"{path.stem}.{function.name}")
+    assert without == ALWAYS_IN_A_TASK
 
 
 def test_no_folder_has_too_many_modules() -> None:

@@ -142,4 +142,16 @@ MUTANTS = (
         Edit("raftstate/server/storage/state/buffer.py", "open_rows.copy()", "open_rows"),
         caught_by="test_an_abort_and_a_thread_that_hangs_hide_no_answered_write",
     ),
+    Mutant(
+        192,
+        "a follower's reads lack an etcd write that it has answered",
+        Edit("raftstate/server/node/readers.py", "self._oldest_index = max(self._oldest_index, index)", "pass"),
+        caught_by="test_a_serializable_read_shows_a_write_that_was_not_applied_yet",
+    ),
+    Mutant(
+        193,
+        "the port never learns of a cancel",
+        Edit("raftstate/server/rpc/port/serving.py", "served.running.cancel()", "pass"),
+        caught_by="test_a_cancelled_call_ends_only_its_own_waiting",
+    ),
 )

@@ -2,7 +2,6 @@
 
 import asyncio
 import math
-from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -19,6 +18,17 @@ from tests.support.waiting import until_async
 LARGE = bytes(2 << 20)
 
 
+class Call:
+    """Its request arrives when the test says so."""
+
+    def __init__(self, peer="", on_ask=lambda call: None):
+        self.peer, self._on_ask = peer, on_ask
+
+    def receive(self, done):
+        self.arrive = done
+        self._on_ask(self)
+
+
 class Port:
     """Its checks run only when the test says so."""
 
@@ -30,14 +40,14 @@ class Port:
     def start(self, peer, raw=None, timeout_s=600):
         """Begin a call. Without `raw`, its request never arrives."""
 
-        async def read():
+        def on_ask(call):
             self.asked.append(peer)
-            return await asyncio.Future() if raw is None else raw
+            if raw is not None:
+                call.arrive(raw)
 
         async def call():
-            if self.arrivals.is_crowded:
-                return await self.arrivals.in_turn(SimpleNamespace(read=read, peer=peer), timeout_s)
-            return await self.arrivals.wait_for(SimpleNamespace(read=read, peer=peer), timeout_s)
+            reading = self.arrivals.in_turn if self.arrivals.is_crowded else self.arrivals.wait_for
+            return await reading(Call(peer, on_ask), timeout_s)
 
         self.tasks.append(asyncio.create_task(call()))
         return self.tasks[-1]
@@ -199,18 +209,13 @@ async def test_a_request_that_is_crowded_out_gets_a_definite_refusal_and_a_small
 
 
 async def test_a_request_that_arrives_after_another_thread_has_refused_it_is_not_returned(port):
-    arrived = asyncio.Event()
-
-    async def read():
-        await arrived.wait()
-        return b"request"
-
-    calls = [SimpleNamespace(read=read, number=number) for number in range(arrivals.FEW_MAX + 1)]
+    calls = [Call(str(number)) for number in range(arrivals.FEW_MAX + 1)]
     outcomes = asyncio.gather(*(port.arrivals.wait_for(call, 600) for call in calls), return_exceptions=True)
     await port.check(arrivals.TAKEN_CHECKS)
-    assert port.arrivals.take_waiting(lambda call: call.number > 0) == []
-    arrived.set()
+    assert port.arrivals.take_waiting(lambda call: call.peer != "0") == []
     assert port.arrivals.take_waiting(lambda _: True) == calls[SLOW_MIN:]
+    for call in calls:
+        call.arrive(b"request")
     assert [each == b"request" for each in await outcomes] == [at < SLOW_MIN for at in range(len(calls))]
 
 

@@ -85,7 +85,7 @@ async def test_a_put_that_waits_for_its_batch_does_not_outlive_its_right(guarded
     assert guarded.node.revision == 1
 
 
-@pytest.mark.parametrize("count", [1, call_groups.BUSY_CALLS_MIN])
+@pytest.mark.parametrize("count", [1, call_groups.MANY_CALLS_MIN])
 async def test_a_slow_batch_holds_up_no_later_put(count):
     node, gate = FakeNode(), Gate()
     put, node.on_write = putter(node), gate
@@ -124,7 +124,7 @@ async def test_puts_gather_while_many_are_under_way(monkeypatch):
     monkeypatch.setattr(call_groups, "LINGER_S_MAX", 60)
     node, gate = FakeNode(), Gate()
     put, node.on_write = putter(node), gate
-    calls = [put(b"a") for _ in range(call_groups.BUSY_CALLS_MIN)]
+    calls = [put(b"a") for _ in range(call_groups.MANY_CALLS_MIN)]
     await take(gate.entered, 1)
     for key in (b"b", b"c"):
         calls.append(put(key, timeout_s=600))
@@ -199,7 +199,7 @@ async def test_a_get_does_not_wait_for_those_that_wait_for_another_state(monkeyp
     monkeypatch.setattr(call_groups, "DEADLINE_FRACTION", 0.1)
     node, gate = FakeNode(), Gate()
     get, node.on_read = getter(node), lambda *_: gate(None)
-    waiting = [get(b"a", **state) for _ in range(call_groups.BUSY_CALLS_MIN)]
+    waiting = [get(b"a", **state) for _ in range(call_groups.MANY_CALLS_MIN)]
     await take(gate.entered, 1)
     usual = get(b"a")
     await take(gate.entered, 1)

@@ -41,24 +41,23 @@ async def test_a_loop_with_long_turns_answers_many_calls_in_each(served):
 
 
 async def test_a_burst_of_large_requests_is_spread_over_turns_and_a_small_one_passes(served, monkeypatch):
-    read, all_are_read, turn, handled = Call.read, asyncio.Barrier(11), 0, []
+    receive, arrived, turn, handled = Call.receive, [], 0, []
 
-    async def read_together(call):
-        raw = await read(call)
-        await all_are_read.wait()
-        for _ in range(2 if len(raw) < 1_000 else 0):  # the large ones get in line first
-            await asyncio.sleep(0)
-        return raw
+    def hold_back(call, done):
+        receive(call, lambda raw: arrived.append((done, raw)))
 
     async def note(_method, raw, *_):
         handled.append((turn, len(raw)))
         return kv_pb2.PutResponse()
 
-    monkeypatch.setattr(Call, "read", read_together)
+    monkeypatch.setattr(Call, "receive", hold_back)
     monkeypatch.setattr(serving.methods, "call", note)
     large = [served.kv.Put(kv_pb2.PutRequest(key=b"k", value=bytes(600_000))) for _ in range(10)]
-    await until_async(lambda: all_are_read.n_waiting >= len(large))
+    await until_async(lambda: len(arrived) == len(large))
     calls = asyncio.gather(*large, served.kv.Put(kv_pb2.PutRequest(key=b"k")))
+    await until_async(lambda: len(arrived) > len(large))
+    for done, raw in arrived:
+        done(raw)
     while not calls.done():
         await asyncio.sleep(0)
         turn += 1
@@ -174,15 +173,11 @@ async def test_many_health_checks_at_once_are_all_answered(served):
 
 
 async def test_one_long_turn_of_the_loop_fails_no_health_check():
-    services, arrived, statuses = public.PublicServices(()), asyncio.Event(), []
+    services, asked, statuses = public.PublicServices(()), [], []
     services.set_health({"": True})
 
-    async def read():
-        await arrived.wait()
-        return b""
-
     call = SimpleNamespace(
-        read=read,
+        receive=asked.append,
         write=lambda _: asyncio.sleep(0),
         finish=lambda status=grpc.StatusCode.OK, *_: statuses.append(status),
     )
@@ -190,7 +185,8 @@ async def test_one_long_turn_of_the_loop_fails_no_health_check():
     await asyncio.sleep(0)
     time.sleep(2 * public.ARRIVING_S)  # noqa: ASYNC251 - stands for bulk work
     await asyncio.sleep(0)
-    arrived.set()
+    for done in asked:
+        done(b"")
     await checks
     assert statuses == 20 * [grpc.StatusCode.OK]
 

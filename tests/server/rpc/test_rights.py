@@ -73,9 +73,10 @@ async def test_a_stream_whose_user_is_removed_as_it_begins_is_ended(guarded: Gua
     caller = Caller(Gate(guarded.node), Proof(token_of("rw a/")))
 
     async def stream() -> None:
-        async with asyncio.timeout(10), caller.streaming():
-            await guarded.change(RemoveUser("user2"))
-            await asyncio.Event().wait()
+        async with asyncio.timeout(10):
+            with caller.streaming():
+                await guarded.change(RemoveUser("user2"))
+                await asyncio.Event().wait()
 
     with pytest.raises(UnauthenticatedError):
         await stream()
