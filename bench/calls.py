@@ -47,7 +47,7 @@ HELP = "count the Python calls of each node for one operation"
 ROLES = ("leader", "follower", "other")
 _CALLED = ROLES.index("follower")
 """The node that gets the unary calls."""
-PORT_MODULES = ("server/rpc/", "_util/eager.py", "other")
+PORT_MODULES = ("server/rpc/", "server/node/eager.py", "other")
 """Prefixes of the names from `_module`. "other" stands for all libraries."""
 _CAPTION = (
     "Python calls for one operation, or in an idle second. `other` is the second follower."

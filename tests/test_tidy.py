@@ -104,7 +104,7 @@ ALWAYS_IN_A_TASK = {
     "server._follow_health",
     "tcp_streams._serve",
 }
-"""No call runs these functions. See `raftstate._util.eager`."""
+"""No call runs these functions. See `raftstate.server.node.eager`."""
 MODULES_IN_A_FOLDER_MAX = 25
 MODULES_AT_THE_TOP_MAX = 8
 THIRD_PARTY_OF_CORE = {"msgspec"}
@@ -272,7 +272,9 @@ def test_code_that_a_call_may_run_asks_for_a_task_before_it_needs_one() -> None:
     for path in (*(PACKAGE / "server/rpc").rglob("*.py"), *(PACKAGE / "server/node").rglob("*.py")):
         for function in ast.walk(ast.parse(path.read_text())):
             if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
-                before, *needs = re.split(r"asyncio\.(timeout|wait_for|TaskGroup|current_task)\(", ast.unparse(function))
+                before, *needs = re.split(
+                    r"asyncio\.(timeout|wait_for|TaskGroup|current_task)\(", ast.unparse(function)
+                )
                 if needs and "await need_task()" not in before:
                     without.add(f"{path.stem}.{function.name}")
     assert without == ALWAYS_IN_A_TASK

@@ -21,8 +21,8 @@ from bench.load import VALUE_BYTES
 from bench.processes import last_words, servers
 from bench.systems import UnavailableError
 from raftstate._util.address import split_address
-from raftstate._util.eager import Eager
 from raftstate.pb.etcd import rpc_pb2 as pb
+from raftstate.server.node.eager import Eager
 from raftstate.server.rpc.port.call import read
 from raftstate.server.rpc.port.core import Call, CoreServer
 from raftstate.server.rpc.server import PORT_OPTIONS

@@ -13,7 +13,6 @@ from collections.abc import Callable, Hashable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING
 
-from raftstate._util.eager import Waiter
 from raftstate._util.threads import Workers
 from raftstate.errors import (
     ClosedError,
@@ -38,6 +37,7 @@ from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.consensus.freshness import Freshness
 from raftstate.server.node.consensus.handover import Handover
 from raftstate.server.node.consensus.status import consensus_status, peer_progress
+from raftstate.server.node.eager import Waiter
 from raftstate.server.node.members.membership import Membership
 from raftstate.server.node.members.peer_status import PeerStatus
 from raftstate.server.node.peers.messages import (

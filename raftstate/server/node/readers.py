@@ -10,7 +10,6 @@ from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftstate._util.eager import Waiter, need_task
 from raftstate._util.threads import Workers
 from raftstate.errors import (
     ClosedError,
@@ -25,6 +24,7 @@ from raftstate.server.machine.counts import KeyCounter
 from raftstate.server.machine.reader import Reader
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.freshness import Confirmed, Freshness
+from raftstate.server.node.eager import Waiter, need_task
 from raftstate.server.node.peers.messages import Rejected
 from raftstate.server.node.reader import LocalReader, ShortRanges
 from raftstate.server.node.service import ReadConsistency

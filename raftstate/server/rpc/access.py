@@ -28,12 +28,12 @@ from typing import Any
 
 import msgspec
 
-from raftstate._util.eager import Eager, current
 from raftstate.config.settings import CLIENT_MEMORY_BYTES_DEFAULT
 from raftstate.errors import PermissionDeniedError, RaftstateError, UnauthenticatedError
 from raftstate.pb.v1 import pipeline_pb2
 from raftstate.server.machine.types import Code, Fault
 from raftstate.server.machine.users import OWNER, Need, Rights, Users
+from raftstate.server.node.eager import Eager, current
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.rpc.budgets.files import ClientFiles
 from raftstate.server.rpc.budgets.memory import Account, ClientMemory

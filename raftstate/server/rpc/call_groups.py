@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Generic, TypeVar
 
-from raftstate._util.eager import Eager, Waiter
 from raftstate.errors import ClosedError, IndefiniteError
 from raftstate.server.machine.limits import BATCH_COMMANDS_MAX
+from raftstate.server.node.eager import Eager, Waiter
 from raftstate.server.rpc.loop_budget import BUSY_CPU_FRACTION
 from raftstate.server.rpc.refusals import RefusedError, refusal_of_error
 
@@ -116,7 +116,7 @@ class CallGroups(Generic[Key, Request, Result]):
         else:
             group = _Group(key, now_s + timeout_s, may_linger)
             groups.append(group)
-            if may_linger and self._is_worth_a_wait(key):
+            if may_linger and (self._under_way or self._expected) and self._is_worth_a_wait(key):
                 linger_s = min(LINGER_S_MAX, timeout_s * (1 - DEADLINE_FRACTION))
                 self._lingering[group] = loop.call_later(linger_s, self._start, group)
             else:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol
+
+import msgspec
 
 from raftstate.pb.v1 import common_pb2, kv_pb2, lease_pb2, pipeline_pb2, txn_pb2, watch_pb2
 from raftstate.server.machine.types import (
@@ -37,6 +39,21 @@ class Pairs(Protocol):
 
     def add(self) -> common_pb2.KeyValue:
         """Append an empty pair, and return it."""
+
+
+class SharedHeader(msgspec.Struct):
+    """The header for all calls of a group. It is built at its first use, because etcd's API needs less."""
+
+    applied_index: int
+    revision: int
+    build: Callable[[], common_pb2.ResponseHeader]
+    built: common_pb2.ResponseHeader | None = None
+
+    def message(self) -> common_pb2.ResponseHeader:
+        """Return the header of our contract."""
+        if self.built is None:
+            self.built = self.build()
+        return self.built
 
 
 def header(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
 from functools import partial
 from itertools import repeat
 from math import inf
@@ -23,7 +23,15 @@ from raftstate.server.node.service import STALENESS_MS_DEFAULT
 from raftstate.server.rpc.access import Caller, current_caller
 from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX, NoRoomError, Reservation
 from raftstate.server.rpc.call_groups import CallGroups
-from raftstate.server.rpc.conversion import fill_kv, fill_kvs, fill_txn, open_reader, pair_count, read_header
+from raftstate.server.rpc.conversion import (
+    SharedHeader,
+    fill_kv,
+    fill_kvs,
+    fill_txn,
+    open_reader,
+    pair_count,
+    read_header,
+)
 from raftstate.server.rpc.loop_budget import LoopBudget
 from raftstate.server.rpc.plain_writes import PlainWrites, reply
 from raftstate.server.rpc.validation import check_range, check_sort
@@ -45,24 +53,8 @@ takes longer than followers wait for a heartbeat.
 """
 PAIR_BYTES = 1 << 10
 """This many bytes of a value take about as much time as a small pair."""
-
-
-class ReadHeader:
-    """The header for the gets of one read. It is built at its first use, because etcd's API needs less."""
-
-    def __init__(self, reader: LocalReader, build: Callable[[], common_pb2.ResponseHeader]) -> None:
-        self.revision, self._build = reader.revision, build
-        self._message: common_pb2.ResponseHeader | None = None
-
-    def message(self) -> common_pb2.ResponseHeader:
-        """Return the header of our contract."""
-        if self._message is None:
-            self._message = self._build()
-        return self._message
-
-
 _Get = tuple[kv_pb2.GetRequest, Caller]
-_Got = tuple[ReadHeader, KeyValue | int | None]
+_Got = tuple[SharedHeader, KeyValue | int | None]
 """A number is the size of a value for which the call has no memory yet."""
 
 
@@ -157,7 +149,9 @@ class KVHandlers:
             fill_kv(response.kv, found)
         return response
 
-    async def find(self, request: kv_pb2.GetRequest, timeout_s: float) -> tuple[ReadHeader, KeyValue | None]:
+    async def find(
+        self, request: kv_pb2.GetRequest, timeout_s: float
+    ) -> tuple[SharedHeader, KeyValue | None]:
         """Return the parts of a get's response. Gets that want the same state share a read transaction."""
         encode_key(request.key)
         caller, began_s = current_caller.get(), time.monotonic()
@@ -207,7 +201,8 @@ class KVHandlers:
                         large[key] = await reader.get(key, revision=first.revision)
                     pair = large[key]
                 results.append(pair)
-        head = ReadHeader(reader, partial(read_header, self._service, reader, of_past=first.revision > 0))
+        build = partial(read_header, self._service, reader, of_past=first.revision > 0)
+        head = SharedHeader(reader.applied_index, reader.revision, build)
         return list(zip(repeat(head), results))
 
     async def read_large(self, reader: LocalReader, wanted: tuple[bytes, int], size_bytes: int) -> Found:

@@ -23,12 +23,12 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
-from raftstate._util.eager import EagerGroup, Waiter
 from raftstate.pb.v1 import pipeline_pb2
 from raftstate.protocol.framing import LARGE_BYTES
 from raftstate.server.machine.commands.budget import answer_pairs, pair_bytes
 from raftstate.server.machine.commands.checks import check_batch, parse_batch
 from raftstate.server.machine.types import Batch, BatchResult, Fault
+from raftstate.server.node.eager import EagerGroup, Waiter
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.service import TIMEOUT_S_DEFAULT
 from raftstate.server.rpc.access import current_caller, denied_commands

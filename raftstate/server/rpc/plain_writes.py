@@ -18,11 +18,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Hashable
+from functools import partial
 from operator import attrgetter
 from typing import TypeVar
 
 from raftstate.errors import DeadlineError, InvalidArgumentError
-from raftstate.pb.v1.common_pb2 import ResponseHeader
 from raftstate.pb.v1.kv_pb2 import WriteContext
 from raftstate.pb.v1.pipeline_pb2 import Command, CommandBatch
 from raftstate.pb.v1.txn_pb2 import RequestOp
@@ -34,7 +34,7 @@ from raftstate.server.node.local_service import LocalService
 from raftstate.server.rpc.access import current_caller
 from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX, Reservation
 from raftstate.server.rpc.call_groups import BUSY_CALLS_MIN, GROUP_BYTES_MAX, CallGroups
-from raftstate.server.rpc.conversion import write_header
+from raftstate.server.rpc.conversion import SharedHeader, write_header
 from raftstate.server.rpc.port.turns import FEW_CALLS_MAX
 from raftstate.server.rpc.refusals import RefusedError, raise_if_fault, refusal_of_error, refusal_of_fault
 from raftstate.server.rpc.validation import check_cluster
@@ -57,7 +57,7 @@ CALL_BYTES_MIN = 1 << 10
 at least `CALL_BYTES_MIN`. Further ones get batches of their own, so that nobody else waits behind a flood.
 """
 
-Written = tuple[ResponseHeader, Answer]
+Written = tuple[SharedHeader, Answer]
 """The header for all replies of a batch, and an answer without a fault. See `reply`."""
 Response = TypeVar("Response")
 _GroupKey = tuple[Author, str | None]
@@ -175,7 +175,9 @@ class PlainWrites:
         service = self._service
         try:
             raw, check = _checked(batch)
-            left_out = {at: RefusedError(refusal_of_fault(fault)) for at, fault in check.faults.items()}
+            left_out: dict[int, RefusedError] = {}
+            if check.faults:
+                left_out = {at: RefusedError(refusal_of_fault(fault)) for at, fault in check.faults.items()}
             answer_bytes, sizes = expected_bytes(
                 service, batch, check.serials, [] if left_out else check.reading
             )
@@ -211,7 +213,7 @@ class PlainWrites:
         except Exception as error:  # noqa: BLE001 - every command gets it, and unexpected errors are logged
             refusal = refusal_of_error(error, write=True)
             return {command.serial: RefusedError(refusal) for command in batch.commands}
-        head = write_header(service, index=index, revision=0)
+        head = SharedHeader(index, 0, partial(write_header, service, index=index, revision=0))
         for answer in (*map(Answer, result.serials, result.revisions), *result.answers):
             if answer.fault is None:
                 results[answer.serial] = head, answer
@@ -221,9 +223,9 @@ class PlainWrites:
         return results
 
 
-def reply(kind: Callable[..., Response], head: ResponseHeader, answer: Answer, **fields: object) -> Response:
+def reply(kind: Callable[..., Response], head: SharedHeader, answer: Answer, **fields: object) -> Response:
     """Return the response to a write, with the write's own revision in its header."""
-    response = kind(header=head, **fields)
+    response = kind(header=head.message(), **fields)
     response.header.revision = answer.revision  # type: ignore[attr-defined]
     return response
 

@@ -13,13 +13,13 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import closing
 from typing import NamedTuple
 
-from raftstate._util.eager import EagerGroup
 from raftstate.errors import InvalidArgumentError, NoLeaderError
 from raftstate.pb.v1 import kv_pb2
 from raftstate.protocol.limits import encode_key
 from raftstate.server.machine.commands.checks import has_unknown
 from raftstate.server.machine.types import Fault, KeyValue
 from raftstate.server.machine.users import Rights
+from raftstate.server.node.eager import EagerGroup
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.reader import LocalReader
 from raftstate.server.node.service import STALENESS_MS_DEFAULT, TIMEOUT_S_DEFAULT, ReadConsistency

@@ -18,11 +18,11 @@ from itertools import chain, takewhile
 
 from google.protobuf.message import Message
 
-from raftstate._util.eager import need_task
 from raftstate.errors import ClosedError, InvalidArgumentError, NoLeaderError
 from raftstate.pb.v1 import watch_pb2
 from raftstate.server.machine.types import covers
 from raftstate.server.machine.users import Need, Rights
+from raftstate.server.node.eager import need_task
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.service import TIMEOUT_S_DEFAULT, WatchNews, WatchSpec
 from raftstate.server.node.watch.stream import Watches

@@ -145,7 +145,9 @@ MUTANTS = (
     Mutant(
         192,
         "a follower's reads lack an etcd write that it has answered",
-        Edit("raftstate/server/node/readers.py", "self._oldest_index = max(self._oldest_index, index)", "pass"),
+        Edit(
+            "raftstate/server/node/readers.py", "self._oldest_index = max(self._oldest_index, index)", "pass"
+        ),
         caught_by="test_a_serializable_read_shows_a_write_that_was_not_applied_yet",
     ),
     Mutant(

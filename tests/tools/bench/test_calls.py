@@ -111,5 +111,5 @@ def test_the_calls_in_the_port_are_the_called_nodes_in_its_port_and_in_libraries
     modules = its["nodes"]["follower"]["modules"]
     in_rpc = sum(number for module, number in modules.items() if module.startswith("server/rpc/"))
     assert "server/rpc/required_rights.py" in modules
-    assert its["in_port"] == in_rpc + modules.get("_util/eager.py", 0) + modules["other"]
+    assert its["in_port"] == in_rpc + modules.get("server/node/eager.py", 0) + modules["other"]
     assert f" {its['in_port']} " in printed

@@ -18,9 +18,9 @@ from dataclasses import dataclass
 from math import ceil
 from typing import NamedTuple
 
-from raftstate._util.eager import Waiter
 from raftstate.errors import DeadlineError, NoLeaderError, RaftstateError
 from raftstate.server.node.consensus.read_index import ReadDone
+from raftstate.server.node.eager import Waiter
 from raftstate.server.node.environment import Clock, Timer
 from raftstate.server.node.peers.messages import Rejected
 

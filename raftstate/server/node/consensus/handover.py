@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from raftstate._util.eager import need_task
 from raftstate.errors import (
     FailedPreconditionError,
     InvalidArgumentError,
@@ -14,6 +13,7 @@ from raftstate.errors import (
 from raftstate.server.machine.types import Code
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.eager import need_task
 from raftstate.server.node.peers.messages import (
     Rejected,
     refused,

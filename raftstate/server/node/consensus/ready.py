@@ -25,7 +25,7 @@ import msgspec
 from raftstate._util.logs import get_logger
 from raftstate.errors import InvariantError
 from raftstate.server.machine.types import EntryResult
-from raftstate.server.node.consensus.deferral import Deferral
+from raftstate.server.node.consensus.flow.deferral import Deferral
 from raftstate.server.node.consensus.replication import Appends
 from raftstate.server.raft.conf_change import decode_conf_change
 from raftstate.server.raft.errors import Damaged, StepPeerNotFound

@@ -23,10 +23,10 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from raftstate._util.eager import need_task
 from raftstate._util.logs import get_logger
 from raftstate.errors import ResourceExhaustedError
 from raftstate.protocol.limits import MEMORY_FIELD
+from raftstate.server.node.eager import need_task
 from raftstate.server.node.watch.turns import WAIT_NS_MAX
 from raftstate.server.rpc.budgets.memory import Account, ClientMemory
 

@@ -12,8 +12,8 @@ from typing import Any
 import h11
 
 from raftstate._util.address import join_socket_address
-from raftstate._util.eager import need_task
 from raftstate.errors import InvalidArgumentError
+from raftstate.server.node.eager import need_task
 from raftstate.server.rpc.budgets.memory import Account
 from raftstate.server.rpc.etcd.errors import TOO_LARGE
 

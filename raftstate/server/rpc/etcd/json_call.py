@@ -12,9 +12,9 @@ from itertools import chain
 
 from grpc import StatusCode
 
-from raftstate._util.eager import Eager
 from raftstate.errors import InvalidArgumentError
 from raftstate.pb.etcd import rpc_pb2 as pb
+from raftstate.server.node.eager import Eager
 from raftstate.server.rpc.etcd import json_codec
 from raftstate.server.rpc.etcd.errors import Status
 from raftstate.server.rpc.etcd.http import HttpConnection

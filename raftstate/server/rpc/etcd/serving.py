@@ -12,8 +12,8 @@ from weakref import WeakValueDictionary
 from google.protobuf.message import Message
 from grpc import StatusCode
 
-from raftstate._util.eager import need_task
 from raftstate.pb.etcd import rpc_pb2 as pb
+from raftstate.server.node.eager import need_task
 from raftstate.server.rpc.access import Caller
 from raftstate.server.rpc.etcd.cluster import use_https
 from raftstate.server.rpc.etcd.errors import NO_LEADER, TIMED_OUT, TOO_LARGE, translate

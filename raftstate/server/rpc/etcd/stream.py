@@ -10,9 +10,9 @@ from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from raftstate._util.eager import need_task
 from raftstate.errors import InvalidArgumentError
 from raftstate.server.machine.limits import VALUE_BYTES_MAX
+from raftstate.server.node.eager import need_task
 from raftstate.server.rpc.access import Caller
 from raftstate.server.rpc.etcd.answers import serialized
 from raftstate.server.rpc.etcd.errors import TOO_LARGE, TOO_MANY

@@ -21,9 +21,9 @@ from functools import partial
 
 import msgspec
 
-from raftstate._util.eager import Waiter, need_task
 from raftstate.protocol.framing import LARGE_BYTES
 from raftstate.server.machine.limits import VALUE_BYTES_MAX
+from raftstate.server.node.eager import Waiter, need_task
 from raftstate.server.rpc.budgets.reservations import TRANSFER_S_MAX
 from raftstate.server.rpc.port.call import PortCall, Received
 

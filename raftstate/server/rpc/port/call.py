@@ -8,7 +8,7 @@ from typing import Protocol
 
 import grpc
 
-from raftstate._util.eager import Waiter
+from raftstate.server.node.eager import Waiter
 
 Metadata = Sequence[tuple[str, str | bytes]]
 Received = bytes | Exception | None

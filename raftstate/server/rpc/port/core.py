@@ -23,10 +23,10 @@ from urllib.parse import unquote
 
 import grpc
 
-from raftstate._util.eager import Waiter
 from raftstate._util.private_names import PrivateNames, missing_name_error, require
 from raftstate._util.threads import OwnThread
 from raftstate.errors import InvariantError
+from raftstate.server.node.eager import Waiter
 from raftstate.server.rpc.loop_budget import BUSY_CPU_FRACTION
 from raftstate.server.rpc.port.call import Metadata, Received
 

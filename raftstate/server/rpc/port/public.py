@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError, Message
 from grpc_health.v1 import health, health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
-from raftstate._util.eager import need_task
+from raftstate.server.node.eager import need_task
 from raftstate.server.rpc.port.call import PortCall, read
 from raftstate.server.rpc.port.serving import PublicHandler
 

@@ -1,6 +1,6 @@
 """Serves the table of methods over gRPC.
 
-A call is no task (`_util.eager`). It runs at once, and the event that it waits for resumes it by a plain
+A call is no task (`node.eager`). It runs at once, and the event that it waits for resumes it by a plain
 call. Only a long call or a rare wait gets a task. Every call passes the same steps, whatever its contract:
 
     accept ──> turn ──> user known? ──> request arrives ──> handler: rights, limits, work ──> count, answer
@@ -24,12 +24,12 @@ import grpc
 import msgspec
 from google.protobuf.message import Message
 
-from raftstate._util.eager import Eager, Waiter, need_task
 from raftstate._util.logs import get_logger
 from raftstate.errors import InvalidArgumentError, RaftstateError, ResourceExhaustedError
 from raftstate.protocol import framing
 from raftstate.protocol.limits import FILES_FIELD, MEMORY_FIELD
 from raftstate.server.machine.limits import VALUE_BYTES_MAX
+from raftstate.server.node.eager import Eager, Waiter, need_task
 from raftstate.server.node.service import TIMEOUT_S_DEFAULT
 from raftstate.server.rpc import methods
 from raftstate.server.rpc.access import Caller, Gate, Proof, current_caller

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from chaos.sim.world.cluster import SimCluster, SimNode, was_applied
-from raftstate.server.node.consensus import deferral
+from raftstate.server.node.consensus.flow import deferral
 from raftstate.server.node.startup import APPLYING_BYTES_MAX
 from raftstate.server.raft.types import ConfChange, ConfChangeType
 

@@ -8,7 +8,7 @@ from chaos.sim.world.members import MemberCluster
 from chaos.sim.world.serving import Serving
 from raftstate.pb.etcd import rpc_pb2 as pb
 from raftstate.pb.v1 import common_pb2, kv_pb2
-from raftstate.server.node.consensus import deferral
+from raftstate.server.node.consensus.flow import deferral
 from raftstate.server.rpc import methods
 from raftstate.server.rpc.access import Gate
 from raftstate.server.rpc.etcd.kv import KV

@@ -13,7 +13,7 @@ from raftstate.server.rpc.port import core
 async def tasks():
     """Collects the functions of the tasks that the port's code starts. A gateway's connection has one."""
     loop, started = asyncio.get_running_loop(), []
-    folders = [Path(raftstate.__file__).parent / each for each in ("_util", "server/rpc")]
+    folders = [Path(raftstate.__file__).parent / each for each in ("server/node/eager.py", "server/rpc")]
 
     def create(loop, coroutine, **options):
         if any(map(Path(coroutine.cr_code.co_filename).is_relative_to, folders)):

@@ -5,7 +5,7 @@ from contextvars import ContextVar
 
 import pytest
 
-from raftstate._util.eager import Eager, EagerGroup, Waiter, current, need_task
+from raftstate.server.node.eager import Eager, EagerGroup, Waiter, current, need_task
 
 
 def start(coroutine):
