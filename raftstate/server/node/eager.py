@@ -21,7 +21,7 @@ from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
 
-_NEEDS_TASK = object()
+_NEEDS_TASK, _ENDED = object(), object()
 
 
 class _Thread(threading.local):
@@ -113,31 +113,33 @@ class Eager:
     def step(self) -> None:
         """Run the coroutine until it waits or ends."""
         outer, _thread.running = _thread.running, self
+        result, failure = None, None
         try:
-            try:
-                if self._must_cancel:
-                    self._must_cancel = False
-                    awaited = self._context.run(self._coroutine.throw, asyncio.CancelledError())
-                else:
-                    awaited = self._context.run(self._coroutine.send, None)
-            finally:
-                _thread.running = outer
-        except StopIteration as end:
-            self._ended(self, end.value, None)
-        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - `ended` gets it
-            self._ended(self, None, error)
-        else:
-            if type(awaited) is Waiter:
-                self._waiter, awaited._eager = awaited, self
-                if self._must_cancel:
-                    self._interrupt()
-            elif awaited is None:  # asyncio.sleep(0)
-                asyncio.get_running_loop().call_soon(self.step)
+            if self._must_cancel:
+                self._must_cancel = False
+                awaited = self._context.run(self._coroutine.throw, asyncio.CancelledError())
             else:
-                rest = self._rest(None if awaited is _NEEDS_TASK else awaited)
-                task = asyncio.get_running_loop().create_task(rest, context=self._context)
-                _tasks.add(task)
-                task.add_done_callback(self._task_ended)
+                awaited = self._context.run(self._coroutine.send, None)
+        except StopIteration as end:
+            awaited, result = _ENDED, end.value
+        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - `ended` gets it
+            awaited, failure = _ENDED, error
+        finally:
+            _thread.running = outer
+        if awaited is _ENDED:  # out here, so that the errors of others don't get this end as their context
+            self._ended(self, result, failure)
+            del failure  # its traceback refers to this frame
+        elif type(awaited) is Waiter:
+            self._waiter, awaited._eager = awaited, self
+            if self._must_cancel:
+                self._interrupt()
+        elif awaited is None:  # asyncio.sleep(0)
+            asyncio.get_running_loop().call_soon(self.step)
+        else:
+            rest = self._rest(None if awaited is _NEEDS_TASK else awaited)
+            task = asyncio.get_running_loop().create_task(rest, context=self._context)
+            _tasks.add(task)
+            task.add_done_callback(self._task_ended)
 
     def cancel(self) -> None:
         """As `Task.cancel`."""

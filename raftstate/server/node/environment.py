@@ -216,6 +216,10 @@ class Applier(Protocol):
         Nobody else may use the machine meanwhile."""
 
     @property
+    def is_ready(self) -> bool:
+        """Whether new entries would be applied at once, on the event loop and on disk."""
+
+    @property
     def log_boundary(self) -> int:
         """The last entry that was removed from the log, or soon will be. The log does not continue older
         snapshots."""

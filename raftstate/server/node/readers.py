@@ -78,8 +78,8 @@ class Readers:
 
     def __post_init__(self) -> None:
         self._clock = self.driver.world.clock
-        self._oldest_index = self.driver.committed_index
-        """No read returns an older state. At first, the last index that this node knew to be committed."""
+        self._committed_at_start = self.driver.committed_index
+        """The last index that this node knew to be committed at its start. No read returns an older state."""
         self.open_count = 0
         """The number of open reads, each with a reader slot of the state."""
         self._waiting: deque[asyncio.Future[None]] = deque()
@@ -233,21 +233,13 @@ class Readers:
         """Return the index that must be applied before any read. Raises `DataLossError` if a damaged log
         record prevents that; other nodes are being asked for it.
         """
-        index, damaged = self._oldest_index, self.log.first_damaged_index
+        index, damaged = self._committed_at_start, self.log.first_damaged_index
         if damaged is not None and self.driver.applied_index < damaged <= index:
             raise DataLossError(
                 f"this node has applied {self.driver.applied_index} of the {index} entries that it knew to "
                 f"be committed, and entry {damaged} of its log is damaged; until it is mended, read elsewhere"
             )
         return index
-
-    def promise(self, index: int) -> bool:
-        """Make every later read include a log entry, if that costs no wait for others. Return whether so."""
-        if index > self.driver.applied_index:
-            if not self.driver.can_apply_at_once(index):
-                return False
-            self._oldest_index = max(self._oldest_index, index)
-        return True
 
     async def wait_for(self, index: int, deadline_ns: int) -> None:
         """Wait until this node has applied a log entry."""

@@ -180,6 +180,7 @@ class Driver:
 
     def stop(self) -> None:
         """Stop: answer everything that is waiting, and do nothing more."""
+        self.guard(self._ready.deferral.end)  # their writes may have been answered here
         self.running = False
         self._answer_all("this node is stopping")
 
@@ -288,8 +289,10 @@ class Driver:
         self.watch_deadlines(timeout_ns)
 
     def can_apply_at_once(self, index: int) -> bool:
-        """Return whether an entry is not applied only because nobody has waited for it."""
-        return self._ready.deferral.holds(index) and not self.stalls.why_stuck
+        """Return whether an entry is applied, or would be as soon as somebody waited for it."""
+        if index <= self.applied_index:
+            return True
+        return self._ready.deferral.holds(index) and self.world.applier.is_ready and not self.stalls.why_stuck
 
     def _apply_now(self) -> None:
         self.lag.note_due()

@@ -195,6 +195,15 @@ class StateApplier:
         return self._queue.is_on_thread or self.is_stalled
 
     @property
+    def is_ready(self) -> bool:
+        """See `environment.Applier.is_ready`."""
+        is_full = self._waits_for_room or self._memory_limit_bytes is not None
+        is_slow = (
+            self._budget.is_cold() or self.checkpoints.is_slow() or self._state.dirtied_bytes > WAIT_BYTES
+        )
+        return not (self.is_busy or self._waiting or self._waits_for_answers or is_full or is_slow)
+
+    @property
     def log_boundary(self) -> int:
         """See `environment.Applier.log_boundary`."""
         return self.log.boundary

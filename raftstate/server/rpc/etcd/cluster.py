@@ -40,9 +40,9 @@ class Cluster:
             dbSize=max(1, ours.state_bytes),  # plain users don't see it, but etcdctl divides by it
             dbSizeInUse=max(0, ours.state_bytes - ours.state_free_bytes),
             leader=ours.leader_id,
-            raftIndex=max(ours.commit_index, ours.header.applied_index),
+            raftIndex=max(ours.commit_index, self._node.applied_index),
             raftTerm=ours.header.term,
-            raftAppliedIndex=ours.header.applied_index,
+            raftAppliedIndex=self._node.applied_index,
             errors=ours.alarms,
             isLearner=ours.role == cluster_pb2.ROLE_LEARNER,
         )

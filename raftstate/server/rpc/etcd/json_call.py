@@ -71,7 +71,7 @@ class JsonCall:
         self._http, self._method, self._loop_budget, self._offset = http, method, loop_budget, offset
         self._is_stream = method.form is Form.STREAM
         self._requests: deque[bytes] | None = None
-        self._is_within_message = False
+        self._is_within_message = self.may_be_cancelled = False
         self._reading: Eager | None = None
         self._end: asyncio.Future[tuple[Status, bytes | None]] = asyncio.get_running_loop().create_future()
 
@@ -139,6 +139,9 @@ class JsonCall:
         else:
             await asyncio.sleep(0)  # a body may have thousands of requests
         return self._requests.popleft() if self._requests else None
+
+    def watch(self) -> None:
+        """Do nothing. The gateway watches each connection."""
 
     def send_headers(self, *, at_once: bool = True) -> None:
         """Do nothing. The head leaves with the first message, so that an early error gets its HTTP status."""

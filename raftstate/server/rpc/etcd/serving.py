@@ -91,6 +91,7 @@ class EtcdHandlers:
     async def _answer_as_stream(self, method: Method, call: PortCall, caller: Caller, raw: bytes) -> Message:
         request, timeout_s = parse_request(method.request, raw), self._timeout_s(call)
         del raw  # it may be large, and the call may wait for ever
+        call.watch()  # a caller that has gone must not get a lock
         await self._admit_stream(call, caller)
         with caller.streaming(), self._ending_without_leader(call, caller):
             caller.memory.add(request.ByteSize())

@@ -23,6 +23,8 @@ class PortCall(Protocol):
     peer: str
     """The client's address. Calls over one connection have the same."""
     metadata: Metadata
+    may_be_cancelled: bool
+    """Its requests have ended. gRPC reports a cancel in the same way, until the call is closed."""
     on_closed: Callable[[bool], object]
     """Called once the call is closed, with whether it was cancelled."""
 
@@ -46,6 +48,9 @@ class PortCall(Protocol):
 
     def receive(self, done: Callable[[Received], None], /) -> None:
         """Ask for the client's next message, and call `done` once. Only one may be asked for at a time."""
+
+    def watch(self) -> None:
+        """Report a cancel at once. Otherwise that may take a moment, which saves work for short calls."""
 
     def send_headers(self, *, at_once: bool = True) -> None:
         """Tell the client that the call has begun. Raises `ConnectionResetError`.

@@ -82,7 +82,7 @@ class Call:
         details = event.call_details
         self._deadline: float = details.deadline
         self.accepted_s = time.time()
-        self._owes_headers = self._has_sent_headers = self._is_finished = False
+        self._owes_headers = self._has_sent_headers = self._is_finished = self.may_be_cancelled = False
         self.path: str = details.method.decode(errors="replace")
         self.metadata: Metadata = event.invocation_metadata or ()
         self.peer = _address(self._core.peer())
@@ -120,7 +120,7 @@ class Call:
             done(ConnectionResetError("the client has gone"))
         else:
             operations = [cygrpc.ReceiveMessageOperation(_NO_FLAGS)]
-            self._server.operate(self._core, operations, partial(_received, done))
+            self._server.operate(self._core, operations, partial(self._received, done))
 
     def send_headers(self, *, at_once: bool = True) -> None:
         """See `PortCall`."""
@@ -155,7 +155,9 @@ class Call:
         self._server.operate(self._core, operations, completed)
 
     def watch(self) -> None:
-        """Ask the core to report the end of the call, and send the headers that have waited."""
+        """See `PortCall`. It also sends the headers that have waited."""
+        if not self._server.unwatched.pop(self, False):
+            return
         if self._owes_headers and not self._has_sent_headers:
             self._send(None, _ignore)
         self._server.operate(self._core, [cygrpc.ReceiveCloseOnServerOperation(_NO_FLAGS)], self._closed)
@@ -184,6 +186,14 @@ class Call:
             raise ConnectionResetError("the client has gone")
         self._server.operate(self._core, self._sending(message), completed)
 
+    def _received(self, done: Callable[[Received], None], event: Any) -> None:
+        if event.success:
+            raw = event.batch_operations[0].message()
+            self.may_be_cancelled = raw is None
+            done(raw)
+        else:
+            done(ConnectionResetError("the client has gone"))
+
     def _closed(self, event: Any) -> None:
         self._core = None
         on_closed, self.on_closed = self.on_closed, _ignore
@@ -193,12 +203,6 @@ class Call:
 @lru_cache(maxsize=1_024)
 def _address(peer: bytes) -> str:
     return unquote(peer.decode().partition(":")[2])  # without "ipv4:"
-
-
-def _received(done: Callable[[Received], None], event: Any) -> None:
-    done(
-        event.batch_operations[0].message() if event.success else ConnectionResetError("the client has gone")
-    )
 
 
 def _sent(waiter: Waiter[None], event: Any) -> None:
@@ -317,8 +321,8 @@ class CoreServer:
             self._accept(call)
 
     def _watch_calls(self) -> None:
-        calls, self.unwatched, self._watching = self.unwatched, {}, None
-        for call in calls:
+        self._watching = None
+        for call in list(self.unwatched):
             call.watch()
         (began_s, began_cpu_s), self._measured_s = self._measured_s, (time.monotonic(), time.thread_time())
         self._is_busy = (

@@ -29,7 +29,7 @@ from raftstate.errors import InvalidArgumentError, RaftstateError, ResourceExhau
 from raftstate.protocol import framing
 from raftstate.protocol.limits import FILES_FIELD, MEMORY_FIELD
 from raftstate.server.machine.limits import VALUE_BYTES_MAX
-from raftstate.server.node.eager import Eager, Waiter, need_task
+from raftstate.server.node.eager import Eager, need_task
 from raftstate.server.node.service import TIMEOUT_S_DEFAULT
 from raftstate.server.rpc import methods
 from raftstate.server.rpc.access import Caller, Gate, Proof, current_caller
@@ -115,6 +115,7 @@ class _Served(msgspec.Struct):
     began_s: float | None
     """None: the call's end has been counted."""
     running: Eager | None = None
+    is_cancelled: bool = False
 
 
 class Handlers:
@@ -142,7 +143,7 @@ class Handlers:
         self._arrivals = Arrivals(lambda: gate.heap_room())
         self._open: dict[PortCall, _Served] = {}
         """The calls that have started, and have no answer yet."""
-        self._all_ended: Waiter[None] | None = None
+        self._all_ended: asyncio.Event | None = None
         self._write_streams: dict[PortCall, Caller] = {}
         self._routes: dict[str, Route] = {}
         for path, handler in public.items():
@@ -189,8 +190,8 @@ class Handlers:
     async def wait_ended(self) -> None:
         """Wait for the handlers of calls that are closed."""
         if self._open:
-            self._all_ended = Waiter()
-            await self._all_ended
+            self._all_ended = self._all_ended or asyncio.Event()
+            await self._all_ended.wait()
 
     def may_receive_much(self) -> bool:
         """See `heap.Port`."""
@@ -241,7 +242,7 @@ class Handlers:
         call, caller, answer = served.call, served.caller, served.route.answer
         assert answer is not None
         try:
-            raw = self._checked(raw)
+            raw = self._checked(ConnectionResetError("the client has gone") if served.is_cancelled else raw)
             work = (
                 answer(call, caller, raw)
                 if len(raw) <= LARGE_BYTES
@@ -261,8 +262,16 @@ class Handlers:
     def _closed(self, call: PortCall, is_cancelled: bool) -> None:
         self._turns.remove(call)
         served = self._open.get(call)
-        if is_cancelled and served is not None and served.running is not None:
-            served.running.cancel()
+        if is_cancelled and served is not None:
+            served.is_cancelled = True
+            if served.running is not None:
+                served.running.cancel()
+
+    def _count_at_close(
+        self, call: PortCall, kind: CallKind, status: str, took_s: float, is_cancelled: bool
+    ) -> None:
+        self._meter.count_ended(kind, "CANCELLED" if is_cancelled else status, took_s)
+        self._closed(call, is_cancelled)
 
     def _ended(
         self, served: _Served, _running: object, answer: Message | bytes | None, error: BaseException | None
@@ -274,8 +283,14 @@ class Handlers:
         if error is None and not is_large:
             call.finish(message=raw)
         status = "OK" if error is None else self._fail(call, error).name
+        while error is not None and error.__traceback__ is not None:  # its frames may hold it, and megabytes
+            error.__traceback__, error = None, error.__cause__ or error.__context__
         if kind is not None and began_s is not None:
-            self._meter.count_ended(kind, status, time.perf_counter() - began_s)
+            took_s = time.perf_counter() - began_s
+            if call.may_be_cancelled and call.is_open:
+                call.on_closed = partial(self._count_at_close, call, kind, status, took_s)
+            else:
+                self._meter.count_ended(kind, status, took_s)
         if raw is not None:
             self._meter.sent_bytes += len(raw)
             if is_large:
@@ -285,7 +300,7 @@ class Handlers:
         del self._open[call]
         served.caller.close()
         if self._all_ended is not None and not self._open:
-            self._all_ended.resolve(None)
+            self._all_ended.set()
 
     def _fail(self, call: PortCall, error: BaseException) -> grpc.StatusCode:
         if isinstance(error, ConnectionResetError) or not isinstance(error, Exception):

@@ -1,5 +1,8 @@
 """A follower shows each write that it has answered, although it applies it later. Time is simulated."""
 
+import asyncio
+from operator import attrgetter
+
 import pytest
 
 from chaos.sim.world.clock import EpochClock
@@ -7,10 +10,11 @@ from chaos.sim.world.loop import SimLoop
 from chaos.sim.world.members import MemberCluster
 from chaos.sim.world.serving import Serving
 from raftstate.pb.etcd import rpc_pb2 as pb
-from raftstate.pb.v1 import common_pb2, kv_pb2
+from raftstate.pb.v1 import cluster_pb2, common_pb2, kv_pb2
 from raftstate.server.node.consensus.flow import deferral
 from raftstate.server.rpc import methods
 from raftstate.server.rpc.access import Gate
+from raftstate.server.rpc.etcd.cluster import Cluster
 from raftstate.server.rpc.etcd.kv import KV
 from raftstate.server.rpc.etcd.node import Node
 from raftstate.server.rpc.kv import KVHandlers
@@ -63,16 +67,42 @@ def test_a_serializable_read_shows_a_write_that_was_not_applied_yet(follower, fi
     assert pb.RangeResponse.FromString(raw).kvs[0].mod_revision == revision
 
 
-def test_a_local_read_of_our_contract_shows_it_too(follower):
-    revision = follower.put_without_applying()
-    request = kv_pb2.GetRequest(key=b"k", consistency=common_pb2.CONSISTENCY_LOCAL)
-    assert follower.run(methods.call(follower.own["KV/Get"], request, WAIT_S)).kv.mod_revision == revision
-
-
-def test_a_follower_that_cannot_catch_up_at_once_promises_nothing(follower):
+def test_the_status_shows_it_too(follower, monkeypatch):
     follower.put_without_applying()
-    driver, promise = follower.sim.driver, follower.service.readers.promise
-    assert promise(driver.committed_index)
-    assert not promise(driver.committed_index + 1)
-    driver.stalls.why_stuck = "its disk hangs"
-    assert not promise(driver.committed_index)
+    monkeypatch.setattr(follower.node, "call", lambda *_: asyncio.sleep(0, cluster_pb2.StatusResponse()))
+    status = follower.run(Cluster(follower.node).status(pb.Empty(), WAIT_S))
+    assert status.raftIndex == status.raftAppliedIndex == follower.sim.driver.committed_index
+
+
+def test_a_stop_applies_it(follower):
+    revision = follower.put_without_applying()
+    follower.sim.driver.stop()
+    assert follower.sim.machine.revision == revision
+
+
+def test_a_local_read_of_our_contract_does_not_wait_for_it(follower):
+    follower.put_without_applying()
+    follower.sim.applier.is_stalled = True
+    request = kv_pb2.GetRequest(key=b"k", consistency=common_pb2.CONSISTENCY_LOCAL)
+    response = follower.run(methods.call(follower.own["KV/Get"], request, WAIT_S))
+    assert response.header.revision == follower.service.revision
+
+
+@pytest.mark.parametrize(
+    ("part", "name", "value"),
+    [
+        ("driver.stalls", "why_stuck", "its disk hangs"),
+        ("applier", "is_stalled", True),
+        ("applier", "_waits_for_room", True),
+        ("applier", "_memory_limit_bytes", 1 << 20),
+        ("applier.checkpoints", "_was_slow", True),
+        ("applier._budget", "is_cold", lambda: True),
+    ],
+)
+def test_a_follower_that_cannot_catch_up_at_once_does_not_answer_early(follower, part, name, value):
+    follower.put_without_applying()
+    driver = follower.sim.driver
+    assert driver.can_apply_at_once(driver.committed_index)
+    assert not driver.can_apply_at_once(driver.committed_index + 1)
+    setattr(attrgetter(part)(follower.sim), name, value)
+    assert not driver.can_apply_at_once(driver.committed_index)

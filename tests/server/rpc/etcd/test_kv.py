@@ -148,7 +148,7 @@ async def test_a_write_that_may_be_applied_times_out_and_is_not_sent_again(rig, 
         raise failure
 
     monkeypatch.setattr(rig.service, step, fail)
-    monkeypatch.setattr(rig.service.readers, "promise", lambda _: False)  # as on a follower that is behind
+    monkeypatch.setattr(rig.service.driver, "can_apply_at_once", lambda _: False)  # as on a slow follower
     for call in rig.grpc.put(b"k"), rig.json.put(b"k", ignore_lease=True), rig.grpc.delete(key=b"k"):
         with pytest.raises(Refused, match=r"^UNAVAILABLE: etcdserver: request timed out$"):
             await call

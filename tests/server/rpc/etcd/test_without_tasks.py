@@ -1,12 +1,16 @@
-"""Usual calls get no task, through any door."""
+"""Usual calls get no task, through any door. They still learn of a cancel, and leave nothing behind."""
 
 import asyncio
+import gc
 from pathlib import Path
+from types import FrameType
 
 import pytest
 
 import raftstate
 from raftstate.server.rpc.port import core
+from tests.server.rpc.etcd.doors import Refused, under
+from tests.support.waiting import until_async
 
 
 @pytest.fixture
@@ -58,3 +62,75 @@ async def test_a_client_that_waits_for_headers_before_its_first_renewal_gets_the
     await stream.write({"ID": 1})
     assert (await stream.read()).ID == 1
     stream.cancel()
+
+
+def open_calls(rig):
+    return len(rig.server.handlers._open)
+
+
+async def test_a_call_for_a_lock_leaves_the_line_as_soon_as_it_is_cancelled(rig, etcd, monkeypatch):
+    monkeypatch.setattr(core, "WATCH_S", 600)
+    for lease in 1, 2:
+        await rig.json.call("LeaseGrant", ID=lease, TTL=600)
+    await rig.json.call("Lock", name=b"l", lease=1)
+    waiting = asyncio.create_task(etcd.call("Lock", name=b"l", lease=2))
+    await until_async(lambda: rig.service.revision == 3)
+    waiting.cancel()
+    await until_async(lambda: not open_calls(rig))
+    assert (await rig.json.range(**under(b"l"))).count == 1
+
+
+async def test_a_request_that_is_delivered_after_its_cancel_is_not_served(rig, monkeypatch):
+    receive, held = core.Call.receive, []
+    monkeypatch.setattr(
+        core.Call, "receive", lambda call, done: receive(call, lambda raw: held.extend((call, done, raw)))
+    )
+    put = asyncio.create_task(rig.grpc.put(b"k"))
+    await until_async(lambda: held)
+    call, done, raw = held
+    put.cancel()
+    await until_async(lambda: not call.is_open)
+    done(raw)
+    await until_async(lambda: not open_calls(rig))
+    assert rig.service.revision == 1
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "/etcdserverpb.KV/Put",
+        "/etcdserverpb.Lease/LeaseKeepAlive",
+        "/raftstate.v1.KV/Put",
+        "/raftstate.v1.KV/Read",
+        "/raftstate.v1.Pipeline/Write",
+        "/raftstate.v1.Watch/Watch",
+    ],
+)
+async def test_a_call_that_is_cancelled_before_its_next_request_counts_as_cancelled(rig, path):
+    call = rig.channel.stream_stream(path)()
+    await until_async(lambda: open_calls(rig))
+    call.cancel()
+    await until_async(lambda: any(rig.server.meter.handled.values()))
+    assert [status for (_, status), count in rig.server.meter.handled.items() if count] == ["CANCELLED"]
+
+
+@pytest.mark.parametrize("is_json", [False, True])
+async def test_a_refused_request_is_freed_without_the_garbage_collector(rig, is_json):
+    async def refuse():
+        if is_json:
+            assert (await rig.http.post("/v3/kv/put", content=b"{" * 1_000_000)).is_error
+        else:
+            with pytest.raises(Refused):
+                await rig.own.put(b"k", bytes(1_000_000), lease=7)
+
+    gc.collect()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        await refuse()
+        await until_async(lambda: not open_calls(rig))
+        gc.collect()
+        frames = [each.f_code for each in gc.garbage if isinstance(each, FrameType) and each.f_locals]
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()
+    assert [code.co_qualname for code in frames if "/raftstate/server/rpc/" in code.co_filename] == []
