@@ -96,6 +96,8 @@ NOT_OF_MODELS = re.compile(
     re.VERBOSE,
 )
 ALWAYS_IN_A_TASK = {
+    "eager._rest",
+    "eager.current",
     "first_start.ask",
     "http.close",
     "http.next_request",
@@ -104,7 +106,7 @@ ALWAYS_IN_A_TASK = {
     "server._follow_health",
     "tcp_streams._serve",
 }
-"""No call runs these functions. See `raftstate.server.node.eager`."""
+"""These functions need no `need_task`. See `raftstate.server.node.eager`."""
 MODULES_IN_A_FOLDER_MAX = 25
 MODULES_AT_THE_TOP_MAX = 8
 THIRD_PARTY_OF_CORE = {"msgspec"}

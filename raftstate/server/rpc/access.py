@@ -108,15 +108,13 @@ class Caller:
 
     def new_answer(self) -> Reservation:
         """Return the memory for one of a stream's many answers."""
-        return Reservation(
-            None if self._gate is None else self._gate.answers, self._proof.address, self.memory
-        )
+        line = None if self._gate is None else self._gate.answers
+        return Reservation(line, self._proof.address, self.memory)
 
     def new_upload(self) -> Reservation:
         """Return the memory for the copies of a large request."""
-        return Reservation(
-            None if self._gate is None else self._gate.uploads, self._proof.address, self.memory
-        )
+        line = None if self._gate is None else self._gate.uploads
+        return Reservation(line, self._proof.address, self.memory)
 
     async def reserve_upload(self, size_bytes: int, copies_bytes: int, timeout_s: float | None) -> None:
         """Reserve `upload` for the copies of a request that has arrived. The request counts while it waits.

@@ -181,7 +181,9 @@ async def test_one_long_turn_of_the_loop_fails_no_health_check():
         write=lambda _: asyncio.sleep(0),
         finish=lambda status=grpc.StatusCode.OK, *_: statuses.append(status),
     )
-    checks = asyncio.gather(*(services.handlers["/grpc.health.v1.Health/Check"](call) for _ in range(20)))
+    checks = asyncio.gather(
+        *(services.handlers["/grpc.health.v1.Health/Check"](call, None) for _ in range(20))
+    )
     await asyncio.sleep(0)
     time.sleep(2 * public.ARRIVING_S)  # noqa: ASYNC251 - stands for bulk work
     await asyncio.sleep(0)

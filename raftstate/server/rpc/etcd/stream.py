@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-import traceback
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.server.machine.limits import VALUE_BYTES_MAX
-from raftstate.server.node.eager import need_task
 from raftstate.server.rpc.access import Caller
 from raftstate.server.rpc.etcd.answers import serialized
 from raftstate.server.rpc.etcd.errors import TOO_LARGE, TOO_MANY
@@ -58,19 +53,3 @@ class EtcdStream:
         answer.begin_transfer()
         await self._stream.write_serialized(raw)
         answer.end_transfer()
-
-
-@asynccontextmanager
-async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
-    """Return a group that raises its first error, because a call has only one status."""
-    await need_task()
-    try:
-        async with asyncio.TaskGroup() as tasks:
-            try:
-                yield tasks
-            except BaseException as error:
-                # The group keeps the error in a cycle, and its frames may hold megabytes of an answer.
-                traceback.clear_frames(error.__traceback__)
-                raise
-    except ExceptionGroup as group:
-        raise group.exceptions[0] from None

@@ -10,7 +10,7 @@ watcher that reads nothing would freeze the status for everybody, and keep the n
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -22,7 +22,7 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from raftstate.server.node.eager import need_task
 from raftstate.server.rpc.port.call import PortCall, read
-from raftstate.server.rpc.port.serving import PublicHandler
+from raftstate.server.rpc.port.serving import Begin
 
 ARRIVING_MAX = 8
 ARRIVING_S = 0.05
@@ -65,7 +65,7 @@ class PublicServices:
         )
         self._arriving: dict[asyncio.Timeout, None] = {}
         self._ending: set[asyncio.Timeout] = set()
-        self.handlers: dict[str, PublicHandler] = {
+        self.handlers: dict[str, Begin] = {
             f"/{health.SERVICE_NAME}/Check": partial(_serve, self._check),
             f"/{health.SERVICE_NAME}/Watch": partial(_serve, self._watch),
             f"/{reflection.SERVICE_NAME}/ServerReflectionInfo": partial(_serve, self._reflect),
@@ -151,7 +151,7 @@ class PublicServices:
             arriving.reschedule(0)
 
 
-async def _serve(handler: PublicHandler, call: PortCall) -> None:
+async def _serve(handler: Callable[[PortCall], Awaitable[None]], call: PortCall, _caller: object) -> None:
     try:
         await handler(call)
     except _AbortError as error:

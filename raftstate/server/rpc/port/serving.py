@@ -81,11 +81,11 @@ FIRST_MESSAGE_S = 1.0
 drops a status that arrives while it sends, and the client could then not know that nothing was written.
 """
 
-Work = Coroutine[None, None, Message | bytes | None]
-"""Serves a call, and returns its last message, if any."""
+Reply = Message | bytes | None
+"""The last message of a call, if any."""
+Work = Coroutine[None, None, Reply]
 Begin = Callable[[PortCall, Caller], Work | None]
 Answer = Callable[[PortCall, Caller, bytes], Work]
-PublicHandler = Callable[[PortCall], Coroutine[None, None, None]]
 
 
 class Route(msgspec.Struct, frozen=True):
@@ -131,7 +131,7 @@ class Handlers:
     def __init__(
         self,
         node_methods: Mapping[str, Method],
-        public: Mapping[str, PublicHandler],
+        public: Mapping[str, Begin],
         meter: Meter,
         gate: Gate,
     ) -> None:
@@ -147,7 +147,7 @@ class Handlers:
         self._write_streams: dict[PortCall, Caller] = {}
         self._routes: dict[str, Route] = {}
         for path, handler in public.items():
-            self._add_own(path, partial(_without_caller, handler), None, None)
+            self._add_own(path, handler, None, None)
         for method in node_methods.values():
             kind, path = kind_of(method), f"/{PACKAGE}.{method.name}"
             if isinstance(method, UnaryMethod):
@@ -234,19 +234,13 @@ class Handlers:
         elif self._arrivals.is_crowded or not caller.is_known():
             self._run(served, self.read_and_answer(call, caller))
         else:
-            self._arrivals.receive(
-                call, call.until_spent_s(START_WAIT_FRACTION), partial(self._received, served)
-            )
+            timeout_s = call.until_spent_s(START_WAIT_FRACTION)
+            self._arrivals.receive(call, timeout_s, partial(self._received, served))
 
     def _received(self, served: _Served, raw: Received) -> None:
-        call, caller, answer = served.call, served.caller, served.route.answer
-        assert answer is not None
         try:
-            raw = self._checked(ConnectionResetError("the client has gone") if served.is_cancelled else raw)
-            work = (
-                answer(call, caller, raw)
-                if len(raw) <= LARGE_BYTES
-                else self._answer_large(call, caller, raw)
+            work = self._work(
+                served.call, served.caller, ConnectionResetError() if served.is_cancelled else raw
             )
         except Exception as error:  # noqa: BLE001 - the client gets it
             self._ended(served, None, None, error)
@@ -267,15 +261,11 @@ class Handlers:
             if served.running is not None:
                 served.running.cancel()
 
-    def _count_at_close(
-        self, call: PortCall, kind: CallKind, status: str, took_s: float, is_cancelled: bool
-    ) -> None:
-        self._meter.count_ended(kind, "CANCELLED" if is_cancelled else status, took_s)
-        self._closed(call, is_cancelled)
+    def _count_closed(self, call: PortCall, kind: CallKind, status: str, took_s: float, cancel: bool) -> None:
+        self._meter.count_ended(kind, "CANCELLED" if cancel else status, took_s)
+        self._closed(call, cancel)
 
-    def _ended(
-        self, served: _Served, _running: object, answer: Message | bytes | None, error: BaseException | None
-    ) -> None:
+    def _ended(self, served: _Served, _running: object, answer: Reply, error: BaseException | None) -> None:
         """Answer a call whose work has ended, and count it."""
         call, kind, began_s, served.running = served.call, served.route.kind, served.began_s, None
         raw = answer if answer is None or isinstance(answer, bytes) else answer.SerializeToString()
@@ -288,7 +278,7 @@ class Handlers:
         if kind is not None and began_s is not None:
             took_s = time.perf_counter() - began_s
             if call.may_be_cancelled and call.is_open:
-                call.on_closed = partial(self._count_at_close, call, kind, status, took_s)
+                call.on_closed = partial(self._count_closed, call, kind, status, took_s)
             else:
                 self._meter.count_ended(kind, status, took_s)
         if raw is not None:
@@ -326,56 +316,49 @@ class Handlers:
         if route.kind is not None:
             self._meter.count_refused(route.kind, status)
 
-    async def read_and_answer(self, call: PortCall, caller: Caller) -> Message | bytes | None:
+    async def read_and_answer(self, call: PortCall, caller: Caller) -> Reply:
         """Serve a unary call that may have to wait before its request is read."""
         await caller.rights(max_age_ms=None)  # gRPC would keep up to 20 MiB of a request, for anybody
         is_in_line = self._arrivals.is_crowded and call.path.endswith(UPLOAD_METHODS)
         reading = self._arrivals.in_turn if is_in_line else self._arrivals.wait_for
         try:
-            work = self._answer_large(
-                call, caller, self._checked(await reading(call, call.until_spent_s(START_WAIT_FRACTION)))
-            )
+            work = self._work(call, caller, await reading(call, call.until_spent_s(START_WAIT_FRACTION)))
         except (CrowdedOutError, TimeoutError) as error:
             raise self._why_unread(error) from None
         return await work
 
-    def _checked(self, received: Received) -> bytes:
-        """Return the request of a unary call, or raise why there is none."""
-        if isinstance(received, bytes):
-            self._meter.received_bytes += len(received)
-            return received
-        if received is None:
-            raise InvalidArgumentError("the call has no request")
-        raise self._why_unread(received)
+    def _work(self, call: PortCall, caller: Caller, raw: Received) -> Work:
+        """Return the work for the request of a unary call, or raise why there is no request."""
+        if not isinstance(raw, bytes):
+            raise self._why_unread(raw)
+        self._meter.received_bytes += len(raw)
+        answer = self._routes[call.path].answer
+        assert answer is not None
+        if len(raw) > LARGE_BYTES:
+            return self._answer_large(answer, call, caller, raw)
+        return answer(call, caller, raw)
 
-    def _why_unread(self, error: Exception) -> Exception:
+    def _why_unread(self, error: Exception | None) -> Exception:
         if isinstance(error, CrowdedOutError):
             return self._gate.uploads.refuse("the request was not read")
         if isinstance(error, TimeoutError):
             return self._overload("the request took most of its time to arrive and get its turn")
-        return error
+        return error or InvalidArgumentError("the call has no request")
 
-    async def _answer_large(self, call: PortCall, caller: Caller, raw: bytes) -> Message | bytes | None:
-        """Answer a request that may be large. If it is, it first waits for its memory and its turn."""
-        answer = self._routes[call.path].answer
-        assert answer is not None
-        try:
-            if len(raw) > LARGE_BYTES:
-                await self._wait_for_turn(call, caller, len(raw))
-            work = answer(call, caller, raw)
-        except TimeoutError as error:
-            raise self._why_unread(error) from None
-        finally:
-            del raw  # a traceback would keep it
-        return await work
-
-    async def _wait_for_turn(self, call: PortCall, caller: Caller, size_bytes: int) -> None:
-        copies_bytes = UPLOAD_FACTOR * min(size_bytes, VALUE_BYTES_MAX)  # a much larger one is invalid
-        await caller.reserve_upload(size_bytes, copies_bytes, call.remaining_s())
+    async def _answer_large(self, answer: Answer, call: PortCall, caller: Caller, raw: bytes) -> Reply:
+        """Answer a large request, once it has its memory and its turn."""
+        copies_bytes = UPLOAD_FACTOR * min(len(raw), VALUE_BYTES_MAX)  # a much larger one is invalid
+        await caller.reserve_upload(len(raw), copies_bytes, call.remaining_s())
         await need_task()
         line = self._large_lines.setdefault(call.peer, asyncio.Semaphore(LARGE_IN_LINE_MAX))
-        async with asyncio.timeout(call.until_spent_s(START_WAIT_FRACTION)), line:
-            await self._large_requests.spend(size_bytes)
+        try:
+            async with asyncio.timeout(call.until_spent_s(START_WAIT_FRACTION)), line:
+                await self._large_requests.spend(len(raw))
+        except TimeoutError as error:
+            raise self._why_unread(error) from None
+        work = answer(call, caller, raw)
+        del raw  # the work may have parsed it, and may take long
+        return await work
 
     async def _stream(self, method: StreamMethod, call: PortCall, caller: Caller) -> None:
         call.send_headers()  # some clients wait for them before they send
@@ -396,10 +379,6 @@ class Handlers:
 
 def _answer(method: UnaryMethod, call: PortCall, caller: Caller, raw: bytes) -> Work:
     return methods.call(method, raw, time_to_answer_s(call.remaining_s()), caller)
-
-
-async def _without_caller(handler: PublicHandler, call: PortCall, _caller: Caller) -> None:
-    await handler(call)
 
 
 async def _write_large(call: PortCall, caller: Caller, raw: bytes) -> None:

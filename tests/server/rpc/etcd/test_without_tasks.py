@@ -114,10 +114,16 @@ async def test_a_call_that_is_cancelled_before_its_next_request_counts_as_cancel
     assert [status for (_, status), count in rig.server.meter.handled.items() if count] == ["CANCELLED"]
 
 
-@pytest.mark.parametrize("is_json", [False, True])
-async def test_a_refused_request_is_freed_without_the_garbage_collector(rig, is_json):
+@pytest.mark.parametrize("kind", ["put", "json", "watch"])
+async def test_a_call_that_has_failed_is_freed_without_the_garbage_collector(rig, kind):
     async def refuse():
-        if is_json:
+        if kind == "watch":
+            watch = rig.grpc.open("Watch")
+            await watch.write({"create_request": {"key": b"k"}})
+            await watch.read()
+            await rig.grpc.put(b"k", bytes(1_000_000))
+            watch.cancel()
+        elif kind == "json":
             assert (await rig.http.post("/v3/kv/put", content=b"{" * 1_000_000)).is_error
         else:
             with pytest.raises(Refused):
