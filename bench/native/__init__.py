@@ -60,12 +60,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--callers", type=positive_int, default=64, help="of the cases without lone or many in their names"
     )
     parser.add_argument(
-        "--cases", type=_cases, default=list(CASES), help=f"comma-separated, of: {', '.join(CASES)}"
+        "--cases",
+        type=_cases,
+        default=list(CASES),
+        help=f"comma-separated, by default all: {', '.join(CASES)}. many: {MANY_CALLERS} callers on"
+        f" {MANY_CLIENTS} clients. secure: with TLS and a user",
     )
     parser.add_argument(
         "--peers",
         default=",".join(name for name in PEERS if name != NEWER_ETCD or shutil.which(name)),
-        help=f"comma-separated, of: {', '.join(PEERS)}; by default all, {NEWER_ETCD} only if installed",
+        help=f"comma-separated, of: {', '.join(PEERS)}; by default all, {NEWER_ETCD} only if installed."
+        f" {FLOOR} is the port with an empty handler",
     )
     against.add_option(parser)
 

@@ -80,6 +80,8 @@ class Readers:
         self._clock = self.driver.world.clock
         self._committed_at_start = self.driver.committed_index
         """The last index that this node knew to be committed at its start. No read returns an older state."""
+        self.answered_index = 0
+        """The last write that this node has answered through etcd's API. It may not be applied yet."""
         self.open_count = 0
         """The number of open reads, each with a reader slot of the state."""
         self._waiting: deque[asyncio.Future[None]] = deque()
@@ -221,6 +223,8 @@ class Readers:
             if min_applied_index:
                 await self.wait_for(min_applied_index, deadline_ns)
             return confirmed
+        if self.answered_index > self.driver.applied_index:
+            self.driver.apply_now()
         index = max(min_applied_index, self._min_index_for_reads())
         if consistency is ReadConsistency.BOUNDED and index > self.driver.applied_index:
             self.freshness.prefetch(timeout_s)

@@ -145,7 +145,11 @@ MUTANTS = (
     Mutant(
         192,
         "a follower's reads lack an etcd write that it has answered",
-        Edit("raftstate/server/rpc/etcd/node.py", "applied_index, self._written_index)", "applied_index, 0)"),
+        Edit(
+            "raftstate/server/rpc/etcd/node.py",
+            "applied_index, self._readers.answered_index)",
+            "applied_index, 0)",
+        ),
         caught_by="test_a_serializable_read_shows_a_write_that_was_not_applied_yet",
     ),
     Mutant(

@@ -187,6 +187,7 @@ class Driver:
     def retire(self, reason: str) -> None:
         """Refuse new requests, because this node is about to stop and clients would lose time with it."""
         self._retire_reason = reason
+        self.apply_now()
 
     def halt(self, error: BaseException) -> None:
         """Stop for good, because `error` keeps this node from continuing."""
@@ -282,19 +283,20 @@ class Driver:
         if not self.running or self._retire_reason or self.stalls.why_stuck:
             done(self._refusal())
             return
-        self._apply_now()
+        self.apply_now()
         self.reads.wait_for(index, timeout_ns, self.applied_index, done)
         if index > self.committed_index:
             self.ask_for_commits()
         self.watch_deadlines(timeout_ns)
 
     def can_apply_at_once(self, index: int) -> bool:
-        """Return whether an entry is applied, or would be as soon as somebody waited for it."""
+        """Return whether an entry is applied, or only waits for a reader while the disk seems fine."""
         if index <= self.applied_index:
             return True
         return self._ready.deferral.holds(index) and self.world.applier.is_ready and not self.stalls.why_stuck
 
-    def _apply_now(self) -> None:
+    def apply_now(self) -> None:
+        """Begin to apply the committed entries that wait on a follower."""
         self.lag.note_due()
         self.guard(self._ready.deferral.end)
 
@@ -485,7 +487,7 @@ class Driver:
             if ready.read_states:
                 self.reads.confirmed(ready.read_states, self.applied_index)
                 if self.reads.wait_for_apply:
-                    self._apply_now()
+                    self.apply_now()
                 if self.reads.unasked:
                     self.schedule_turn()  # they have waited for the end of this round
             self._ready.do(ready)

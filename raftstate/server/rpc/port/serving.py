@@ -191,6 +191,7 @@ class Handlers:
         """Wait for the handlers of calls that are closed."""
         if self._open:
             self._all_ended = self._all_ended or asyncio.Event()
+            self._all_ended.clear()
             await self._all_ended.wait()
 
     def may_receive_much(self) -> bool:

@@ -59,9 +59,15 @@ def follower(monkeypatch):
         yield Follower(cluster, loop)
 
 
+@pytest.mark.case(192)
+@pytest.mark.parametrize("state", ["serving", "retired", "slow"])
 @pytest.mark.parametrize("fields", [{}, {"range_end": b"l"}])
-def test_a_serializable_read_shows_a_write_that_was_not_applied_yet(follower, fields):
+def test_a_serializable_read_shows_a_write_that_was_not_applied_yet(follower, fields, state):
     revision = follower.put_without_applying()
+    if state == "retired":
+        follower.sim.driver.retire("it leaves")
+    elif state == "slow":  # so the write is applied on a thread
+        follower.sim.applier.checkpoints._was_slow = True
     assert follower.node.header().revision == revision
     raw = follower.run(follower.kv.range(pb.RangeRequest(key=b"k", serializable=True, **fields), WAIT_S))
     assert pb.RangeResponse.FromString(raw).kvs[0].mod_revision == revision
@@ -80,12 +86,13 @@ def test_a_stop_applies_it(follower):
     assert follower.sim.machine.revision == revision
 
 
-def test_a_local_read_of_our_contract_does_not_wait_for_it(follower):
-    follower.put_without_applying()
-    follower.sim.applier.is_stalled = True
+@pytest.mark.parametrize("is_stalled", [False, True])
+def test_a_local_read_of_our_contract_shows_it_but_does_not_wait_for_it(follower, is_stalled):
+    revision = follower.put_without_applying()
+    follower.sim.applier.is_stalled = is_stalled
     request = kv_pb2.GetRequest(key=b"k", consistency=common_pb2.CONSISTENCY_LOCAL)
     response = follower.run(methods.call(follower.own["KV/Get"], request, WAIT_S))
-    assert response.header.revision == follower.service.revision
+    assert (response.header.revision == revision) != is_stalled
 
 
 @pytest.mark.parametrize(
