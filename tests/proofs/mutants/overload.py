@@ -45,6 +45,7 @@ MUTANTS = (
         127,
         "the gRPC port takes one event in a turn of the loop",
         Edit("raftstate/server/rpc/port/core.py", "EVENTS_A_TURN = 384", "EVENTS_A_TURN = 1"),
+        Edit("raftstate/server/rpc/port/core.py", "EVENTS_AT_ONCE = 64", "EVENTS_AT_ONCE = 1"),
         caught_by="test_a_loop_with_long_turns_answers_many_calls_in_each",
     ),
 )

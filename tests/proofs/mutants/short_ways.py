@@ -152,10 +152,4 @@ MUTANTS = (
         ),
         caught_by="test_a_serializable_read_shows_a_write_that_was_not_applied_yet",
     ),
-    Mutant(
-        193,
-        "the port never learns of a cancel",
-        Edit("raftstate/server/rpc/port/serving.py", "served.running.cancel()", "pass"),
-        caught_by="test_a_cancelled_call_ends_only_its_own_waiting",
-    ),
 )

@@ -70,7 +70,7 @@ def test_a_serializable_read_shows_a_write_that_was_not_applied_yet(follower, fi
         follower.sim.applier.checkpoints._was_slow = True
     assert follower.node.header().revision == revision
     raw = follower.run(follower.kv.range(pb.RangeRequest(key=b"k", serializable=True, **fields), WAIT_S))
-    assert pb.RangeResponse.FromString(raw).kvs[0].mod_revision == revision
+    assert [pair.mod_revision for pair in pb.RangeResponse.FromString(raw).kvs] == [revision]
 
 
 def test_the_status_shows_it_too(follower, monkeypatch):
