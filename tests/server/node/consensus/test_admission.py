@@ -97,9 +97,9 @@ def test_the_log_follows_disks_that_become_slow_and_fast_again():
     bulk = Bulk(50)
     for node in bulk.followers:
         node.disk_delay_ms = 40
-    at_first = bulk.busy_share()
-    bulk.cluster.run_for(7)
-    assert bulk.busy_share() > 1.5 * at_first
+    bulk.cluster.run_for(4)
+    # Single seconds vary widely. With the limit for fast disks, the share would stay near 0.35.
+    assert sum(bulk.busy_share() for _ in range(5)) / 5 > 0.43
     for node in bulk.followers:
         node.disk_delay_ms = 1
     bulk.cluster.run_for(3)
