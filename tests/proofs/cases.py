@@ -181,7 +181,7 @@ TITLES: dict[int, str] = {
     190: "every view of the state has all answered writes, although their transaction stayed open",
     191: "an aborted write leaves the open transaction as it was",
     192: "a follower shows each etcd write that it has answered",
-    193: "a cancel reaches a call that runs without a task",
+    193: "a call that was cancelled before its request came is not served",
     # Schedules of the core
     171: "no schedule lets a restarted voter elect a second leader",
     172: "no schedule lets a follower's crash take an acknowledged entry",

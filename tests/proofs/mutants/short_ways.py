@@ -152,4 +152,10 @@ MUTANTS = (
         ),
         caught_by="test_a_serializable_read_shows_a_write_that_was_not_applied_yet",
     ),
+    Mutant(
+        193,
+        "the port forgets a cancel while it waits for the request",
+        Edit("raftstate/server/rpc/port/serving.py", "served.is_cancelled = True", "pass"),
+        caught_by="test_a_request_that_is_delivered_after_its_cancel_is_not_served",
+    ),
 )

@@ -286,7 +286,6 @@ async def test_each_kind_of_request_passes_on_its_deadline(served: Served) -> No
     assert 4 < without <= 5
 
 
-@pytest.mark.case(193)
 async def test_a_cancelled_call_ends_only_its_own_waiting(served: Served) -> None:
     gate = Gate()
     served.node.on_write = gate

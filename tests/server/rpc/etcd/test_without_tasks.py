@@ -80,6 +80,7 @@ async def test_a_call_for_a_lock_leaves_the_line_as_soon_as_it_is_cancelled(rig,
     assert (await rig.json.range(**under(b"l"))).count == 1
 
 
+@pytest.mark.case(193)
 async def test_a_request_that_is_delivered_after_its_cancel_is_not_served(rig, monkeypatch):
     receive, held = core.Call.receive, []
     monkeypatch.setattr(
