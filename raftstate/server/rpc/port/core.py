@@ -42,9 +42,9 @@ TURN_S_MAX = 0.025
 """Fewer may take that long, because the event of a large request copies it."""
 ACCEPTS_AHEAD = 32
 """How many calls the core may hand over before the loop has seen any. The port renews half at a time."""
-WATCH_S = 0.05
+WATCH_S, WATCH_BUSY_S = 0.05, 0.25
 """The port learns of a cancel only if it asks the core for one more event. It asks this often, for the calls
-that are still open. Most have ended by then.
+that are still open. Most have ended by then. A busy node's calls take longer, so it asks only for older ones.
 """
 GATHER_CALLS_MIN, GATHER_S_MAX = 4, 0.005
 """If a busy node has this many new calls open, the port lets events gather instead of waking for each.
@@ -321,13 +321,15 @@ class CoreServer:
             self._accept(call)
 
     def _watch_calls(self) -> None:
-        self._watching = None
-        for call in list(self.unwatched):
-            call.watch()
         (began_s, began_cpu_s), self._measured_s = self._measured_s, (time.monotonic(), time.thread_time())
         self._is_busy = (
             self._measured_s[1] - began_cpu_s > (self._measured_s[0] - began_s) * BUSY_CPU_FRACTION
         )
+        now_s = time.time()
+        for call in list(self.unwatched):
+            if not (self._is_busy and 0 <= now_s - call.accepted_s < WATCH_BUSY_S):
+                call.watch()
+        self._watching = self.loop.call_later(WATCH_S, self._watch_calls) if self.unwatched else None
 
     def _wait_for_events(self) -> None:
         while self._keep_waiting.get():
