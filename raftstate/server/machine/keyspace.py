@@ -123,13 +123,15 @@ class Keyspace:
         self._guards_wrapped_keys = False
         self.requires_needs = False
         """Whether the store was encrypted when the batch began, so that each put must need a key."""
-        self._found_in_table: set[bytes] = set()
-        """Needed keys that the index has had since the last flush. Many puts need the same one."""
+        self._stored: dict[bytes, IndexRow | None] = {}
+        """The results of `find` in the index since the last flush. A transaction mostly puts the keys that it
+        has compared, and many puts need the same key.
+        """
 
     def begin_batch(self, machine_version: int) -> None:
         """Choose the rules about encryption keys for the next batch."""
         self._guards_wrapped_keys = machine_version >= KEYS_SINCE
-        self.requires_needs = self._guards_wrapped_keys and self._exists(REQUIRED)
+        self.requires_needs = self._guards_wrapped_keys and self.find(REQUIRED) is not None
 
     def put(
         self, key: bytes, value: bytes, want_previous: bool, lease: int, sub: int = 0
@@ -148,6 +150,8 @@ class Keyspace:
         # Nearly all commands come through here, so it inlines code instead of sharing it.
         if key in self.live:
             live = self.live[key] or NEVER
+        elif key in self._stored:
+            live = self._stored[key] or NEVER
         else:
             row = self.tables.get(_INDEX, key)
             live = NEVER if row is None else read_index(key, row)
@@ -250,7 +254,7 @@ class Keyspace:
             list(map(milestone_key, keys, repeat(self.revision))),
             list(map(MILESTONE_BODY.pack, subs, repeat(_DELETE), repeat(0))),
         )
-        self.tables.delete_many(_INDEX, keys)
+        self.tables.delete_many(_INDEX, keys)  # `flush` has cleared `_stored`
         self._append_changes(changes)
         self.tables.put_many(Table.MILESTONES, milestones)
         return len(found)
@@ -320,7 +324,7 @@ class Keyspace:
         self.live.clear()
         self.changes.clear()
         self.milestones.clear()
-        self._found_in_table.clear()
+        self._stored.clear()
 
     def _append_changes(self, rows: list[tuple[bytes, bytes]]) -> None:
         self.tables.put_many(Table.CHANGES, rows, append=True)
@@ -349,8 +353,10 @@ class Keyspace:
         """Return the current index row of a key; None: the key does not exist."""
         if key in self.live:
             return self.live[key]
-        row = self.tables.get(_INDEX, key)
-        return None if row is None else read_index(key, row)
+        if key not in self._stored:
+            row = self.tables.get(_INDEX, key)
+            self._stored[key] = None if row is None else read_index(key, row)
+        return self._stored[key]
 
     def has_keys(self, key: bytes, range_end: bytes) -> bool:
         """Return whether a range has any key."""
@@ -360,7 +366,7 @@ class Keyspace:
     def check_needs(self, key: bytes, needs: bytes) -> Fault | None:
         """Return the refusal of a put if the key that it needs does not exist, or if it must need one."""
         if needs:
-            if self._exists(needs):
+            if self.find(needs) is not None:
                 return None
             message = f"a put needs {name_key(needs)}, which does not exist; nothing was written"
             return Fault(Code.NEEDED_KEY_MISSING, message, "needs")
@@ -371,15 +377,6 @@ class Keyspace:
             " RAFTSTATE_KEYS_FILE, or pass keys= to connect",
             "value",
         )
-
-    def _exists(self, key: bytes) -> bool:
-        if key in self.live:
-            return self.live[key] is not None
-        if key not in self._found_in_table:
-            if self.find(key) is None:
-                return False
-            self._found_in_table.add(key)
-        return True
 
     def change(self, key: bytes, live: IndexRow) -> KeyChange:
         """Return the change that an index row of `key` names."""

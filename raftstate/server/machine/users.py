@@ -14,7 +14,6 @@ import re
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from functools import cached_property
-from typing import NamedTuple
 
 import msgspec
 from xxhash import xxh3_64_intdigest
@@ -184,7 +183,7 @@ def _check_right(right: Right) -> Fault | None:
 # ---- the rights of a user
 
 
-class Need(NamedTuple):
+class Need(msgspec.Struct, frozen=True, gc=False):
     """A right that a request requires: an action and, for "r" and "w", the keys start <= key < end (None: no
     end).
     """

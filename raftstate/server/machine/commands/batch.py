@@ -122,6 +122,8 @@ def run_batch(
             continue
         if position in faults:
             answer = Answer(serial, keyspace.revision, faults[position])
+        elif position in checked.renewals:
+            answer = _renew(keyspace, at, serial, checked.renewals[position])
         elif command.HasField("put"):
             put = command.put
             key, needs = put.key, put.needs
@@ -234,12 +236,11 @@ def _repeat(
 
 
 def _run(keyspace: Keyspace, at: LogPosition, command: Command, simple: SimpleTxn | None) -> Answer:
-    """Run any command but a put. `simple`: the same command, if it is a simple transaction."""
+    """Run any other command. `simple`: the same command, if it is a simple transaction."""
     txn_done = None if simple is None else run_simple(keyspace, simple)
     if txn_done is not None:
         return Answer(command.serial, keyspace.revision, txn=txn_done)
     operation = command.WhichOneof("op")
-    leases = keyspace.leases
     done: Answer | Fault
     match operation:
         case "delete":
@@ -253,13 +254,6 @@ def _run(keyspace: Keyspace, at: LogPosition, command: Command, simple: SimpleTx
             done = _grant(keyspace, at, command.serial, command.lease_grant)
         case "lease_revoke":
             done = _revoke(keyspace, command.serial, command.lease_revoke.id)
-        case "lease_renew":
-            lease = leases.find_to_renew_or_end(command.lease_renew.id)
-            if isinstance(lease, Fault):
-                done = lease
-            else:
-                leases.renew(lease, at.lease_clock_ms)
-                done = Answer(command.serial, keyspace.revision, lease=LeaseDone(lease.id, lease.ttl_ms))
         case _:
             raise InvariantError(f"the operation {operation} passed its check, and nothing runs it")
     return Answer(command.serial, keyspace.revision, done) if isinstance(done, Fault) else done
@@ -312,6 +306,14 @@ def _grant(keyspace: Keyspace, at: LogPosition, serial: int, command: LeaseGrant
     lease = keyspace.leases.grant(id, at.lease_clock_ms, command.ttl_ms)
     if isinstance(lease, Fault):
         return lease
+    return Answer(serial, keyspace.revision, lease=LeaseDone(lease.id, lease.ttl_ms))
+
+
+def _renew(keyspace: Keyspace, at: LogPosition, serial: int, id: int) -> Answer:
+    lease = keyspace.leases.find_to_renew_or_end(id)
+    if isinstance(lease, Fault):
+        return Answer(serial, keyspace.revision, lease)
+    keyspace.leases.renew(lease, at.lease_clock_ms)
     return Answer(serial, keyspace.revision, lease=LeaseDone(lease.id, lease.ttl_ms))
 
 

@@ -62,7 +62,7 @@ class BatchCheck(msgspec.Struct, frozen=True):
     position. `simple` has the simple transactions, by position, ready to run. `operations` counts the
     compares and operations of all transactions. `serials`: of all commands. `pairs` has the key and the value
     of each valid put that sets nothing else. `reading`: the positions of the valid commands that may return
-    pairs.
+    pairs. `renewals`: the lease of each valid renewal, by position.
     """
 
     fault: Fault | None
@@ -72,6 +72,7 @@ class BatchCheck(msgspec.Struct, frozen=True):
     serials: list[int] = []
     pairs: list[tuple[bytes, bytes]] = []
     reading: list[int] = []
+    renewals: dict[int, int] = {}
 
 
 def parse_batch(raw: bytes) -> CommandBatch | Fault:
@@ -131,6 +132,8 @@ def check_batch(
     others: list[int] = []
     reading: list[int] = []
     pairs: list[tuple[bytes, bytes]] = []
+    txns: dict[int, TxnCommand] = {}
+    renewals: dict[int, int] = {}
     for position, command in enumerate(commands):
         # Nearly all commands are well-formed puts, so they are checked inline. Others have an empty `put`.
         put = command.put
@@ -144,8 +147,11 @@ def check_batch(
                     reading.append(position)
                 continue
         elif command.HasField("txn"):
-            txn = command.txn
+            txn = txns[position] = command.txn
             operations += len(txn.compares) + len(txn.success) + len(txn.failure)
+        elif lease := command.lease_renew.id:
+            renewals[position] = lease
+            continue
         others.append(position)
     if operations > BATCH_OPERATIONS_MAX:
         return BatchCheck(
@@ -160,15 +166,15 @@ def check_batch(
     simple: dict[int, SimpleTxn] = {}
     for position in others:
         command = commands[position]
-        if command.HasField("txn") and (checked := as_simple(command.txn)) is not None:
+        if position in txns and (checked := as_simple(txns[position])) is not None:
             simple[position] = checked
             if checked.returns_pairs:
                 reading.append(position)
         elif (operation_fault := _check_operation(command)) is not None:
             faults.setdefault(position, operation_fault)
-        elif command.HasField("txn") or command.delete.prev_kv:
+        elif position in txns or command.delete.prev_kv:
             reading.append(position)
-    return BatchCheck(None, faults, simple, operations, serials, pairs, reading)
+    return BatchCheck(None, faults, simple, operations, serials, pairs, reading, renewals)
 
 
 def check_ttl(ttl_ms: int) -> Fault | None:
