@@ -60,6 +60,7 @@ class Proof(msgspec.Struct, frozen=True, gc=False):
 
 
 _NO_PROOF = Proof()
+_NOBODY = "(nobody)", 0
 
 
 class Caller:
@@ -79,6 +80,9 @@ class Caller:
     _streaming: Eager | asyncio.Task[Any] | None = None
     """Runs the caller's stream."""
     _end_error: RaftstateError | None = None
+    _users: Users | None = None
+    _user: tuple[str, int] = _NOBODY
+    """Its name and mark in `_users`. A call needs them several times."""
 
     def __init__(
         self,
@@ -90,7 +94,7 @@ class Caller:
         self.is_program = gate is None
         self.address = "(this process)" if gate is None else proof.address or "(unknown)"
         self._token_hash = hash_of(proof.token) if proof.token else b""
-        self._is_owner = gate is None or (self._token_hash != b"" and gate.is_owner(self._token_hash))
+        self._is_owner = gate is None or hmac.compare_digest(self._token_hash, gate.secret_hash)
         self._is_closed = False
 
     @cached_property
@@ -150,26 +154,32 @@ class Caller:
     @property
     def name(self) -> str:
         """The user's name, for the log."""
-        if self._gate is None or self._is_owner:
-            return OWNER
-        return self._gate.user_of(self._token_hash, self._proof) or "(nobody)"
+        return OWNER if self._gate is None else self.user_in(self._gate.service.users)[0]
+
+    def user_in(self, users: Users) -> tuple[str, int]:
+        """Return the caller's name among these users, and the mark of its rights."""
+        if users is not self._users:
+            if self._is_owner:
+                name: str | None = OWNER
+            elif self._token_hash:
+                name = users.by_token(self._token_hash)
+            else:
+                name = self._proof.certificate if self._proof.certificate in users else None
+            self._users, self._user = users, _NOBODY if name is None else (name, users.mark_of(name))
+        return self._user
 
     @property
     def name_and_mark(self) -> tuple[str, int] | None:
         """The user's name, and a mark of the user's rights as this node knows them now; None: everything is
         allowed. If this changes while a request waits, the rights have changed.
         """
-        if self._gate is None or self._gate.service.users.is_open:
-            return None
-        name = self.name
-        return name, self._gate.service.users.mark_of(name)
+        users = None if self._gate is None else self._gate.service.users
+        return None if users is None or users.is_open else self.user_in(users)
 
     def is_known(self) -> bool:
         """Return whether the cluster is open or has this user, as far as this node knows now."""
-        gate = self._gate
-        if gate is None or self._is_owner or gate.service.users.is_open:
-            return True
-        return gate.user_of(self._token_hash, self._proof) is not None
+        users = None if self._gate is None else self._gate.service.users
+        return users is None or users.is_open or self.user_in(users) is not _NOBODY
 
     async def rights(
         self, *, max_age_ms: int | None = RIGHTS_MS_MAX, confirm_s: float = CONFIRM_S
@@ -194,11 +204,11 @@ class Caller:
             return service.users.rights_of(OWNER)
         if max_age_ms is not None:
             await service.confirm_users(max_age_ms, timeout_s=confirm_s)
-        user = gate.user_of(self._token_hash, self._proof)
-        if user is None:
+        users = service.users
+        if self.user_in(users) is _NOBODY:
             await service.confirm_users(0, timeout_s=CONFIRM_S)
-            user = gate.user_of(self._token_hash, self._proof)
-        if user is None:
+            users = service.users
+        if (user := self.user_in(users)) is _NOBODY:
             self.count_refusals("unauthenticated")
             given = "the given token belongs to no user (any more)" if self._token_hash else "none was given"
             if self._proof.certificate and not self._token_hash:
@@ -207,7 +217,7 @@ class Caller:
                 f"this cluster has users, and wants a token: {given}; set RAFTSTATE_TOKEN or "
                 "RAFTSTATE_TOKEN_FILE, or give --token-file, or connect(token=...)"
             )
-        return service.users.rights_of(user)
+        return users.rights_of(user[0])
 
     async def authenticate_stream(self) -> None:
         """Check that the caller may open a stream. Raises as `rights`."""
@@ -304,7 +314,8 @@ class Gate:
         self.heap_room: Callable[[], tuple[float, bool]] = lambda: (math.inf, False)
         """See `Heap.room`."""
         self.service = service
-        self._secret_hash = hash_of(secret) if secret else b""
+        self.secret_hash = hash_of(secret) if secret else b"none"
+        """The hash of the owner's token. Without one, it equals no hash, and not the empty one, either."""
         self.refusals = {"unauthenticated": 0, "permission_denied": 0}
         """Refused requests. Those on a stream end no call, so gRPC's status codes don't show them."""
         self.streaming: set[Caller] = set()
@@ -312,17 +323,6 @@ class Gate:
         self._tracking: asyncio.Task[None] | None = None
         self.origins: dict[str, str] = {}
         """The real addresses of connections relayed within this machine; see `tls_listener.relay`."""
-
-    def is_owner(self, token_hash: bytes) -> bool:
-        """Return whether a token is the node's owner's token."""
-        return bool(self._secret_hash) and hmac.compare_digest(token_hash, self._secret_hash)
-
-    def user_of(self, token_hash: bytes, proof: Proof) -> str | None:
-        """Return the user with this token or certificate, as far as this node knows; None: there is none."""
-        users = self.service.users
-        if token_hash:
-            return users.by_token(token_hash)
-        return proof.certificate if proof.certificate in users else None
 
     def track(self, caller: Caller) -> None:
         """Make sure that a caller's stream ends soon after the caller has lost the right to it."""

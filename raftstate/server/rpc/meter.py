@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import grpc
 
 from raftstate._util.histogram import Histogram
-from raftstate.protocol.framing import FrameTooLongError
-from raftstate.server.rpc.refusals import RefusedError
 
 
 class CallKind(NamedTuple):
@@ -57,28 +52,3 @@ class Meter:
         self.handled[kind, status] = self.handled.get((kind, status), 0) + 1
         if kind.type == "unary":
             self.seconds[kind].observe(took_s)
-
-    @contextmanager
-    def counting(self, kind: CallKind) -> Iterator[None]:
-        """Count the call that is served in this context."""
-        self.started[kind] += 1
-        status, began_s = grpc.StatusCode.OK, time.perf_counter()
-        try:
-            yield
-        except BaseException as error:
-            status = _status_of(error)
-            raise
-        finally:
-            self.count_ended(kind, status.name, time.perf_counter() - began_s)
-
-
-def _status_of(error: BaseException) -> grpc.StatusCode:
-    """Return the status of a call that an exception has ended."""
-    match error:
-        case RefusedError():
-            return error.refusal.status
-        case asyncio.CancelledError() | ConnectionResetError():
-            return grpc.StatusCode.CANCELLED
-        case FrameTooLongError():
-            return grpc.StatusCode.RESOURCE_EXHAUSTED
-    return grpc.StatusCode.UNKNOWN

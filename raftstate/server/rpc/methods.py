@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from google.protobuf.message import Message
 
 from raftstate.pb.v1 import cluster_pb2, kv_pb2, lease_pb2, session_pb2, users_pb2
+from raftstate.protocol.framing import FrameTooLongError
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.rpc.access import Caller, current_caller
 from raftstate.server.rpc.audit import MANAGING, note
@@ -153,41 +154,14 @@ async def call(
 async def serve(method: StreamMethod, stream: Stream, caller: Caller = _PROGRAM) -> None:
     """Serve a stream to its end. `caller`: as for `call`.
 
-    Raises `RefusedError` if the node ends it with an error. Exceptions of the stream itself are passed on
-    unchanged.
+    Raises `RefusedError` if the node ends it with an error. The errors of a broken stream are passed on.
     """
-    watched = _WatchedStream(stream)
     try:
         await caller.authenticate_stream()
         current_caller.set(caller)
         with caller.streaming():
-            await method.handler(watched)
+            await method.handler(stream)
+    except (ConnectionResetError, FrameTooLongError):
+        raise
     except Exception as error:
-        if error in watched.failures:
-            raise
         raise RefusedError(refusal_of_error(error, write=method.write)) from error
-
-
-class _WatchedStream:
-    """A stream that remembers its own failures, to distinguish them from the node's.
-
-    Several tasks of a handler may use the stream when it breaks, and each gets an error of its own.
-    """
-
-    def __init__(self, stream: Stream) -> None:
-        self._stream = stream
-        self.failures: list[Exception] = []
-
-    async def read(self) -> bytes | None:
-        try:
-            return await self._stream.read()
-        except Exception as error:
-            self.failures.append(error)
-            raise
-
-    async def write(self, message: Message) -> None:
-        try:
-            await self._stream.write(message)
-        except Exception as error:
-            self.failures.append(error)
-            raise

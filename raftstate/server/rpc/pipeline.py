@@ -41,11 +41,12 @@ from raftstate.server.rpc.stream import Stream
 from raftstate.server.rpc.validation import check_cluster
 from raftstate.server.rpc.writing import (
     Author,
-    apply_as,
     author_of_call,
+    authored,
     expected_bytes,
     refuse_too_new,
     reserve,
+    result_of,
 )
 
 IN_FLIGHT_BATCHES_MAX = 64
@@ -279,17 +280,15 @@ class _Pipeline:
         """Apply a checked batch. Return (index of its log entry, revision, result)."""
         if not batch.commands and not batch.HasField("session"):
             return 0, self._service.revision, BatchResult([], [], [])
-        return await apply_as(
-            self._service,
-            author,
-            item,
-            BatchResult,
+        index, revision, result = await self._service.write(
+            authored(author, item),
             client=self,
             commands=len(batch.commands),
             txn_operations=txn_operations,
             answer_bytes=expected,
             timeout_s=timeout_s,
         )
+        return index, revision, result_of(result, BatchResult)
 
     def _replies(self, ready: Iterable[_Done]) -> Iterator[pipeline_pb2.BatchReply]:
         """Yield messages with all these answers, as few as the size limit allows."""

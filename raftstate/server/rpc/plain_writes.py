@@ -40,11 +40,12 @@ from raftstate.server.rpc.refusals import RefusedError, raise_if_fault, refusal_
 from raftstate.server.rpc.validation import check_cluster
 from raftstate.server.rpc.writing import (
     Author,
-    apply_as,
     author_of_call,
+    authored,
     expected_bytes,
     refuse_too_new,
     reserve,
+    result_of,
 )
 
 SHARED_BYTES_MAX = GROUP_BYTES_MAX // 4
@@ -195,17 +196,15 @@ class PlainWrites:
                 timeout_s = await reserve(memory, answer_bytes, timeout_s)
             checked_key = service.checked.add(raw, batch, check)
             try:
-                index, _, result = await apply_as(
-                    service,
-                    author,
-                    Batch(raw),
-                    BatchResult,
+                index, _, done = await service.write(
+                    authored(author, Batch(raw)),
                     client=client,
                     commands=len(check.serials),
                     txn_operations=check.operations,
                     answer_bytes=answer_bytes,
                     timeout_s=timeout_s,
                 )
+                result = result_of(done, BatchResult)
             except BaseException:
                 service.checked.discard(checked_key)
                 raise

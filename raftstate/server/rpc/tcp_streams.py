@@ -10,10 +10,12 @@ import asyncio
 import contextlib
 import secrets
 import socket
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Iterable, Mapping
 
 from google.protobuf.message import Message
+from grpc import StatusCode
 
 from raftstate._util import tls_listener
 from raftstate._util.tls_listener import Acceptor, Security
@@ -92,14 +94,22 @@ class FrameServer(ABC):
 
     async def _answer(self, frames: Frames, method: Method, serving: Awaitable[None]) -> None:
         frames.send(Kind.OPENED)
+        kind, status, began_s = kind_of(method), StatusCode.CANCELLED, time.perf_counter()
+        self._meter.started[kind] += 1
         try:
-            with self._meter.counting(kind_of(method)):
-                await serving
-                frames.send(Kind.END)
+            await serving
+            frames.send(Kind.END)
+            status = StatusCode.OK
         except RefusedError as error:
+            status = error.refusal.status
             frames.send(Kind.REFUSED, _encode_refusal(error.refusal))
+        except FrameTooLongError:
+            status = StatusCode.RESOURCE_EXHAUSTED
+            raise
         except ConnectionResetError:
             pass  # the client has gone
+        finally:
+            self._meter.count_ended(kind, status.name, time.perf_counter() - began_s)
         await frames.ignore_rest(CLOSE_S)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Hashable
 from typing import TypeVar
 
 from raftstate.errors import InvariantError
@@ -19,6 +18,7 @@ from raftstate.server.machine.types import (
     Closed,
     Fault,
     Item,
+    ItemResult,
     LeaseDone,
     PlainItem,
     Refused,
@@ -50,72 +50,32 @@ Author = tuple[str, int] | None
 def author_of_call(service: LocalService) -> Author:
     """Return the author of the call that is being served. Don't wait between its check of rights and this."""
     users = service.users
-    if users.is_open:
-        return None
-    user = current_caller.get().name
-    return user, users.mark_of(user)
+    return None if users.is_open else current_caller.get().user_in(users)
 
 
 async def apply_item(
     service: LocalService, item: PlainItem, expected: type[Result], *, timeout_s: float, answer_bytes: int = 0
 ) -> tuple[int, int, Result]:
-    """Apply an item for the call that is being served. See `apply_as`."""
-    author, client = author_of_call(service), current_caller.get().address
-    return await apply_as(
-        service, author, item, expected, client=client, timeout_s=timeout_s, answer_bytes=answer_bytes
-    )
-
-
-async def apply_as(
-    service: LocalService,
-    author: Author,
-    item: PlainItem,
-    expected: type[Result],
-    *,
-    client: Hashable,
-    commands: int = 1,
-    txn_operations: int = 0,
-    answer_bytes: int = 0,
-    timeout_s: float,
-) -> tuple[int, int, Result]:
-    """Apply an item.
-
-    Args:
-        service: the node.
-        author: the log entry names this user.
-        item: the item, checked as far as possible without the state.
-        expected: the type of its result.
-        client: in overload, clients take turns.
-        commands: the number of commands in a batch; 1 for other items.
-        txn_operations: the number of compares and operations in its transactions.
-        answer_bytes: the expected size of the pairs in its answer; 0: it can return none.
-        timeout_s: how long the node may take, in seconds.
-
-    Returns:
-        The index of the item's log entry, the store's revision after it, and the result.
-
-    Raises:
-        RefusedError: the machine refused it.
-        RaftstateError: see `LocalService.write`.
-    """
-    to_write: Item = item
-    if isinstance(item, ClientItem) and author is not None:
-        to_write = ByUser(*author, item)
+    """Apply an item for the call that is being served. See `LocalService.write` and `result_of`."""
+    item_by, client = authored(author_of_call(service), item), current_caller.get().address
     index, revision, result = await service.write(
-        to_write,
-        commands=commands,
-        timeout_s=timeout_s,
-        client=client,
-        txn_operations=txn_operations,
-        answer_bytes=answer_bytes,
+        item_by, commands=1, timeout_s=timeout_s, client=client, answer_bytes=answer_bytes
     )
+    return index, revision, result_of(result, expected)
+
+
+def authored(author: Author, item: PlainItem) -> Item:
+    """Return an item as the log has it: with its author, if the cluster has users."""
+    return ByUser(*author, item) if author is not None and isinstance(item, ClientItem) else item
+
+
+def result_of(result: ItemResult, expected: type[Result]) -> Result:
+    """Return an item's result as this type. Raises `RefusedError` if the machine has refused the item."""
     if isinstance(result, Refused):
         raise RefusedError(refusal_of_fault(result.fault))
     if not isinstance(result, expected):
-        raise InvariantError(
-            f"{type(item).__name__} was answered with {type(result).__name__}, expected {expected.__name__}"
-        )
-    return index, revision, result
+        raise InvariantError(f"an item was answered with {type(result).__name__}, not {expected.__name__}")
+    return result
 
 
 def expected_bytes(

@@ -46,7 +46,7 @@ class Buffer:
 
     def add(self, piece: Message | bytes) -> None:
         """Append the fields of a message. Raises `TooLargeError`."""
-        self._data.write(serialized(piece))
+        self._data.write(piece if isinstance(piece, bytes) else piece.SerializeToString())
         if self._data.tell() > self.bytes_max:
             raise self.too_large()
 
@@ -73,11 +73,6 @@ class Buffer:
     def value(self) -> bytes:
         """Return the message, without a copy."""
         return self._data.getvalue()
-
-
-def serialized(message: Message | bytes) -> bytes:
-    """Return a message's bytes."""
-    return message if isinstance(message, bytes) else message.SerializeToString()
 
 
 class LargeAnswers:

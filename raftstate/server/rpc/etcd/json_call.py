@@ -197,10 +197,6 @@ class JsonCall:
         if self.is_open:
             self._end.set_result((Status(status, details), message))
 
-    def cancel(self) -> None:
-        """See `PortCall`."""
-        self._http.abort()
-
-    def abort(self, _status: StatusCode, _details: str, /) -> None:
+    def cancel(self, _status: tuple[StatusCode, str] | None = None, /) -> None:
         """See `PortCall`."""
         self._http.abort()

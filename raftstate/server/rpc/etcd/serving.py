@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable
+from contextvars import Context
 from functools import partial
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, ref
 
 from google.protobuf.message import Message
 from grpc import StatusCode
@@ -93,7 +93,7 @@ class EtcdHandlers:
         del raw  # it may be large, and the call may wait for ever
         call.watch()  # a caller that has gone must not get a lock
         await self._admit_stream(call, caller)
-        with caller.streaming(), self._ending_without_leader(call, caller):
+        with caller.streaming():
             caller.memory.add(request.ByteSize())
             caller.end_upload()  # others need their turn
             response: Message = await method.handler(request, timeout_s)
@@ -126,32 +126,26 @@ class EtcdHandlers:
 
     async def _stream(self, method: Method, call: PortCall, caller: Caller) -> None:
         await self._admit_stream(call, caller)
-        with caller.streaming(), self._ending_without_leader(call, caller):
+        with caller.streaming():
             # Some clients wait for them before they send. Go's opens a stream for a single renewal.
             call.send_headers(at_once=method.response is not pb.LeaseResponse)
             await method.handler(EtcdStream(CallStream(call, self._meter, caller.memory), caller))
 
     async def _admit_stream(self, call: PortCall, caller: Caller) -> None:
-        if _REQUIRES_LEADER in call.metadata:
+        requires_leader = _REQUIRES_LEADER in call.metadata
+        if requires_leader:
             await self._require_leader(waits_for_election=True)  # a refusal ends the watches of Go's client
         await caller.rights(max_age_ms=None)  # each request checks the rights themselves
+        if requires_leader:  # the timer must not keep a call that has ended, also not through its context
+            asyncio.get_running_loop().call_soon(self._end_without_leader, ref(caller), context=Context())
 
-    @contextmanager
-    def _ending_without_leader(self, call: PortCall, caller: Caller) -> Iterator[None]:
-        """If the client requires a leader, end its stream when this node is cut off."""
-        if _REQUIRES_LEADER not in call.metadata:
-            yield
-            return
-        checking = asyncio.create_task(self._end_without_leader(caller))
-        try:
-            yield
-        finally:
-            checking.cancel()
-
-    async def _end_without_leader(self, caller: Caller) -> None:
-        while (left_s := self._leader_left_s()) > 0:  # noqa: ASYNC110 - silence has no event
-            await asyncio.sleep(left_s)
-        caller.end_stream(NO_LEADER.error())
+    def _end_without_leader(self, weak_caller: ref[Caller]) -> None:
+        """End a stream when this node is cut off. Silence has no event, so a timer looks for it."""
+        caller, left_s = weak_caller(), self._leader_left_s()
+        if caller is not None and left_s <= 0:
+            caller.end_stream(NO_LEADER.error())
+        elif caller is not None:
+            asyncio.get_running_loop().call_later(left_s, self._end_without_leader, weak_caller)
 
     def _leader_left_s(self) -> float:
         """Return in how many seconds this node counts as cut off, unless it hears a leader."""
@@ -174,7 +168,7 @@ def _token_in(metadata: Metadata) -> str:
 
 
 def _break(call: PortCall) -> None:
-    call.abort(*TIMED_OUT)  # after CANCELLED, etcd's clients would not resume their watches
+    call.cancel(TIMED_OUT)  # after CANCELLED, etcd's clients would not resume their watches
 
 
 def _refuse(method: Method, call: PortCall, refusal: Refusal) -> StatusCode:

@@ -9,7 +9,6 @@ from google.protobuf.message import DecodeError, Message
 from raftstate.errors import InvalidArgumentError
 from raftstate.server.machine.limits import VALUE_BYTES_MAX
 from raftstate.server.rpc.access import Caller
-from raftstate.server.rpc.etcd.answers import serialized
 from raftstate.server.rpc.etcd.errors import TOO_LARGE, TOO_MANY
 from raftstate.server.rpc.etcd.wire import has_too_many_fields
 from raftstate.server.rpc.port.streams import CallStream
@@ -49,7 +48,7 @@ class EtcdStream:
 
     async def write(self, message: Message | bytes) -> None:
         """Send a message, and wait until the client takes another. The caller's reservation stays."""
-        raw, answer = serialized(message), self._caller.answer
+        answer = self._caller.answer
         answer.begin_transfer()
-        await self._stream.write_serialized(raw)
+        await self._stream.write(message)
         answer.end_transfer()

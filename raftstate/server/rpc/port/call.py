@@ -72,11 +72,8 @@ class PortCall(Protocol):
     ) -> None:
         """End the call with a status, after a last message if there is one. Only the first end counts."""
 
-    def cancel(self) -> None:
-        """End the call without an answer."""
-
-    def abort(self, status: grpc.StatusCode, details: str, /) -> None:
-        """Do the same as `cancel`, but send this status if that is still possible."""
+    def cancel(self, status: tuple[grpc.StatusCode, str] | None = None, /) -> None:
+        """End the call without an answer. Send this status and its text, if that is still possible."""
 
 
 def read(call: PortCall) -> Awaitable[bytes | None]:

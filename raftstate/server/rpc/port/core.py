@@ -162,17 +162,11 @@ class Call:
             self._send(None, _ignore)
         self._server.operate(self._core, [cygrpc.ReceiveCloseOnServerOperation(_NO_FLAGS)], self._closed)
 
-    def cancel(self) -> None:
+    def cancel(self, status: tuple[grpc.StatusCode, str] | None = None, /) -> None:
         """See `PortCall`. Any thread may call this."""
-        core = self._core
+        core, arguments = self._core, () if status is None else (status[0].value[0], status[1].encode())
         if core is not None:
-            core.cancel()
-
-    def abort(self, status: grpc.StatusCode, details: str) -> None:
-        """See `PortCall`. Any thread may call this."""
-        core = self._core
-        if core is not None:
-            core.cancel(status.value[0], details.encode())
+            core.cancel(*arguments)
 
     def _sending(self, message: bytes | None) -> list[object]:
         operations = [] if self._has_sent_headers else [cygrpc.SendInitialMetadataOperation(None, _NO_FLAGS)]

@@ -143,7 +143,6 @@ class Handlers:
         self._arrivals = Arrivals(lambda: gate.heap_room())
         self._open: dict[PortCall, _Served] = {}
         """The calls that have started, and have no answer yet."""
-        self._all_ended: asyncio.Event | None = None
         self._write_streams: dict[PortCall, Caller] = {}
         self._routes: dict[str, Route] = {}
         for path, handler in public.items():
@@ -189,10 +188,8 @@ class Handlers:
 
     async def wait_ended(self) -> None:
         """Wait for the handlers of calls that are closed."""
-        if self._open:
-            self._all_ended = self._all_ended or asyncio.Event()
-            self._all_ended.clear()
-            await self._all_ended.wait()
+        while self._open:  # noqa: ASYNC110 - an event would cost each call something, and a port stops once
+            await asyncio.sleep(0.001)
 
     def may_receive_much(self) -> bool:
         """See `heap.Port`."""
@@ -206,7 +203,7 @@ class Handlers:
         """
         for call in self._arrivals.take_waiting(_is_grpc_upload):
             refusal = self._gate.uploads.refuse("the request was not read")
-            call.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, refusal.message)
+            call.cancel((grpc.StatusCode.RESOURCE_EXHAUSTED, refusal.message))
         streams = [
             call
             for call, caller in self._write_streams.copy().items()
@@ -290,8 +287,6 @@ class Handlers:
                 return
         del self._open[call]
         served.caller.close()
-        if self._all_ended is not None and not self._open:
-            self._all_ended.set()
 
     def _fail(self, call: PortCall, error: BaseException) -> grpc.StatusCode:
         if isinstance(error, ConnectionResetError) or not isinstance(error, Exception):

@@ -27,12 +27,9 @@ class CallStream:
         self._meter.received_bytes += len(raw or b"")
         return raw
 
-    async def write(self, message: Message) -> None:
-        """See `Stream.write`."""
-        await self.write_serialized(message.SerializeToString())
-
-    async def write_serialized(self, raw: bytes) -> None:
-        """Do the same as `write` with a message's bytes."""
+    async def write(self, message: Message | bytes) -> None:
+        """See `Stream.write`. The message may be serialized already."""
+        raw = message if isinstance(message, bytes) else message.SerializeToString()
         self._meter.sent_bytes += len(raw)
         self._memory.add(len(raw))
         await self._call.write(raw)

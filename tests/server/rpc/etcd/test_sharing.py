@@ -85,13 +85,13 @@ class Stream:
 
 async def test_the_renewals_of_streams_share_a_batch(rig, monkeypatch):
     await rig.grpc.call("LeaseGrant", ID=1, TTL=600)
-    writes, streams = counted(monkeypatch, rig.service, "write"), [Stream([1, 9]), Stream([1])]
+    writes, streams = counted(monkeypatch, rig.service, "write"), [Stream([1, 9, 1, 1]), Stream([1])]
     await asyncio.gather(*map(rig.methods["LeaseKeepAlive"].handler, streams))
-    assert [each.answers for each in streams] == [[(1, 600), (9, 0)], [(1, 600)]]
-    assert [each["commands"] for each in writes] == [3]
+    assert [each.answers for each in streams] == [[(1, 600), (9, 0), (1, 600), (1, 600)], [(1, 600)]]
+    assert [each["commands"] for each in writes] == [2, 3]  # the first of each stream, and the rest
 
 
-@pytest.mark.parametrize("slow", range(3))
+@pytest.mark.parametrize("slow", range(1, 4))
 async def test_a_slow_renewal_is_answered_first_and_limits_the_open_ones(monkeypatch, slow):
     begun, released = [], asyncio.Event()
 

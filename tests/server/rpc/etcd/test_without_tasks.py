@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import weakref
 from pathlib import Path
 from types import FrameType
 
@@ -78,6 +79,25 @@ async def test_a_call_for_a_lock_leaves_the_line_as_soon_as_it_is_cancelled(rig,
     waiting.cancel()
     await until_async(lambda: not open_calls(rig))
     assert (await rig.json.range(**under(b"l"))).count == 1
+
+
+@pytest.mark.parametrize("busy_fraction", [-1, 2], ids=["busy", "idle"])
+async def test_the_port_learns_of_the_cancel_of_a_call_that_waits(rig, monkeypatch, busy_fraction):
+    monkeypatch.setattr(core, "BUSY_CPU_FRACTION", busy_fraction)
+    monkeypatch.setattr(rig.service.freshness, "read", lambda *_: None)
+    get = asyncio.create_task(rig.grpc.range(key=b"k"))
+    await until_async(lambda: open_calls(rig))
+    get.cancel()
+    await until_async(lambda: not open_calls(rig))
+
+
+async def test_a_stream_that_requires_a_leader_leaves_nothing_behind(rig):
+    stream = rig.grpc.open("LeaseKeepAlive", ("hasleader", "true"))
+    await stream.write({"ID": 1})
+    await stream.read()
+    [caller] = map(weakref.ref, rig.server.gate.streaming)
+    stream.cancel()
+    await until_async(lambda: caller() is None)
 
 
 @pytest.mark.case(193)
