@@ -9,6 +9,7 @@ from types import FrameType
 import pytest
 
 import raftstate
+from raftstate.server.rpc.etcd import serving
 from raftstate.server.rpc.port import core
 from tests.server.rpc.etcd.doors import Refused, under
 from tests.support.waiting import until_async
@@ -91,13 +92,26 @@ async def test_the_port_learns_of_the_cancel_of_a_call_that_waits(rig, monkeypat
     await until_async(lambda: not open_calls(rig))
 
 
-async def test_a_stream_that_requires_a_leader_leaves_nothing_behind(rig):
-    stream = rig.grpc.open("LeaseKeepAlive", ("hasleader", "true"))
-    await stream.write({"ID": 1})
+@pytest.mark.parametrize(
+    ("method", "fields"), [("LeaseKeepAlive", {"ID": 1}), ("Watch", {"create_request": {"key": b"k"}})]
+)
+async def test_a_stream_that_requires_a_leader_leaves_nothing_behind(rig, monkeypatch, method, fields):
+    looks = []
+    monkeypatch.setattr(serving.EtcdHandlers, "_leader_left_s", lambda _: looks.append(1) or 0.001)
+    stream = rig.grpc.open(method, ("hasleader", "true"))
+    await stream.write(fields)
     await stream.read()
     [caller] = map(weakref.ref, rig.server.gate.streaming)
-    stream.cancel()
-    await until_async(lambda: caller() is None)
+    gc.disable()  # an idle node may not collect for a long time
+    try:
+        stream.cancel()
+        await until_async(lambda: not open_calls(rig) and rig.server.gate._tracking is None)
+        looks.clear()
+        await asyncio.sleep(0.05)
+        assert len(looks) <= 1
+        await until_async(lambda: caller() is None)
+    finally:
+        gc.enable()
 
 
 @pytest.mark.case(193)
