@@ -91,7 +91,7 @@ async def test_the_renewals_of_streams_share_a_batch(rig, monkeypatch):
     assert [each["commands"] for each in writes] == [2, 3]  # the first of each stream, and the rest
 
 
-@pytest.mark.parametrize("slow", range(1, 4))
+@pytest.mark.parametrize("slow", range(4))
 async def test_a_slow_renewal_is_answered_first_and_limits_the_open_ones(monkeypatch, slow):
     begun, released = [], asyncio.Event()
 
