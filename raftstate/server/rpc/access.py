@@ -76,6 +76,8 @@ class Caller:
     """Called when users or roles have changed. Raises if the caller's stream must end. None stands for
     `rights`, which as a default would leave each call's objects to the garbage collector.
     """
+    timer: asyncio.TimerHandle | None = None
+    """Watches over the caller's stream. `close` cancels it."""
     _answer: Reservation | None = None
     _streaming: Eager | asyncio.Task[Any] | None = None
     """Runs the caller's stream."""
@@ -146,6 +148,8 @@ class Caller:
     def close(self) -> None:
         """Give all memory of a call back, because it has ended."""
         self._is_closed = True
+        if self.timer is not None:
+            self.timer.cancel()
         if self.upload is not None:
             self.upload.close()
         if self._answer is not None:
@@ -273,7 +277,7 @@ class Caller:
                 raise
             raise self._end_error from None
         finally:
-            self._streaming = None
+            self._streaming = self.recheck = None
             self._gate.streaming.discard(self)
             self._gate.memory.close(self.memory)
 

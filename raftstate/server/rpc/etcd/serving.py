@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable
 from contextvars import Context
 from functools import partial
-from weakref import WeakValueDictionary, ref
+from weakref import WeakValueDictionary
 
 from google.protobuf.message import Message
 from grpc import StatusCode
@@ -136,16 +136,19 @@ class EtcdHandlers:
         if requires_leader:
             await self._require_leader(waits_for_election=True)  # a refusal ends the watches of Go's client
         await caller.rights(max_age_ms=None)  # each request checks the rights themselves
-        if requires_leader:  # the timer must not keep a call that has ended, also not through its context
-            asyncio.get_running_loop().call_soon(self._end_without_leader, ref(caller), context=Context())
+        if requires_leader:
+            self._check_leader_in(0, caller)
 
-    def _end_without_leader(self, weak_caller: ref[Caller]) -> None:
+    def _check_leader_in(self, delay_s: float, caller: Caller) -> None:
         """End a stream when this node is cut off. Silence has no event, so a timer looks for it."""
-        caller, left_s = weak_caller(), self._leader_left_s()
-        if caller is not None and left_s <= 0:
+        loop = asyncio.get_running_loop()  # a cancelled timer keeps its context, which would keep the caller
+        caller.timer = loop.call_later(delay_s, self._check_leader, caller, context=Context())
+
+    def _check_leader(self, caller: Caller) -> None:
+        if (left_s := self._leader_left_s()) > 0:
+            self._check_leader_in(left_s, caller)
+        else:
             caller.end_stream(NO_LEADER.error())
-        elif caller is not None:
-            asyncio.get_running_loop().call_later(left_s, self._end_without_leader, weak_caller)
 
     def _leader_left_s(self) -> float:
         """Return in how many seconds this node counts as cut off, unless it hears a leader."""

@@ -88,7 +88,7 @@ async def test_the_renewals_of_streams_share_a_batch(rig, monkeypatch):
     writes, streams = counted(monkeypatch, rig.service, "write"), [Stream([1, 9, 1, 1]), Stream([1])]
     await asyncio.gather(*map(rig.methods["LeaseKeepAlive"].handler, streams))
     assert [each.answers for each in streams] == [[(1, 600), (9, 0), (1, 600), (1, 600)], [(1, 600)]]
-    assert [each["commands"] for each in writes] == [2, 3]  # the first of each stream, and the rest
+    assert [each["commands"] for each in writes] == [5]
 
 
 @pytest.mark.parametrize("slow", range(4))
