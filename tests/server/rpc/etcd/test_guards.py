@@ -19,7 +19,7 @@ from raftstate.server.rpc import validation
 from raftstate.server.rpc.etcd import serving, txn
 from raftstate.server.rpc.etcd.methods import Form
 from raftstate.server.rpc.port import turns
-from tests.server.rpc.etcd.doors import Refused, running, under
+from tests.server.rpc.etcd.doors import OPTIONS, Refused, running, under
 from tests.support.waiting import until_async
 
 DENIED = "permission denied$|lacks the right"
@@ -105,6 +105,26 @@ async def test_a_stream_beyond_the_memory_is_broken_so_that_its_client_resumes(r
     ):
         await anext(messages)
     await until_async(lambda: not rig.server.gate.memory.used_bytes and not rig.service.watch_hub.watch_count)
+
+
+@pytest.mark.parametrize("cause", ["no leader", "bad request"])
+async def test_a_message_that_is_not_read_counts_even_if_its_stream_ends(rig, monkeypatch, cause):
+    """The status waits behind the message, and gRPC keeps both for as long as the call is open."""
+    gate, calls, value = rig.server.gate, rig.server.handlers._turns._open_calls, bytes(1_000_000)
+    create = {"key": b"k", "start_revision": (await rig.grpc.put(b"k", value)).header.revision}
+    monkeypatch.setattr(type(rig.service), "leader_silent_ms", 1_990)
+    small_window = [*OPTIONS, ("grpc.http2.bdp_probe", 0)]
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{rig.server.port}", small_window) as channel:
+        stream = channel.stream_stream("/etcdserverpb.Watch/Watch")(metadata=[("hasleader", "true")])
+        await stream.write(pb.WatchRequest(create_request=create).SerializeToString())
+        await stream.read()
+        await until_async(lambda: any(each.memory.held_bytes > len(value) for each in gate.streaming))
+        if cause == "no leader":
+            monkeypatch.setattr(type(rig.service), "leader_silent_ms", 2_001)
+        else:
+            await stream.write(b"\xff")
+        await until_async(lambda: not gate.streaming)
+        await until_async(lambda: not calls or gate.memory.used_bytes > len(value))
 
 
 async def test_overload_and_size_are_refused_before_a_write_and_counted(rig, door, monkeypatch):
