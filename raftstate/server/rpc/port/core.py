@@ -50,6 +50,8 @@ GATHER_CALLS_MIN, GATHER_S_MAX = 4, 0.005
 """If a busy node has this many new calls open, the port lets events gather instead of waking for each.
 It waits as long as the oldest of those calls has been open, but at most this long.
 """
+UNREAD_S_MAX = 1.0
+"""A stream that has ended with an error gives its client this long to read the last message."""
 _NO_DEADLINE_S = 1e9
 """The core reports a deadline further away than this for a call without one."""
 _NO_FLAGS = 0
@@ -83,6 +85,7 @@ class Call:
         self._deadline: float = details.deadline
         self.accepted_s = time.time()
         self._owes_headers = self._has_sent_headers = self._is_finished = self.may_be_cancelled = False
+        self._is_writing = False
         self.path: str = details.method.decode(errors="replace")
         self.metadata: Metadata = event.invocation_metadata or ()
         self.peer = _address(self._core.peer())
@@ -131,7 +134,8 @@ class Call:
     def write(self, message: bytes) -> Waiter[None]:
         """See `PortCall`."""
         waiter: Waiter[None] = Waiter()
-        self._send(message, partial(_sent, waiter))
+        self._send(message, partial(self._sent, waiter))
+        self._is_writing = True
         return waiter
 
     def finish(
@@ -146,6 +150,8 @@ class Call:
         if self._core is None or self._is_finished:
             return
         self._is_finished, operations = True, self._sending(message)
+        if self._is_writing and status is not _STATUS_OK:  # no budget counts that message any more
+            self._server.loop.call_later(UNREAD_S_MAX, self.cancel, (status, details))
         code = 0 if status is _STATUS_OK else status.value[0]
         operations.append(cygrpc.SendStatusFromServerOperation(trailers, code, details.encode(), _NO_FLAGS))
         completed: _Completed = _ignore
@@ -180,6 +186,10 @@ class Call:
             raise ConnectionResetError("the client has gone")
         self._server.operate(self._core, self._sending(message), completed)
 
+    def _sent(self, waiter: Waiter[None], event: Any) -> None:
+        self._is_writing = False
+        waiter.resolve(None if event.success else ConnectionResetError("the client has gone"), at_once=True)
+
     def _received(self, done: Callable[[Received], None], event: Any) -> None:
         if event.success:
             raw = event.batch_operations[0].message()
@@ -197,10 +207,6 @@ class Call:
 @lru_cache(maxsize=1_024)
 def _address(peer: bytes) -> str:
     return unquote(peer.decode().partition(":")[2])  # without "ipv4:"
-
-
-def _sent(waiter: Waiter[None], event: Any) -> None:
-    waiter.resolve(None if event.success else ConnectionResetError("the client has gone"), at_once=True)
 
 
 def _ignore(_event: object) -> None:
