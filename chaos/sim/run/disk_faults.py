@@ -13,6 +13,7 @@ from chaos.invariants.progress import ELECTIONS_MAX, WAIT_S_MAX, Progress
 from chaos.sim.run.faults import Fault
 from chaos.sim.run.probes import Probe
 from chaos.sim.world.throttle import HUNG
+from raftstate.server.node.files.applier import ANSWERS_BYTES_MAX
 
 if TYPE_CHECKING:
     from chaos.sim.run.observed import ObservedNode
@@ -53,6 +54,10 @@ class DiskFaults:
         """Run a lasting fault until its time is over and all calls are answered. The caller then heals it."""
         sim, cluster = self._sim, self._sim.cluster
         nodes = self._operators.expected(cluster.elect())
+        # Some seeds end a transaction after any answer. No real node does, and slow disks could not keep up.
+        cluster.answers_bytes_max = ANSWERS_BYTES_MAX
+        for node in self._operators.running():
+            node.applier.answers_bytes_max = ANSWERS_BYTES_MAX
         probes = [Probe(sim, node, nodes) for node in nodes]
         connecting = [sim.programs.spawn(probe.connect()) for probe in probes]
         cluster.run_until(lambda: all(task.done() for task in connecting))
