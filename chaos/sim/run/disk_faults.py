@@ -54,7 +54,7 @@ class DiskFaults:
         """Run a lasting fault until its time is over and all calls are answered. The caller then heals it."""
         sim, cluster = self._sim, self._sim.cluster
         nodes = self._operators.expected(cluster.elect())
-        # Some seeds end a transaction after any answer. No real node does, and slow disks could not keep up.
+        # Some seeds end a transaction after each retry. No real node does, and slow disks couldn't keep up.
         cluster.answers_bytes_max = ANSWERS_BYTES_MAX
         for node in self._operators.running():
             node.applier.answers_bytes_max = ANSWERS_BYTES_MAX

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 MAX_APPLYING_BYTES, APPLY_DELAY_S = 512, 0.02
 """With these, a replay takes many steps and some time."""
 SMALL_ANSWERS_EVERY = 7
-"""In every seventh seed, any answer ends its transaction, as a large one does."""
+"""In every seventh seed, any pair or repeated answer ends its transaction, as a large answer does."""
 STALL_NS = 600_000_000
 """A node treats a jump of its clock by 500 ms as a stall. Its clock may run slow."""
 CONNECTED_NS = 100_000_000
