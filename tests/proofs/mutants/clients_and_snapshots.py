@@ -186,7 +186,9 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit(
             "raftstate/server/machine/machine.py",
             "        self.applied_index = meta.applied_index\n",
-            "        self.applied_index = max(self.applied_index, meta.applied_index)\n",
+            # Not in `roll_back`, because each new cluster aborts a transaction, and needs no fault for that.
+            "        kept_index = self.applied_index if sessions is None else 0\n"
+            "        self.applied_index = max(kept_index, meta.applied_index)\n",
         ),
         caught_by="test_the_applied_index_is_in_the_transaction_that_applied_it",
     ),

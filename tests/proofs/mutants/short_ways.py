@@ -128,11 +128,13 @@ MUTANTS = (
     Mutant(
         190,
         "another thread gets its view without a commit of the open transaction",
-        Edit(_GENERATION, "import Lock\n", "import Lock, current_thread, main_thread\n"),
+        Edit(_GENERATION, "import Lock\n", "import Lock, current_thread\n"),
         Edit(
             _GENERATION,
             ".commit(), budget",
-            ".commit() if current_thread() is main_thread() else version.rows[0], budget",
+            # The applier's thread is spared, because each new cluster aborts a transaction and goes on there.
+            ".commit() if current_thread().name.startswith(('Main', 'raftstate-apply'))"
+            " else version.rows[0], budget",
         ),
         caught_by="test_a_view_right_after_an_answer_has_the_write",
     ),
