@@ -52,6 +52,8 @@ class LeaseClock:
     A follower's clock continues from its leader's last stamp, whether that is higher or lower than its own.
     So it is never ahead of the leader's by more than the leader has missed since. A new leader starts with
     its own clock, unless its log has a higher stamp.
+
+    The clock stands still while the node knows no leader, because nobody can renew a lease then.
     """
 
     STEP_MS_MAX = 500
@@ -59,6 +61,7 @@ class LeaseClock:
     def __init__(self, now_ns: int, stamp_ms: int) -> None:
         self._last_ns = now_ns
         self._value_ns = stamp_ms * 1_000_000
+        self._has_leader = False
         self.stalled_ns = 0
         """When a step was last limited (monotonic)."""
 
@@ -66,6 +69,11 @@ class LeaseClock:
         """Set the clock to `stamp_ms`, a leader's stamp, at `now_ns` (monotonic)."""
         self._last_ns = now_ns
         self._value_ns = stamp_ms * 1_000_000
+
+    def note_leader(self, now_ns: int, *, has_leader: bool) -> None:
+        """Start or stop the clock at `now_ns` (monotonic)."""
+        self.step(now_ns)
+        self._has_leader = has_leader
 
     def raise_to(self, stamp_ms: int) -> None:
         """Advance the clock to `stamp_ms` if it is behind."""
@@ -81,5 +89,6 @@ class LeaseClock:
         if elapsed_ns > self.STEP_MS_MAX * 1_000_000:
             elapsed_ns = self.STEP_MS_MAX * 1_000_000
             self.stalled_ns = now_ns
-        self._value_ns += elapsed_ns
+        if self._has_leader:
+            self._value_ns += elapsed_ns
         return self._value_ns // 1_000_000

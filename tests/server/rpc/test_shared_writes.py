@@ -88,7 +88,7 @@ async def test_writes_of_several_kinds_share_a_batch_and_get_their_own_answers(c
 async def test_renewals_share_a_batch_that_the_leader_lets_pass(calls):
     renewals = [calls("Renew", id=id, address=f"a:{at}") for at, id in enumerate((1, 9, 0, 1))]
     assert await statuses(*renewals, calls("Put")) == ["OK", "NOT_FOUND", "INVALID_ARGUMENT", "OK", "OK"]
-    assert list(map(renewed_leases, calls.node.items)) == [[1, 9, 1], []]
+    assert list(map(renewed_leases, calls.node.items)) == [[1, 9, 1], None]
     assert calls.node.clients[-2] == "a:0"
 
 

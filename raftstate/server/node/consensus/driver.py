@@ -507,6 +507,7 @@ class Driver:
             self._role = raft.state
         if raft.lead != self._lead:
             self._lead = raft.lead
+            self.lease_clock.note_leader(self._clock.monotonic_ns(), has_leader=raft.lead != NONE)
             self.round_trips.clear()
             if raft.lead != NONE:
                 self.leadership.led_by(raft.lead)

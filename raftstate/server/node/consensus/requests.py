@@ -118,7 +118,7 @@ class Requests:
         self._forward_ids = count(driver.world.random.getrandbits(62))
         self._deadlines: list[tuple[int, int, Request]] = []
         self._sequence = count()
-        self._took_ns = 0
+        self.took_ns = 0
         """How long the last finished request was on its way to the present leader and through its log."""
         self._large_write_ns = 0
         """When a large write was last proposed here, or may have been by another leader."""
@@ -198,7 +198,7 @@ class Requests:
             only_renews=bool(leases),
         )
         self.admission.note_client(queue, now_ns)
-        if leases and self._may_propose():
+        if leases is not None and self._may_propose():
             self._gathering.add(request, leases, is_first=not self.held)
             if self._gathering.is_waiting:
                 self.holds.note(Hold.GATHERING)
@@ -326,7 +326,7 @@ class Requests:
         now_ns = self._now_ns()
         self.held.promote_overdue(now_ns)
         while (request := self.held.first()) is not None:
-            if request.deadline_ns - now_ns < min(2 * self._took_ns, now_ns - request.arrived_ns):
+            if request.deadline_ns - now_ns < min(2 * self.took_ns, now_ns - request.arrived_ns):
                 self._refuse_late(request)
                 continue
             more_bytes = request.size_bytes + (0 if hold else request.answer_bytes)
@@ -467,9 +467,9 @@ class Requests:
         for entry in results:
             term, requests = self._proposed.get(entry.index, (0, ()))
             if term == entry.term and requests:
-                self._took_ns = now_ns - requests[0].sent_ns
-                self.tally.commit_seconds.observe_ns(self._took_ns)
-                self.admission.note_commit(self._took_ns - applying.took_ns, requests[0].work_ahead, now_ns)
+                self.took_ns = now_ns - requests[0].sent_ns
+                self.tally.commit_seconds.observe_ns(self.took_ns)
+                self.admission.note_commit(self.took_ns - applying.took_ns, requests[0].work_ahead, now_ns)
                 for request in requests:
                     work += request.work
                     renewals += request.work if request.only_renews else 0
@@ -485,7 +485,7 @@ class Requests:
             return
         del self._forwarded[reply.id]
         if reply.executed is not None:
-            self._took_ns = self._now_ns() - request.sent_ns
+            self.took_ns = self._now_ns() - request.sent_ns
             self.batch_operations = reply.batch_operations
             # So this node can show the write without asking for the commit index.
             self._raw.note_committed(reply.executed.index, reply.term)
@@ -514,7 +514,7 @@ class Requests:
         """Limit the wait for answers from previous leaders. Such a leader may be dead although its
         connections are still open.
         """
-        self._took_ns = 0
+        self.took_ns = 0
         self._large_write_ns = self._now_ns()
         self._gathering.end()
         soon_ns = self._now_ns() + int(REPLACED_NS_MAX * self._driver.timing.stretch)
@@ -547,7 +547,7 @@ class Requests:
             elif now_ns < request.deadline_ns:
                 heapq.heappush(self._deadlines, (request.deadline_ns, next(self._sequence), request))
             elif request.sent_to in (self._raw.raft.id, self._raw.raft.lead):
-                self._took_ns = max(self._took_ns, now_ns - request.sent_ns)
+                self.took_ns = max(self.took_ns, now_ns - request.sent_ns)
                 request.answer(unknown("the write was appended, but not committed in time"))
             else:
                 request.answer(

@@ -33,11 +33,17 @@ if TYPE_CHECKING:
 
 GRACE_NS = 2_000_000_000
 """Nothing expires for this long after an election or a stall, because renewals may still be waiting in the
-sockets. The exceptions are in `Upkeep._expiry_clock_ms`.
+sockets. The exceptions are in `Upkeep._after_grace_ms`.
 """
 GRACE_MS_MAX = 4_000
 """All the grace that one lease gets, so that repeated stalls or elections don't keep it for ever. Only ticks
 with a leader count, because nobody can renew during a stall or an outage.
+"""
+LATE_FRACTION, LATE_RENEWALS, TROUBLE_NS = 0.6, 8, 30_000_000_000
+"""Clients renew after a third of the TTL. If so many renewals come after this fraction, within half of
+`Upkeep.late_grace_ms`, others are still on their way. Then leases get that grace. Holders that die together
+send nothing, and get none. This holds only so long after an election or a stall: some programs always renew
+late.
 """
 CHECK_NS = 250_000_000
 """The minimum time between two checks for the other proposals. Leases are checked with every heartbeat."""
@@ -110,6 +116,8 @@ class Upkeep:
         """Connected member -> the newest machine version that its code supports."""
         self._led_ticks_ms = deque([0], maxlen=GRACE_MS_MAX // driver.timing.heartbeat_ms + 2)
         """The lease clock at the latest ticks with a leader. They span `GRACE_MS_MAX`."""
+        self.late_grace_ms = GRACE_MS_MAX
+        self._peer_lost_ns = 0
         self.began_to_lead(0)
 
     # -- on every node
@@ -135,6 +143,8 @@ class Upkeep:
         then says so.
         """
         self._versions.pop(peer, None)
+        if self.late_grace_ms > GRACE_MS_MAX:  # by default, a steady leader ends leases in time
+            self._peer_lost_ns = self._driver.world.clock.monotonic_ns()
 
     def version_of(self, peer: int) -> int:
         """Return the newest machine version that a peer's code supports; 0: the peer is not connected."""
@@ -156,9 +166,20 @@ class Upkeep:
         """Reset, because this node has become leader. `now_ns` is monotonic."""
         self._leads_since_ns = now_ns
         self._expiry = Expiry(self._machine, self._propose)
+        self._late_ns: deque[int] = deque(maxlen=LATE_RENEWALS)
         self._check_due_ns = self._tick_due_ns = 0
         # The index of the last proposal of each kind. Until it is applied, there is no other of its kind.
         self._tick_index = self._compaction_index = self._move_index = 0
+
+    def note_renewal(self, lease_id: int, now_ns: int) -> bool:
+        """Take note of a client's renewal. Return whether trouble in the cluster may have made it late."""
+        if now_ns >= max(self._leads_since_ns, self._lease_clock.stalled_ns, self._peer_lost_ns) + TROUBLE_NS:
+            return False
+        lease = self._machine.lease(lease_id)
+        if lease is None or self._lease_clock.step(now_ns) - lease.renewed_ms <= LATE_FRACTION * lease.ttl_ms:
+            return False
+        self._late_ns.append(now_ns)
+        return True
 
     def check(self, now_ns: int, applied_index: int) -> None:
         """Propose what is due. Called with every heartbeat."""
@@ -196,14 +217,21 @@ class Upkeep:
         # An expiry would overtake the requests in the backlog, and a timely renewal may be among them.
         waited_ms = self._longest_wait_ns(now_ns) // 1_000_000
         clock_ms = max(0, clock_ms - waited_ms)
+        window_ns = self.late_grace_ms * 1_000_000 // 2
+        are_late = len(self._late_ns) == LATE_RENEWALS and now_ns < self._late_ns[0] + window_ns
+        late_grace_ms = self.late_grace_ms if are_late and self._other_members() else 0
+        return max(0, min(clock_ms - late_grace_ms, self._after_grace_ms(clock_ms, waited_ms, now_ns)))
+
+    def _after_grace_ms(self, clock_ms: int, waited_ms: int, now_ns: int) -> int:
+        """Return the time up to which leases have used up the grace of elections and stalls."""
         if now_ns >= max(self._leads_since_ns, self._lease_clock.stalled_ns) + GRACE_NS:
             return clock_ms
         if self._other_members() or self._lease_clock.stalled_ns > self._leads_since_ns:
             # A leader may have set this clock back since those ticks, so they alone prove nothing.
-            return max(0, min(clock_ms - GRACE_MS_MAX, self._led_ticks_ms[0] - waited_ms))
+            return min(clock_ms - GRACE_MS_MAX, self._led_ticks_ms[0] - waited_ms)
         # Processes may take turns running an embedded node, each for less than the grace. So the grace is
         # measured on the lease clock, which goes on from one process to the next.
-        return max(0, clock_ms - GRACE_NS // 1_000_000)
+        return clock_ms - GRACE_NS // 1_000_000
 
     def _propose(self, items: Sequence[Item]) -> int | None:
         driver = self._driver

@@ -123,3 +123,26 @@ def test_no_lease_expires_while_its_renewal_is_held():
     fleet.cluster.run_for(2.5)
     assert len(fleet.leader.driver.requests.held) == 1
     assert has_lease(fleet.leader, 200)
+
+
+def start_clients(fleet, count, floor):
+    """Let clients write 2 ms after each other. Return the number of their entries, and how long they took."""
+    writes, began_ns = [], fleet.cluster.time.now_ns
+    for client in range(1, count + 1):
+        batch = puts(1)
+        batch.floor = floor
+        writes.append(submit(fleet.leader, client, batch))
+        fleet.cluster.run_for(0.002)
+    for outcomes in writes:
+        done(fleet.cluster, outcomes)
+    return len({outcome.index for (outcome,) in writes}), (fleet.cluster.time.now_ns - began_ns) / MS
+
+
+def test_the_first_writes_of_a_crowd_share_entries():
+    assert start_clients(Fleet(), 100, floor=1)[0] < 20 < 50 < start_clients(Fleet(), 100, floor=9)[0]
+
+
+def test_a_few_new_clients_do_not_wait_beside_a_fleet():
+    fleet = Fleet()
+    fleet.gather()
+    assert start_clients(fleet, 4, floor=1)[1] < 4 * 2 + AT_ONCE_MS

@@ -392,7 +392,7 @@ def test_a_new_leader_s_lease_clock_continues_from_the_stamps_in_its_log() -> No
     cluster = SimCluster(3, 6)
     leader = cluster.elect()
     granted(cluster, leader.id, 60_000)
-    cluster.run_for(5)
+    cluster.run_for(6)
     for node in cluster.nodes.values():
         node.crash()  # no checkpoint was taken, so each node applies its whole log again
     for node in cluster.nodes.values():
@@ -561,3 +561,53 @@ def test_a_single_node_moves_at_once_and_leads_at_once() -> None:
     began_ns = cluster.time.now_ns
     cluster.run_until(lambda: versions(cluster) == [MACHINE_VERSION])
     assert cluster.time.now_ns - began_ns < 100 * MS  # virtual: some log writes and one heartbeat
+
+
+@pytest.mark.parametrize("survivor", ["leader", "follower"])
+def test_time_without_a_leader_does_not_count(survivor: str) -> None:
+    cluster = SimCluster(3, 2)
+    leader = cluster.elect()
+    stays = leader if survivor == "leader" else cluster.nodes[leader.id % 3 + 1]
+    behind, last = sorted(set(cluster.nodes.values()) - {stays}, key=lambda node: node is leader)
+    behind.crash()  # its log is the shorter one, so the survivor will lead
+    done(cluster, cluster.grant(leader.id, [LEASE], 15_000))
+    last.crash()
+    cluster.run_for(30)
+    behind.start()
+    assert cluster.elect() is stays
+    cluster.run_for(13)
+    assert has_lease(stays)
+    cluster.run_for(2.5)
+    assert not has_lease(stays)
+
+
+@pytest.mark.parametrize(
+    ("trouble", "renewals_a_second", "setting_ms", "grace_s"),
+    [
+        ("election", 5, GRACE_MS_MAX, 4),
+        ("election", 5, 9_000, 9),
+        ("election", 1, 9_000, 0),
+        ("none", 5, 9_000, 0),
+        ("lost follower", 5, GRACE_MS_MAX, 0),
+        ("lost follower", 5, 9_000, 9),
+    ],
+)
+def test_leases_wait_while_many_renewals_arrive_late_after_trouble(
+    trouble: str, renewals_a_second: int, setting_ms: int, grace_s: float
+) -> None:
+    cluster = SimCluster(3, 3)
+    for node in cluster.nodes.values():
+        node.driver.upkeep.late_grace_ms = setting_ms
+    leader = cluster.elect()
+    cluster.run_for(31)
+    asked_ms = granted(cluster, leader.id, 10_000, ids=range(1, 100))
+    if trouble == "election":
+        leader.driver.transfer_leader(leader.id % 3 + 1)
+    elif trouble == "lost follower":
+        cluster.crash(leader.id % 3 + 1)
+    cluster.run_for(6.5)
+    leader, late = cluster.elect(), iter(range(1, LEASE))
+    while has_lease(leader):
+        cluster.renew(leader.id, next(late))
+        cluster.run_for(1 / renewals_a_second)
+    assert 0 <= (cluster.time.now_ns // MS - asked_ms) / 1_000 - 10 - grace_s < 1.2

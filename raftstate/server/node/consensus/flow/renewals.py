@@ -5,6 +5,9 @@ renewal has waited alone, or none has come for a while. So renewals that come on
 Even in a fleet, a renewal goes at once if its lease has no time to spare, or if its client seems to renew in
 a loop. Any write that goes at once takes the gathered renewals along.
 
+A *crowd* gathers, too, but only for a moment: many clients that have just started, or whose renewals are
+late. Otherwise each would get its own syncs just when the nodes have least time.
+
 Gathered renewals stay in the backlog, so no expiry overtakes them (`upkeep`).
 """
 
@@ -15,7 +18,7 @@ from collections.abc import Hashable, Sequence
 from typing import TYPE_CHECKING
 
 from raftstate.server.machine.commands.checks import parse_batch
-from raftstate.server.machine.types import Batch, Fault, Item, plain
+from raftstate.server.machine.types import Batch, Fault, Item, Register, plain
 from raftstate.server.node.consensus.flow.admission import PAUSE_NS_MIN
 from raftstate.server.node.consensus.request import Request
 from raftstate.server.node.environment import Timer
@@ -33,20 +36,28 @@ of the time until half of the TTL has passed. That is never more than a fortieth
 """
 GATHERED_MAX = 128
 """This many renewals go at once. More would save little, and would delay the next write."""
+CROWD_CLIENTS, CROWD_NS = 8, 400_000_000
+"""So many new or late clients within this time are a crowd."""
+CROWD_WAIT_NS_MIN, CROWD_WAIT_NS_MAX = 25_000_000, 50_000_000
+"""A request of a crowd waits as long as the last write took, within these bounds."""
+NEW_SERIAL_MAX = 4
+"""A session is new for this many writes. That is enough to register and to lock."""
 
 
-def renewed_leases(item: Item) -> list[int]:
-    """Return the ids of the leases that an item renews; empty: it does something else, too."""
+def renewed_leases(item: Item) -> list[int] | None:
+    """Return the ids of the leases that an item renews. Empty: it is a new client's, and does something else.
+    None: it is neither, so it is never gathered.
+    """
     inner = plain(item)
     if not isinstance(inner, Batch) or len(inner.raw) > RENEWALS_BYTES_MAX:
-        return []
+        return [] if isinstance(inner, Register) else None
     batch = parse_batch(inner.raw)
     if isinstance(batch, Fault):
-        return []
+        return None
     ids = []
     for command in batch.commands:
         if not command.HasField("lease_renew"):
-            return []
+            return [] if 0 < batch.floor <= NEW_SERIAL_MAX else None
         ids.append(command.lease_renew.id)
     return ids
 
@@ -63,16 +74,18 @@ class Gathering:
         """The clients whose renewals have arrived since the last `end`."""
         self._released_ns: OrderedDict[Hashable, int] = OrderedDict()
         """When each client's last renewal stopped waiting, oldest first, for `GATHER_NS_MAX`."""
+        self._crowd_ns: OrderedDict[Hashable, int] = OrderedDict()
+        """When the last new or late clients have sent something, oldest first."""
         self._previous: Request | None = None
         self._pays = False
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the backlog has only renewals, and they wait for more."""
+        """Whether the backlog has only gathered requests, and they wait for more."""
         return self._timer is not None
 
     def add(self, request: Request, leases: Sequence[int], *, is_first: bool) -> None:
-        """Note a request that renews these leases. `is_first`: nothing else is in the backlog."""
+        """Note a request with its `renewed_leases`. `is_first`: nothing else is in the backlog."""
         previous, self._previous = self._previous, request
         if previous is not None and previous.is_open and previous.client != request.client:
             self._pays = True
@@ -80,9 +93,13 @@ class Gathering:
             self._pays = False
         self._forget_clients(request.arrived_ns - GATHER_NS_MAX)
         self._clients.add(request.client)
-        self._renewals += len(leases)
+        self._renewals += len(leases) or 1
+        is_new_or_late = not leases or self._driver.upkeep.note_renewal(leases[0], request.arrived_ns)
+        is_in_crowd = is_new_or_late and self._joins_crowd(request)
         may_wait = self._pays and (is_first or self.is_waiting) and self._renewals < GATHERED_MAX
-        wait_ns = self._wait_ns_max(request, leases) if may_wait else 0
+        wait_ns = 0
+        if may_wait:
+            wait_ns = self._crowd_wait_ns(request) if is_in_crowd else self._wait_ns_max(request, leases)
         if wait_ns < PAUSE_NS_MIN:
             self.end()
         elif not self.is_waiting or request.arrived_ns + wait_ns < self._until_ns:
@@ -102,9 +119,21 @@ class Gathering:
         self._clients.clear()
         self._renewals = 0
 
+    def _joins_crowd(self, request: Request) -> bool:
+        crowd_ns = self._crowd_ns
+        crowd_ns.pop(request.client, None)
+        crowd_ns[request.client] = request.arrived_ns
+        if len(crowd_ns) < CROWD_CLIENTS:
+            return False
+        return request.arrived_ns < crowd_ns.popitem(last=False)[1] + CROWD_NS
+
+    def _crowd_wait_ns(self, request: Request) -> int:
+        wait_ns = min(max(CROWD_WAIT_NS_MIN, self._driver.requests.took_ns), CROWD_WAIT_NS_MAX)
+        return min(wait_ns, int((request.deadline_ns - request.arrived_ns) * GATHER_FRACTION))
+
     def _wait_ns_max(self, request: Request, leases: Sequence[int]) -> int:
         # A client may renew many leases, each after the answer for the last. Its waits would add up.
-        if request.client in self._released_ns:
+        if not leases or request.client in self._released_ns:
             return 0
         clock_ms = self._driver.lease_clock_ms()
         spare_ms = (request.deadline_ns - request.arrived_ns) // 1_000_000
