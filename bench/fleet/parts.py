@@ -36,6 +36,8 @@ from raftstate.protocol.clocks import boot_s
 ROUND_S = TTL_S / 3
 """Every service renews once in this time."""
 HOLD_TTL_S = 60
+STOP_S_MAX = 30
+"""The time that the manual gives a node to stop."""
 
 
 async def _idle(trial: Trial, name: str, seconds: float, base_pct: float = 0) -> Row:
@@ -136,7 +138,7 @@ async def _restart_leader(trial: Trial, name: str, how: signal.Signals) -> None:
     async with trial.row(name, without=leader.node) as row:
         began_s = boot_s()
         stopping = trial.tasks.spawn(asyncio.to_thread(trial.cluster.stop, leader.node, how))
-        await asyncio.wait([stopping], timeout=TTL_S)
+        await asyncio.wait([stopping], timeout=STOP_S_MAX)
         gone_s = boot_s()
         row.update(units=1, exit_s=gone_s - began_s, seen_s=await _change(trial, row))
         row["unrenewed"] = sum(await trial.ask("wait_renewed", gone_s, trial.plan.wait_s))

@@ -79,7 +79,7 @@ STRETCHED_HANDOVER_S_MAX = 3.0
 
 
 class Node(DriverPart):
-    """The moving parts of a node. Call `start`, then `hand_over` and `stop`.
+    """The moving parts of a node. Call `start`, then `hand_over`, `drain` and `stop`.
 
     Args:
         settings: the node's settings.
@@ -207,6 +207,7 @@ class Node(DriverPart):
         raw = RawNode(core_config(settings.node_id, storage, timing, machine.applied_index, rng))
         retention_ns = settings.cluster.history_retention_s * 1_000_000_000
         self.driver = Driver(raw, machine, world, timing, history_retention_ns=retention_ns)
+        self.driver.upkeep.late_grace_ms = settings.lease_grace_ms
         self.driver.requests.admission.pauses_for_contention = settings.contention_pause
         self._directory_watch = DirectoryWatch(self.driver, self._stores.directory)
         LeaderLogging(self.driver)
@@ -448,6 +449,13 @@ class Node(DriverPart):
             except FailedPreconditionError as error:
                 log.warning("stopping while leading", reason=str(error))
 
+    async def drain(self, hurry: asyncio.Event) -> None:
+        """Send the clients to the other nodes, unless `hurry` is set."""
+        if self._rpc is not None and len(self.driver.applied.members) > 1:
+            from raftstate.server.app.drain import drain  # an embedded node needs no gRPC
+
+            await drain(self.service, self._rpc, hurry)
+
     async def stop(self) -> None:
         """Leave the cluster's work, close ports and threads, and take a checkpoint of the state."""
         self.driver.stop()
@@ -457,7 +465,6 @@ class Node(DriverPart):
         try:
             await self._folder_server.stop(grace_s=0)  # its clients go on with the folder's next host
             if self._rpc is not None:
-                await self._rpc.stop_serving()
                 await self._rpc.stop(grace_s=1.0)
             await self._links.close()
             if self._ops is not None:

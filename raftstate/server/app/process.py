@@ -47,6 +47,8 @@ SHORTAGE_S_MAX = 1.0
 async def serve(settings: NodeSettings, *, ready: Callable[[], None] | None = None) -> None:
     """Run a node until SIGTERM, SIGINT or cancellation, or until it is removed from its cluster or replaced.
 
+    After a signal, the node sends its clients to the others (`drain`). A second signal ends that.
+
     A node stopped by its disk is restarted, as often as necessary. The restart copies the data that the disk
     failed to write (`log.renewal`, `state.start`).
 
@@ -59,11 +61,13 @@ async def serve(settings: NodeSettings, *, ready: Callable[[], None] | None = No
             start.
         RaftstateError: the node has halted. The message says why, and what to do.
     """
-    stop = asyncio.Event()
+    stop, hurry = asyncio.Event(), asyncio.Event()
     loop = asyncio.get_running_loop()
 
     def end(number: signal.Signals) -> None:
-        if not stop.is_set():
+        if stop.is_set():
+            hurry.set()
+        else:
             log.info("stopping", node=settings.name, signal=number.name)
             stop.set()
 
@@ -73,11 +77,15 @@ async def serve(settings: NodeSettings, *, ready: Callable[[], None] | None = No
     raise_files_limit()
     settings = reachable(settings)
     with contextlib.closing(Restarts(settings)) as restarts:
-        await _serve_with_restarts(settings, stop, restarts, ready)
+        await _serve_with_restarts(settings, stop, hurry, restarts, ready)
 
 
 async def _serve_with_restarts(
-    settings: NodeSettings, stop: asyncio.Event, restarts: Restarts, ready: Callable[[], None] | None
+    settings: NodeSettings,
+    stop: asyncio.Event,
+    hurry: asyncio.Event,
+    restarts: Restarts,
+    ready: Callable[[], None] | None,
 ) -> None:
     while True:
         try:
@@ -85,7 +93,7 @@ async def _serve_with_restarts(
                 directory = restarts.locked or await take_directory(settings)
             assert directory is not None
             with restarts.holding(directory):
-                await _serve_once(directory, stop, restarts, ready)
+                await _serve_once(directory, stop, hurry, restarts, ready)
         except GoneError as error:
             # Don't raise: a supervisor that restarts failed nodes must leave this one alone.
             log.warning(
@@ -143,7 +151,11 @@ def _warn_if_unreachable(
 
 
 async def _serve_once(
-    directory: DataDirectory, stop: asyncio.Event, restarts: Restarts, ready: Callable[[], None] | None
+    directory: DataDirectory,
+    stop: asyncio.Event,
+    hurry: asyncio.Event,
+    restarts: Restarts,
+    ready: Callable[[], None] | None,
 ) -> None:
     """Run a node until it is told to stop. Raises the errors of `serve`, and the reason for a halt."""
     settings = restarts.settings
@@ -167,6 +179,7 @@ async def _serve_once(
             await either(stop, halted)
             warning.cancel()
             await node.hand_over()
+            await node.drain(hurry)
         finally:
             await node.stop()
     finally:

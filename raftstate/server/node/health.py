@@ -9,6 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+STOPPING = "stopping"
+"""The name of the limit of a node that was told to stop."""
+
 
 class Limit(NamedTuple):
     """A problem. `reason`: a sentence for operators that says what to do."""

@@ -28,6 +28,7 @@ _NEEDED_BY_CLIENTS = frozenset(
         *("header", "name", "version", "role", "leader_id", "leader_silent_ms", "machine_version"),
         *("last_log_index", "compacted_revision", "members", "wall_clock_ms", "stream_port", "stream_token"),
         *("heartbeat_ms", "can_wait_for_leader", "no_room", "peers", "short_of_space"),
+        *("confirmation_ms", "stopping"),
     }
 )
 _OPERATOR_FIELDS = sorted(set(cluster_pb2.StatusResponse.DESCRIPTOR.fields_by_name) - _NEEDED_BY_CLIENTS)

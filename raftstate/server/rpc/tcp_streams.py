@@ -48,14 +48,15 @@ class FrameServer(ABC):
         self._servers: list[asyncio.Server | Acceptor] = []
         self._serving: set[asyncio.Task[None]] = set()
 
-    def _close(self) -> None:
+    def stop_accepting(self) -> None:
+        """Accept no more streams. Open ones go on."""
         for server in self._servers:
             server.close()
         self._servers.clear()
 
     async def stop(self, grace_s: float) -> None:
         """Accept no more streams, wait up to `grace_s` seconds for the open ones, and cancel the rest."""
-        self._close()
+        self.stop_accepting()
         if self._serving:
             await asyncio.wait(self._serving, timeout=grace_s)
         for task in self._serving:
@@ -156,7 +157,7 @@ class StreamServer(FrameServer):
                     )
                 )
         except OSError:
-            self._close()
+            self.stop_accepting()
             raise
         return port
 

@@ -210,9 +210,9 @@ async def test_a_watcher_of_health_that_takes_nothing_holds_up_neither_the_other
         while ResponseReceived not in map(type, events) and not reader.at_eof():
             writer.write(connection.data_to_send())
             events = connection.receive_data(await reader.read(65_536))
-        stopping = asyncio.create_task(served.server.stop_serving())
+        served.server.stop_serving()
         checked = await health_pb2_grpc.HealthStub(served.channel).Check(health_pb2.HealthCheckRequest())
-        assert (checked.status, stopping.done()) == (health_pb2.HealthCheckResponse.NOT_SERVING, True)
+        assert checked.status == health_pb2.HealthCheckResponse.NOT_SERVING
     finally:
         writer.close()
 

@@ -238,7 +238,7 @@ async def test_a_node_that_may_not_serve_reads_still_takes_writes(served: Served
 async def test_a_node_that_stops_reports_that_it_serves_nothing(served: Served) -> None:
     cluster = watched(served.channel, CLUSTER)
     assert await anext(cluster) == SERVING
-    await served.server.stop_serving()
+    served.server.stop_serving()
     assert await anext(cluster) == NOT_SERVING
     assert await statuses(served.channel) == dict.fromkeys(("", *PUBLIC), NOT_SERVING)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from raftstate.pb.v1 import cluster_pb2
 from raftstate.server.node.consensus.driver import Driver
+from raftstate.server.node.health import STOPPING
 from raftstate.server.node.service import member_message
 from raftstate.server.raft.roles import Role
 
@@ -35,6 +36,8 @@ def consensus_status(driver: Driver) -> cluster_pb2.StatusResponse:
         disk_wait_ms=driver.disk.wait_ns // 1_000_000,
         incarnation=member.incarnation if member is not None else 0,
         last_erase_index=applied.last_erase_index,
+        confirmation_ms=driver.round_trips.confirmation_ns() // 1_000_000,
+        stopping=STOPPING in driver.health.limits,
     )
 
 

@@ -266,14 +266,18 @@ class CoreServer:
         self._request_calls()
         self._keep_waiting.put(True)
 
-    async def stop(self, grace_s: float) -> None:
-        """Accept no more calls, wait up to `grace_s` seconds for the open ones, and cancel the rest."""
+    def stop_accepting(self) -> None:
+        """Accept no more calls, and tell the clients so. Open calls go on."""
         if self._thread is None:
             self.start()  # the core frees only the ports of a server that has run
         if not self._is_stopping:
             self._is_stopping = True
             self._server.shutdown(self._queue, _ignore)
             self._pending_events += 1
+
+    async def stop(self, grace_s: float) -> None:
+        """Accept no more calls, wait up to `grace_s` seconds for the open ones, and cancel the rest."""
+        self.stop_accepting()
         cancelling = self.loop.call_later(grace_s, self._cancel_calls)
         await self._stopped.wait()
         cancelling.cancel()

@@ -1,0 +1,80 @@
+"""Sends the clients of a stopping node to the other nodes, a few at a time.
+
+A client that moves costs its next node as much as ten renewals. If a fleet moved at once, its leases could
+end meanwhile. So the node accepts nobody new, ends its streams one by one, and forwards for the rest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from raftstate._util.logs import get_logger
+from raftstate.pb.v1 import cluster_pb2
+from raftstate.server.node.health import STOPPING
+from raftstate.server.node.local_service import LocalService
+from raftstate.server.rpc.server import RpcServer
+from raftstate.server.rpc.watch import LEADER_SILENT_MS_MAX
+
+DRAIN_S_MAX = 15.0
+"""Half of the time that the manual gives a node to stop."""
+PAUSE_S_MIN, PAUSE_FRACTION = 0.005, 0.1
+"""The pause after each stream: this fraction of the time that the last write took. So a busy cluster gets
+fewer newcomers.
+"""
+CHECK_S = 0.1
+"""How often the node checks that the others can take its clients."""
+
+log = get_logger("raftstate.server.serving")
+
+
+async def drain(service: LocalService, rpc: RpcServer, hurry: asyncio.Event) -> None:
+    """Return when the node has no streams left, its clients have nowhere to go, or `hurry` is set."""
+    service.driver.health.limit(
+        STOPPING, "it is stopping", may_lead=False, as_last_resort=True, is_ready=False
+    )
+    if not rpc.gate.streaming or not _others_serve(service, set()):
+        return
+    log.info("sending the clients away; a second signal ends that", streams=len(rpc.gate.streaming))
+    rpc.stop_accepting()
+    ends = _end_streams(service, rpc), _until_others_fail(service), hurry.wait()
+    tasks = [asyncio.create_task(each, name="raftstate-drain") for each in ends]
+    try:
+        done, _ = await asyncio.wait(tasks, timeout=DRAIN_S_MAX, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+    for task in done:
+        task.result()
+
+
+async def _end_streams(service: LocalService, rpc: RpcServer) -> None:
+    loop, streaming = asyncio.get_running_loop(), rpc.gate.streaming
+    due_s, callers = loop.time(), list(streaming)
+    end_s = due_s + DRAIN_S_MAX
+    while callers:
+        caller = callers.pop()
+        if caller in streaming:
+            caller.memory.break_stream()
+            pause_s = max(PAUSE_S_MIN, PAUSE_FRACTION * service.driver.requests.took_ns / 1e9)
+            due_s += min(pause_s, (end_s - due_s) / (len(callers) + 1))
+            await asyncio.sleep(due_s - loop.time())
+
+
+async def _until_others_fail(service: LocalService) -> None:
+    stopping: set[int] = set()
+    while _others_serve(service, stopping):
+        for raw in await service.peer_status.ask_all(CHECK_S):
+            status = cluster_pb2.StatusResponse.FromString(raw)
+            if status.stopping:
+                stopping.add(status.header.node_id)
+        if _others_serve(service, stopping):
+            await asyncio.sleep(CHECK_S)
+
+
+def _others_serve(service: LocalService, stopping: set[int]) -> bool:
+    """Return whether this node can forward, and the cluster keeps a majority without it and these nodes."""
+    driver = service.driver
+    voters = driver.applied.conf_state.voters
+    staying = driver.upkeep.connected().intersection(voters) - stopping
+    has_leader = service.leader_silent_ms < LEADER_SILENT_MS_MAX * service.timing.stretch
+    return driver.running and has_leader and 2 * len(staying) > len(voters)
