@@ -4,8 +4,25 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from raftstate.client.connection import choice, known_nodes
 from tests.client.fake_cluster import FakeCluster
 from tests.client.fake_watch import FakeWatches
+
+
+@pytest.fixture(autouse=True)
+def nodes_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Clients begin at the first node of their URL, and try the others in its order."""
+
+    def make(addresses, _draw, **options):
+        return choice.Choice(addresses, lambda address: (*addresses, address).index(address), **options)
+
+    monkeypatch.setattr(known_nodes, "Choice", make)
+
+
+@pytest.fixture
+def busy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client's first call makes it busy, so it follows the leader."""
+    monkeypatch.setattr(choice, "BUSY_CALLS", 1)
 
 
 @pytest.fixture

@@ -243,6 +243,7 @@ class BaseClient(HoldsClient):
         been started at the leader's address since it was found. Raises the errors of `LeaderTracker.find`.
         """
         connections = self._connected()
+        connections.tracker.choice.need_leader(connections.loop.time())
         while True:
             address = await connections.tracker.find(deadline, timeout_s)
             left_s = deadline - connections.loop.time()

@@ -44,8 +44,10 @@ class MemberCalls(BaseClient):
             UnimplementedError: the store is a PostgreSQL or an etcd.
             RaftstateError: otherwise as `get`.
         """
+        connections = self._connected()
+        connections.tracker.choice.need_leader(connections.loop.time())  # only it knows the members' progress
         reply = await self._read(MEMBER_LIST, cluster_pb2.MemberListRequest(), timeout)
-        self._connected().tracker.learn_members(reply.members, reply.header)
+        connections.tracker.learn_members(reply.members, reply.header)
         return member_list(reply)
 
     async def add_member(

@@ -1,12 +1,12 @@
-"""Sends writes. It keeps a stream to the leader, sends batches on it, and recovers when either is lost.
+"""Sends writes. It keeps a stream to one node, sends batches on it, and recovers when either is lost.
 
-One task (`_run`) finds the leader, opens a session and a stream, and starts over when the stream is finished.
+One task (`_run`) finds that node, opens a session and a stream, and starts over when the stream is finished.
 On a stream, a sender takes batches from the ledger, and a receiver passes it the answers. The stream ends
 when
 
 - it breaks;
-- its node refuses writes because there is no leader, or the term changes. Then nothing more is sent, and the
-  batches in flight are answered first;
+- its node refuses writes because there is no leader, or the client has chosen another node. Then nothing more
+  is sent, and the batches in flight are answered first;
 - answers stop, and another node is better (`connection.silence`). A node behind a load balancer can't be
   asked, so it gets a time that grows with each attempt;
 - it runs over gRPC, and the node's faster port has turned out to work;
@@ -25,6 +25,7 @@ from typing import Any
 from raftstate.client.batching.ledger import BATCHES_EAGER, LESS_AT_ONCE, LINGER_S, Advice, Ledger, Write
 from raftstate.client.connection.backoff import SLOW_FACTOR, backoff_s, jitter
 from raftstate.client.connection.balancers import SILENT_S
+from raftstate.client.connection.choice import AT_LEADER, News
 from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.errors import (
     SIZE_ADVICE,
@@ -36,7 +37,7 @@ from raftstate.client.connection.errors import (
 )
 from raftstate.client.connection.leader import LATE_S, LeaderTracker
 from raftstate.client.connection.methods import CLOSE, REGISTER, WRITE
-from raftstate.client.connection.silence import BUSY_S, wait_until_lost
+from raftstate.client.connection.silence import BUSY_S, FOLLOWER_S, follower_limit_s, wait_until_lost
 from raftstate.client.connection.status_calls import mark_error_seen
 from raftstate.client.connection.tcp_streams import should_reopen
 from raftstate.client.connection.transport import Stream, Transport
@@ -118,7 +119,7 @@ class Pipeline:
         self._keep_open_until = 0.0
         self._changed = asyncio.Event()
         """Wakes the task that supervises the stream. Most batches don't need to."""
-        tracker.on_leader = self._changed.set
+        tracker.on_move = self._changed.set
         self._is_idle = False
         """Whether that task has no timer for a stall, so that the next batch must wake it."""
         self._check: asyncio.Task[None] | None = None
@@ -159,6 +160,8 @@ class Pipeline:
         loop = self._loop
         deadline = loop.time() + timeout_s
         write = Write(loop.create_future(), operation, deadline, timeout_s, extends=extends)
+        if not (first and isinstance(operation, RenewLease) and operation.slack_s):
+            self._tracker.note_call(deadline - timeout_s)
         if first or self._slack_s:
             self._note_slack(operation)
         if first:
@@ -204,8 +207,8 @@ class Pipeline:
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
-        if self._session is not None and self._tracker.leader is not None:
-            await self._close_session(self._session, self._tracker.leader)
+        if self._session is not None and self._tracker.choice.node is not None:
+            await self._close_session(self._session, self._tracker.choice.node)
 
     # ---- from stream to stream
 
@@ -229,9 +232,12 @@ class Pipeline:
                 self._changed.clear()
                 await wait_for_event(self._changed, jitter(self._slack_s / 2))
 
-    def _forget(self, address: str) -> None:
+    def _forget(self, address: str, *, has_refused: bool = False) -> None:
         """Try another node next time. One failure is usual at an election, and not worth a new connection."""
-        self._tracker.forget(address)
+        if has_refused and not self._failures:
+            self._tracker.hear(address, News.REFUSES)
+        else:
+            self._tracker.forget(address)
         self._failures += 1
         if self._failures > 1:
             self._tracker.balancers.leave(address, self._began_at)
@@ -244,9 +250,9 @@ class Pipeline:
             self._work.clear()
 
     async def _write_on_one_stream(self) -> None:
-        """Find the leader and write to it until the stream ends. Raises `RpcFailure`, `WrongClusterError`."""
+        """Find a node and write to it until the stream ends. Raises `RpcFailure`, `WrongClusterError`."""
         try:
-            address = self._tracker.leader or await self._tracker.locate()
+            address = self._tracker.choice.node or await self._tracker.locate()
         finally:
             self._late_leader = None
         if address is None:
@@ -319,21 +325,26 @@ class Pipeline:
 
     def _is_lost(self, address: str, silent_s: float) -> bool:
         """Return whether to leave the node of a stalled stream. Begin to check it, if that is not known."""
-        has_new_leader = self._tracker.term > self._term and self._tracker.leader not in (None, address)
-        if self._draining or has_new_leader:
+        tracker, timeout_s = self._tracker, self._ledger.least_timeout_s()
+        if self._draining or (tracker.term > self._term and tracker.choice.node not in (None, address)):
             return True
         overdue_s = silent_s - self._silent_s_max - self._slack_s - self._ledger.bytes_in_flight / BYTES_PER_S
-        if self._tracker.balancers.is_balancer(address):
+        if tracker.balancers.is_balancer(address):
             self._cancel_check()
             if overdue_s >= 0:
                 self._silent_s_max = min(REGISTER_S_MAX, 1.5 * self._silent_s_max)
+            elif self._slack_s and (limit_s := follower_limit_s(tracker, timeout_s)) < FOLLOWER_S:
+                # The renewal of a short lease can't wait for a second failure.
+                return silent_s >= limit_s and tracker.balancers.leave(address)
             return overdue_s >= 0
         # A follower passes each check if it hears a leader that doesn't hear it. On a new connection, the
         # check may show that this is a balancer. Until then the stream stays, because it may only be slow.
         if overdue_s >= BUSY_S and self._tracker.balancers.leave(address):
             self._silent_s_max += BUSY_S
         if self._check is None:
-            self._check = asyncio.create_task(wait_until_lost(self._tracker, address, self._term))
+            self._check = asyncio.create_task(
+                wait_until_lost(tracker, address, self._term, timeout_s, self._failures)
+            )
             self._check.add_done_callback(lambda _: self._changed.set())
             self._check.add_done_callback(mark_error_seen)
         if self._check.done():
@@ -386,7 +397,7 @@ class Pipeline:
             if reply is None:
                 return
             tracker.observe(address, reply.header)
-            if tracker.leader != address or should_reopen(stream):
+            if tracker.choice.node != address or should_reopen(stream):
                 self._draining = True
             self._term = reply.header.term
             now = self._loop.time()
@@ -420,7 +431,7 @@ class Pipeline:
         else:
             self._late_leader = address if error.outcome == common_pb2.OUTCOME_UNKNOWN else None
             self._tracker.note_failure(address, error.message)
-            self._forget(address)
+            self._forget(address, has_refused=True)
 
     # ---- the session
 
@@ -483,11 +494,12 @@ class Pipeline:
 
     def unsent_error(self, waited_s: float) -> RaftstateError:
         """Return the error for a write that was never sent."""
-        leader = self._tracker.leader or self._late_leader
+        leader = self._tracker.choice.node or self._late_leader
         if leader is None:
             return self._tracker.no_leader(waited_s, "the write was not sent")
         if self._session is None:
             why = "has not opened a session; `raftstate doctor` shows whether a majority can write"
         else:
             why = f"has not answered those before; {LESS_AT_ONCE}"
-        return DeadlineError(f"the write was not sent within {waited_s:g} s: {leader} leads, but {why}")
+        role = "leads" if self._tracker.choice.state is AT_LEADER or self._late_leader else "forwards writes"
+        return DeadlineError(f"the write was not sent within {waited_s:g} s: {leader} {role}, but {why}")

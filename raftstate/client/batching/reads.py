@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol, TypeVar
 
 from raftstate.client.connection.backoff import backoff_s
+from raftstate.client.connection.choice import News
 from raftstate.client.connection.errors import RpcFailure, StatusCode, is_retryable
 from raftstate.client.connection.leader import LATE_S, LeaderTracker
 from raftstate.client.connection.status_calls import ANSWER_S_MAX
@@ -78,7 +79,7 @@ class Reads:
     ) -> ReadReply:
         """Return the reply to a read.
 
-        A linearizable read goes to the leader. Other reads go to one node, and stay there while it answers.
+        A linearizable read goes where writes go. Other reads go to the client's home.
 
         Args:
             method: the method to call.
@@ -160,6 +161,8 @@ class Reads:
         # Requests without this field, such as the list of members, are always linearizable.
         consistency = getattr(request, "consistency", common_pb2.CONSISTENCY_LINEARIZABLE)
         linearizable = consistency == common_pb2.CONSISTENCY_LINEARIZABLE
+        if linearizable:
+            tracker.note_call(loop.time())
         part_s = timeout_s / _SILENT_PARTS
         if tracker.balancers.are_possible:  # each attempt may reach the same bad node, so more must fit in
             part_s = min(part_s, _SILENT_S_MIN if tracker.balancers.are_known else ANSWER_S_MAX)
@@ -170,7 +173,7 @@ class Reads:
         too_far: dict[str, common_pb2.Error] = {}
         while True:
             if linearizable:
-                address, find = tracker.leader, tracker.find
+                address, find = tracker.choice.node, tracker.find
             else:
                 address, find = tracker.home, tracker.find_home
             address = address or await _find_node(find, deadline, timeout_s, tracker, previous)
@@ -201,7 +204,10 @@ class Reads:
                     # This node is not down, so it may answer next time. And the leader may move meanwhile.
                     ruled_out.clear()
                     too_far.clear()
-                if not too_old or if_stale == "forward":
+                if linearizable and not attempt and _lacks_leader(failure):
+                    tracker.hear(address, News.REFUSES)
+                    tracker.balancers.leave(address, asked_at)
+                elif not too_old or if_stale == "forward":
                     tracker.forget(address)
                     if not failure.is_down:
                         tracker.balancers.leave(address, asked_at)
@@ -248,6 +254,10 @@ def _is_retryable(failure: RpcFailure) -> bool:
     if failure.error is not None:
         return is_retryable(failure.error)
     return failure.status in (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)
+
+
+def _lacks_leader(failure: RpcFailure) -> bool:
+    return failure.error is not None and failure.error.code == common_pb2.ERROR_CODE_NO_LEADER
 
 
 def _is_damage(failure: RpcFailure) -> bool:

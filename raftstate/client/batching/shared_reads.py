@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -65,7 +67,8 @@ class SharedReads:
             return await self._transport.unary(address, method, request, timeout_s, silent_s)
         node = self._nodes.get(address)
         if node is None:
-            node = self._nodes[address] = _NodeReads(self._transport, address, self._nodes)
+            retire = partial(self._retire, address)
+            node = self._nodes[address] = _NodeReads(self._transport, address, self._nodes, retire)
         read = node.submit(operation, request, timeout_s, silent_s or timeout_s)
         try:
             response: Response = await read.answer
@@ -97,12 +100,15 @@ class SharedReads:
 
     def reconnect(self, address: str) -> None:
         """See `transport.Reconnecting.reconnect`."""
+        self._retire(address)
+        reconnect(self._transport, address)
+
+    def _retire(self, address: str) -> None:
         node = self._nodes.pop(address, None)
         if node is not None:
             self._retired.add(node)
             node.task.add_done_callback(lambda _: self._retired.discard(node))
             node.retire()
-        reconnect(self._transport, address)
 
     async def close(self) -> None:
         """See `transport.Transport.close`."""
@@ -148,9 +154,13 @@ class _NodeReads:
         transport: opens the stream.
         address: the node's address.
         nodes: all objects of this class, by address. This one removes itself when it accepts no more reads.
+        retire: gives later reads at this address a new object.
     """
 
-    def __init__(self, transport: Transport, address: str, nodes: dict[str, _NodeReads]) -> None:
+    def __init__(
+        self, transport: Transport, address: str, nodes: dict[str, _NodeReads], retire: Callable[[], None]
+    ) -> None:
+        self._retire = retire
         self._transport = transport
         self._address = address
         self._nodes = nodes
@@ -254,7 +264,7 @@ class _NodeReads:
             while serial != self._serial or self._sent or self._waiting:
                 serial = self._serial
                 done, _ = await asyncio.wait(tasks, timeout=IDLE_S, return_when=asyncio.FIRST_COMPLETED)
-                if done or (should_reopen(stream) and not self._sent and not self._waiting):
+                if done:
                     break
             self._unregister()  # without an await before it: new reads need a stream that is not about to end
         finally:
@@ -307,6 +317,8 @@ class _NodeReads:
     async def _receive(self, stream: _ReadStream) -> None:
         while (reply := await stream.read()) is not None:
             self._heard_at_s = self._loop.time()
+            if not self._is_retired and should_reopen(stream):
+                self._retire()
             for answer in reply.answers:
                 read, result = self._sent.get(answer.serial), answer.WhichOneof("result")
                 if result == "error" and answer.error.field == MEMORY_FIELD:

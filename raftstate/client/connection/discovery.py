@@ -1,8 +1,9 @@
 """Finds out which cluster a URL belongs to, before anything is read or written.
 
-A node started without its disk may have become a new cluster of one, at a member's address. So a new client
-asks all addresses in its URL at once. It trusts the answers if they all come from one cluster, and if the
-nodes that answered and the members that they name cover a majority of the URL's addresses.
+A node started without its disk may have become a new cluster of one, at a member's address. So one answer is
+enough only if it names all of the URL's addresses as members. Otherwise a new client asks them all at once.
+It trusts the answers if they all come from one cluster, and if the nodes that answered and the members that
+they name cover a majority of the URL's addresses.
 
 Then the other addresses get a moment to object (`MOMENT_S`). A dead host costs no more than that. If only the
 process is down, the connection is refused at once.
@@ -48,15 +49,19 @@ class Discovery:
         self._lone_since = -math.inf
         self._lone_last_seen_at = -math.inf
 
-    async def ask(self, ask: Ask) -> tuple[dict[str, cluster_pb2.StatusResponse], bool]:
-        """Ask all addresses once. Return the answers by address, and whether they can be trusted.
+    async def ask(
+        self, ask: Ask, earlier: Mapping[str, cluster_pb2.StatusResponse | None]
+    ) -> tuple[dict[str, cluster_pb2.StatusResponse], bool]:
+        """Ask the addresses that are not in `earlier`, if necessary. Return the answers by address, and
+        whether they can be trusted.
 
         Raises `WrongClusterError` if they come from several clusters. If these have the same id, a node has
         begun alone by mistake: then only the answers of the one with most addresses are returned.
         """
         began = asyncio.get_running_loop().time()
-        replies: dict[str, cluster_pb2.StatusResponse] = {}
-        pending = {asyncio.ensure_future(ask(address)): address for address in self._endpoints}
+        replies = {address: reply for address, reply in earlier.items() if reply is not None}
+        unasked = () if any(map(self._names_all, replies.values())) else self._endpoints
+        pending = {asyncio.ensure_future(ask(each)): each for each in unasked if each not in earlier}
         try:
             while pending:
                 moment_s = MOMENT_S if self._is_majority(replies) else None
@@ -74,6 +79,9 @@ class Discovery:
         replies = self._keep_main_cluster(replies)
         has_several = any(len(reply.members) > 1 for reply in replies.values())
         return replies, has_several or self._is_majority(replies) or self._has_waited_enough(replies, began)
+
+    def _names_all(self, reply: cluster_pb2.StatusResponse) -> bool:
+        return {member.client_address for member in reply.members}.issuperset(self._endpoints)
 
     def _keep_main_cluster(
         self, replies: dict[str, cluster_pb2.StatusResponse]

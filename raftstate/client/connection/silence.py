@@ -5,6 +5,9 @@ and asks less and less often. It searches among all nodes only if the answer is 
 
 The other nodes can't tell if only this client is cut off from the leader. So after a longer silence, the
 client also *probes* the silent node: it asks for its status, and gives it seconds to answer.
+
+A silent follower is asked itself, over the connection that the client has. It gets less time, because another
+node can do its work. But the client stays until that node has answered, because all may be slow.
 """
 
 from __future__ import annotations
@@ -12,8 +15,9 @@ from __future__ import annotations
 import asyncio
 
 from raftstate.client.connection.backoff import SLOW_S_MAX, jitter
+from raftstate.client.connection.choice import AT_FOLLOWER, AT_LEADER
 from raftstate.client.connection.leader import LeaderTracker
-from raftstate.client.connection.status_calls import mark_error_seen
+from raftstate.client.connection.status_calls import hears_leader, mark_error_seen
 
 RECHECK_S = 0.1
 """How soon to check again while no node claims to lead, because an election may end at any moment."""
@@ -21,14 +25,62 @@ PAUSE_S = 0.5
 """The first pause between two checks of a slow node. It doubles up to `SLOW_S_MAX`."""
 BUSY_S = 3.0
 """The time for the answer to a probe, and the pause between two probes."""
+FOLLOWER_S, FOLLOWER_PART = 1.0, 1 / 3
+"""How long a follower may be silent, or hear no leader: this time, or this part of a write's timeout."""
 
 
-async def wait_until_lost(tracker: LeaderTracker, address: str, term: int) -> None:
+def follower_limit_s(tracker: LeaderTracker, timeout_s: float) -> float:
+    """Return how long a follower may be silent. `timeout_s`: the shortest of the open writes; 0: none."""
+    return tracker.latency.extend(min(FOLLOWER_S, FOLLOWER_PART * timeout_s) or FOLLOWER_S, timeout_s)
+
+
+async def wait_until_lost(
+    tracker: LeaderTracker, address: str, term: int, timeout_s: float, failures: int
+) -> None:
     """Return when another node is better for writes than this silent one. Cancel it when an answer comes.
 
-    `term`: the term in which the node was last known to lead or to forward writes. Raises the errors of
-    `LeaderTracker.locate`.
+    Args:
+        tracker: the client's.
+        address: the silent node.
+        term: the term in which it was last known to lead or to forward writes.
+        timeout_s: see `follower_limit_s`.
+        failures: how many streams have failed since the last answer.
+
+    Raises the errors of `LeaderTracker.locate`.
     """
+    # A follower may hear a leader that doesn't hear it. If the next one is no better, the leader is slow.
+    patience_s = tracker.latency.extend(min(BUSY_S, timeout_s / 2) or BUSY_S, timeout_s) * 4 ** min(
+        failures, 3
+    )
+    if not await _replaces_follower(tracker, address, follower_limit_s(tracker, timeout_s), patience_s):
+        await _wait_until_leader_is_lost(tracker, address, term)
+
+
+async def _replaces_follower(tracker: LeaderTracker, address: str, limit_s: float, patience_s: float) -> bool:
+    """Return True when a better node has answered, and False once the client has no follower there.
+
+    `patience_s`: how long the follower is kept while it says that it hears a leader.
+    """
+    loop, pause_s = asyncio.get_running_loop(), limit_s
+    end_s = loop.time() + patience_s
+    while tracker.choice.node == address and tracker.choice.state is AT_FOLLOWER:
+        reply, left_s = await tracker.status(address, limit_s), 0.0
+        seems_well = reply is not None and hears_leader(reply)
+        if seems_well:
+            left_s = end_s - loop.time()
+        elif reply is not None and reply.leader_id:
+            left_s = limit_s - reply.leader_silent_ms / 1_000
+        if left_s <= 0:
+            if await tracker.replace(address, limit_s, has_failed=not seems_well):
+                return True
+            patience_s *= 4
+            end_s = loop.time() + patience_s
+        await asyncio.sleep(min(jitter(pause_s), left_s) if left_s > 0 else jitter(pause_s))
+        pause_s = min(SLOW_S_MAX, 2 * pause_s)
+    return False
+
+
+async def _wait_until_leader_is_lost(tracker: LeaderTracker, address: str, term: int) -> None:
     probing = _begin_probes(tracker, address)
     pause_s, has_leader = PAUSE_S, True
     try:
@@ -46,7 +98,7 @@ async def wait_until_lost(tracker: LeaderTracker, address: str, term: int) -> No
                 elif tracker.term != term or probing.done():
                     return
                 else:  # there is no other leader, and the other nodes only offer to forward
-                    tracker.leader = address
+                    tracker.choice.move(AT_LEADER, address)
             await asyncio.wait([probing], timeout=jitter(pause_s))
             pause_s = min(SLOW_S_MAX, 2 * pause_s)
     finally:

@@ -22,11 +22,15 @@ from raftstate.pb.v1 import cluster_pb2
 
 ANSWER_S_MAX = 4.0
 """How long a call stays open."""
+OVERLOADED_S_MAX = 16.0
+"""That time doubles up to this while calls time out. An overloaded node would answer each one too late."""
 HOLD_MS = 3_000
 """How long a node may hold a call, besides that."""
 
 _SILENT_MS_MAX = 200
 """If a follower has not heard from the leader for over two heartbeats, it is no use for forwarding."""
+_ELECTION_S, _ELECTION_HEARTBEATS = 1.2, 15
+"""An election is over when a node has heard no leader for the longer of these times."""
 
 Status = cluster_pb2.StatusResponse
 Ask = Callable[[str, float, int], Awaitable[Status]]
@@ -52,6 +56,7 @@ class StatusCalls:
         self._latency = latency
         self._keeps_open = keeps_open
         self._open: dict[str, asyncio.Task[Status | None]] = {}
+        self._open_s = ANSWER_S_MAX
         self._earlier: dict[asyncio.Task[Status | None], str] = {}
         """Open calls that no longer keep the client from making another one, with their addresses."""
         self._leaderless: dict[str, Status] = {}
@@ -63,7 +68,7 @@ class StatusCalls:
             return await self._call(address, wait_s)
         call = self._open.get(address)
         if call is None or call.done():
-            call = asyncio.create_task(self._call(address, ANSWER_S_MAX), name="raftstate-status")
+            call = asyncio.create_task(self._call(address, self._open_s), name="raftstate-status")
             call.add_done_callback(mark_error_seen)
             self._open[address] = call
         # While a node holds the call, its last answer is still true.
@@ -77,6 +82,10 @@ class StatusCalls:
         if last is None and not done:  # other nodes may have shown meanwhile that all are slow
             await wait(timeout=self._latency.extend(wait_s) - wait_s)
         return next((each.result() for each in calls if each.done() and not each.cancelled()), last)
+
+    def is_silent(self, address: str) -> bool:
+        """Return whether a node still owes an earlier search its answer."""
+        return address in self._open and not self._open[address].done() and address not in self._leaderless
 
     def ask_again(self, address: str) -> None:
         """Let the next search make a new call, even if one is open."""
@@ -98,9 +107,12 @@ class StatusCalls:
         try:
             reply = await self._ask(address, timeout_s + hold_ms / 1_000, hold_ms)
         except RpcFailure:
+            if loop.time() > asked_at + timeout_s / 2:  # a node gives up before the caller's deadline
+                self._open_s = min(OVERLOADED_S_MAX, 2 * timeout_s)
             return None
         finally:
             self._leaderless.pop(address, None)
+        self._open_s = ANSWER_S_MAX
         # If the client has found another leader meanwhile, only this node was slow.
         if self._keeps_open and not hold_ms and self._leader() in (None, address):
             self._latency.note(asked_at, loop.time())
@@ -119,6 +131,12 @@ def hears_leader(reply: Status) -> bool:
     """Return whether a node can forward writes to the leader."""
     silent_ms_max = max(_SILENT_MS_MAX, 2.5 * reply.heartbeat_ms)
     return bool(leader_address(reply)) and reply.leader_silent_ms <= silent_ms_max
+
+
+def election_left_s(reply: Status) -> float:
+    """Return how much longer an election could explain that a node hears no leader."""
+    election_s = max(_ELECTION_S, _ELECTION_HEARTBEATS * reply.heartbeat_ms / 1_000)
+    return 0.0 if hears_leader(reply) else election_s - reply.leader_silent_ms / 1_000
 
 
 def leader_address(reply: Status) -> str:

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from raftstate.client.connection.discovery import MOMENT_S
 from raftstate.client.connection.errors import RpcFailure, StatusCode, TlsFailure
-from raftstate.client.connection.leader import LeaderTracker, other_cluster_text
+from raftstate.client.connection.known_nodes import other_cluster_text
+from raftstate.client.connection.leader import LeaderTracker
 from raftstate.client.connection.status_calls import Status
 from raftstate.client.connection.transport import Transport, reconnect
 from raftstate.errors import FailedPreconditionError

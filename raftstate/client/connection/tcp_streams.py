@@ -44,9 +44,9 @@ BUSY_OPEN_S = 2.5
 """The same once a port has worked. Then a silent one is more likely busy than behind a firewall, and gRPC
 would give the node even more work.
 """
-SLOW_STATUS_S, POSTPONE_S = 0.15, 10.0
-"""A TLS handshake costs a node as much as dozens of messages. So after a slow status, new streams use the
-gRPC connection, which is open already. They move to the port after a random time, when the rush is over.
+HANDSHAKE_ANSWERS, HANDSHAKE_S = 100, 10.0
+"""A TLS handshake costs a node as much as dozens of messages. So with TLS, streams use the gRPC connection,
+which is open already, until they have had about this many answers within this time.
 """
 AVOID_S = 60.0
 """How long an unreachable port is left alone before the next attempt, at most."""
@@ -82,7 +82,9 @@ class TcpStreams:
         self._retrying: set[asyncio.Task[None]] = set()
         self._latency = Latency()
         self._has_opened = False
-        self._postponed_until = -POSTPONE_S
+        self._answers_min = 0 if certificates is None else round(jitter(HANDSHAKE_ANSWERS))
+        """How many answers make the ports worth their handshakes; 0: they are."""
+        self._answers, self._counted_since = 0, 0.0
         self.is_firewalled = False
         """Whether the last attempt got no response at all. Then other ports may be behind the same
         firewall.
@@ -107,15 +109,16 @@ class TcpStreams:
         ):
             self._learn(address, response)
             if not request.wait_for_leader_ms and not request.with_peers:
-                self._note_latency(asked_at, loop.time())
+                self._latency.note(asked_at, loop.time())
         return response
 
-    def _note_latency(self, asked_at: float, now: float) -> None:
-        self._latency.note(asked_at, now)
-        # A distant node is always slow, and its streams must move some day.
-        may_postpone = self._certificates is not None and now > self._postponed_until + POSTPONE_S
-        if may_postpone and now - asked_at > SLOW_STATUS_S:
-            self._postponed_until = now + jitter(POSTPONE_S)
+    def _count_answer(self) -> None:
+        now = asyncio.get_running_loop().time()
+        if now > self._counted_since + HANDSHAKE_S:
+            self._answers, self._counted_since = 0, now
+        self._answers += 1
+        if self._answers >= self._answers_min:
+            self._answers_min = 0
 
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
         """See `transport.Transport.stream`."""
@@ -130,7 +133,7 @@ class TcpStreams:
     def _usable_port(self, address: str, method: str) -> _StreamPort | None:
         """Return a node's port, unless it is avoided. Then test it again, if that is due."""
         port, loop = self._ports.get(address), asyncio.get_running_loop()
-        if port is None or loop.time() < self._postponed_until:
+        if port is None or self._answers_min:
             return None
         if port not in self._avoided and not self.is_firewalled:
             return port
@@ -211,6 +214,8 @@ class TcpStreams:
                 frames.abort()
 
     async def _open(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
+        if self._answers_min:
+            return _CountingStream(self._transport.stream(address, method), self._count_answer)
         if address not in self._ports:
             await self._ask_for_port(address)
         port = self._usable_port(address, method.name)
@@ -237,6 +242,19 @@ class TcpStreams:
     async def _ask_for_port(self, address: str) -> _StreamPort | None:
         await self.unary(address, STATUS, cluster_pb2.StatusRequest(), ANSWER_S_MAX)
         return self._ports.get(address)
+
+
+class _CountingStream(Generic[Request, Response]):
+    """Implements `transport.Stream`, and reports each answer."""
+
+    def __init__(self, stream: Stream[Request, Response], on_answer: Callable[[], None]) -> None:
+        self._stream, self._on_answer = stream, on_answer
+        self.write, self.cancel = stream.write, stream.cancel
+
+    async def read(self) -> Response | None:
+        answer = await self._stream.read()
+        self._on_answer()
+        return answer
 
 
 class _NodeStream(LazyStream[Request, Response]):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import random
 from contextlib import suppress
 from typing import Self
 
@@ -36,6 +37,8 @@ from raftstate.protocol.types import Timeout
 
 POLL_S_MAX = 3.0
 """Without a watch, a registration looks for its key three times in a TTL, and at least this often."""
+MOVED_POLLS_MAX = 10
+"""After its watch has moved to another stream, it reads the key within this many of those intervals."""
 REFUSED_S = 60.0
 """How long a registration polls after its watch was refused."""
 
@@ -168,8 +171,10 @@ class AsyncRegistration(AsyncClosing):
                     log.warning("a registered key can't be put back yet", key=self._key, error=error)
 
     def _is_unchanged(self, put_at: float) -> bool:
-        """Return whether the lease is alive, and no put has followed the one at this revision."""
-        return put_at == self._put_at < math.inf and self._entered_lease()._is_alive
+        """Return whether no put has followed the one at this revision, and the lease is not known to have
+        ended. The renewals of an overdue one find that out, so a read would only add to a cluster's trouble.
+        """
+        return put_at == self._put_at < math.inf and not self._entered_lease()._end_reason
 
     async def _watch_key(self, revision: int, put_at: float, poll_s: float) -> None:
         """Wait until the key may have changed since a revision. Return at once if it can't be watched."""
@@ -184,12 +189,14 @@ class AsyncRegistration(AsyncClosing):
             try:
                 await watch.begin(poll_s)
                 # A watch that has lost its stream may be refused on the next, or meet a restored store.
-                creation = watch._creation
-                while watch._creation == creation and self._is_unchanged(put_at):
+                # That is rare, and all clients of a node lose their streams together. So the read waits.
+                creation, polls_left = watch._creation, random.randint(1, MOVED_POLLS_MAX)
+                while polls_left and self._is_unchanged(put_at):
                     with suppress(TimeoutError):
                         async with asyncio.timeout(poll_s):
                             await watch.next()
                             return
+                    polls_left -= watch._creation != creation
             except (OutOfRangeError, DeadlineError, NoLeaderError):
                 return  # the caller reads the key, and watches from there
             except RaftstateError as error:

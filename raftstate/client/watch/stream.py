@@ -250,8 +250,11 @@ class Watcher:
             address = self._tracker.home
             if address is None:
                 return
-            while await self._stream_from(address):
-                pass
+            if await self._tracker.has_answered(address):
+                while await self._stream_from(address):
+                    pass
+            else:
+                self._tried[address] = self._tracker.last_outcome(address)
         except RpcFailure as failure:
             self._note_failure(failure.address, failure.text)
             is_down = failure.is_down
@@ -264,7 +267,7 @@ class Watcher:
         except RaftstateError as error:
             self._end_all(error)
         if address is not None:
-            self._tracker.forget(address)
+            (self._tracker.forget if is_down else self._tracker.leave_home)(address)
             if not is_down:
                 self._tracker.balancers.leave(address, self._opened_at)
 
@@ -376,7 +379,7 @@ class Watcher:
         # Ask even if all watches are parked. Otherwise gRPC's keepalive pings would be the only traffic, and
         # servers with gRPC's default limits disconnect clients that send nothing else.
         try:
-            status = await self._tracker.ask(address, ASK_S)
+            status = await self._tracker.ask(address, ASK_S + self._tracker.latency.extend(0))
         except RpcFailure:
             if self._healthy_at > since:
                 return False  # it was busy sending
@@ -423,6 +426,8 @@ class Watcher:
     async def _receive(self, stream: _WatchStream, address: str) -> None:
         while (response := await stream.read()) is not None:
             self._tracker.observe(address, response.header)
+            if self._serving is None and self._tried:
+                self._tracker.close_unused()
             self._serving, self._applied_index = address, response.header.applied_index
             self._heard_at = self._loop.time()
             if response.hears_leader:

@@ -11,7 +11,7 @@ import pytest
 
 import raftstate
 from raftstate.client import MemberAdded, MemberStatus
-from raftstate.client.connection import leader as leader_module
+from raftstate.client.connection import known_nodes
 from raftstate.pb.v1 import cluster_pb2, common_pb2
 from tests.client.fake_cluster import FakeCluster
 
@@ -114,7 +114,7 @@ async def test_an_invalid_name_or_address_is_not_sent(
 async def test_a_client_continues_after_all_nodes_that_it_was_given_were_replaced(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(leader_module, "REFRESH_S", 0.0)
+    monkeypatch.setattr(known_nodes, "REFRESH_S", 0.0)
     async with raftstate.connect_async(cluster.nodes[0].address, timeout=10) as store:
         await store.put("k", b"1")  # now it knows the others
         cluster.move_leader(2)

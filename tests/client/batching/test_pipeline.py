@@ -108,6 +108,7 @@ async def test_previous_pairs_and_numbers_of_deletions_are_returned(store: rafts
     assert not await store.range()
 
 
+@pytest.mark.usefixtures("busy")
 async def test_writes_go_to_the_leader_and_follow_it(
     cluster: FakeCluster, store: raftstate.AsyncClient
 ) -> None:
@@ -121,6 +122,7 @@ async def test_writes_go_to_the_leader_and_follow_it(
     assert len(cluster.executed) == 3
 
 
+@pytest.mark.usefixtures("busy")
 async def test_one_endpoint_is_enough_to_find_a_leader_elsewhere(cluster: FakeCluster) -> None:
     cluster.leader = 2
     async with raftstate.connect_async(cluster.nodes[0].address) as store:
@@ -139,6 +141,7 @@ async def test_if_the_leader_can_t_be_reached_another_node_forwards_the_writes(
 
 
 @pytest.mark.usefixtures("quick_checks")
+@pytest.mark.usefixtures("busy")
 async def test_a_slow_node_that_forwards_is_kept_if_the_other_would_only_forward_too(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -202,6 +205,7 @@ async def test_no_write_is_lost_when_the_leader_is_killed(
     assert cluster.batch_nodes == [0, 1]
 
 
+@pytest.mark.usefixtures("busy")
 async def test_a_silent_leader_is_left_when_another_node_leads(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -219,6 +223,7 @@ async def test_a_silent_leader_is_left_when_another_node_leads(
     assert cluster.executed == [(b"k", b"1")]
 
 
+@pytest.mark.usefixtures("busy")
 async def test_a_silent_leader_is_not_asked_after_a_read_has_shown_a_later_term(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -419,6 +424,7 @@ async def test_a_leader_that_answers_while_the_other_nodes_are_asked_is_kept(
 
 
 @pytest.mark.usefixtures("quick_checks")
+@pytest.mark.usefixtures("busy")
 async def test_a_silent_leader_is_left_as_soon_as_another_one_is_elected(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

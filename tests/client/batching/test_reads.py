@@ -161,6 +161,7 @@ async def test_a_caller_chooses_what_happens_if_a_node_is_not_fresh_enough(
         await store.get("k", if_stale="no")  # type: ignore[arg-type]
 
 
+@pytest.mark.usefixtures("busy")
 async def test_linearizable_reads_go_to_the_leader_and_others_stay_with_one_node(
     cluster: FakeCluster, store: raftstate.AsyncClient
 ) -> None:
@@ -184,6 +185,7 @@ async def test_linearizable_reads_go_to_the_leader_and_others_stay_with_one_node
     ],
 )
 @pytest.mark.parametrize("consistency", ["linearizable", "local"])
+@pytest.mark.usefixtures("busy")
 async def test_a_read_is_repeated_when_a_node_can_t_answer_now(
     cluster: FakeCluster,
     store: raftstate.AsyncClient,

@@ -50,8 +50,8 @@ class Balancer:
             raise RpcFailure(BALANCER, StatusCode.UNAVAILABLE, "a proxy answered HTTP 502", None)
 
     def reconnect(self, address):
-        self.connections += 1
-        if not self.by_call:
+        self.connections += address == BALANCER
+        if address == BALANCER and not self.by_call:
             self.connected = next(self.choices)
 
     async def unary(self, address, method, request, timeout_s, silent_s=None):

@@ -109,7 +109,7 @@ async def test_a_tie_keeps_data_and_refuses_nothing(cluster, nodes):
 
 
 async def test_only_the_first_call_of_a_model_asks_for_the_time(cluster, nodes, monkeypatch):
-    monkeypatch.setattr("raftstate.client.connection.leader.REFRESH_S", 3_600)
+    monkeypatch.setattr("raftstate.client.connection.known_nodes.REFRESH_S", 3_600)
     async with client_of(nodes, *cluster.endpoints) as store:
         await store.put("plain", b"")
         assert not store._clocks.is_compared

@@ -170,7 +170,7 @@ async def test_a_cluster_of_one_is_used_in_the_end_if_the_other_addresses_stay_s
             now += takes_s / 2
             return None
 
-        believed.append((await lone.ask(ask))[1])
+        believed.append((await lone.ask(ask, {}))[1])
     assert believed == [False, False, True]
 
 

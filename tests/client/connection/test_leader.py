@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from typing import Any
 
 import grpc
 import pytest
 
 from raftstate.client.connection import leader
+from raftstate.client.connection.choice import SEARCHING
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.leader import LeaderTracker
 from raftstate.pb.v1 import cluster_pb2, common_pb2
@@ -78,12 +78,12 @@ async def test_learners_without_a_leader_do_not_end_the_search_for_it(
 async def test_nodes_are_asked_in_an_order_that_does_not_depend_on_hashes() -> None:
     transport = RecordingTransport()
     tracker = LeaderTracker(("h3:7001",), transport, cluster_id=1)
+    tracker.choice.need_leader(asyncio.get_running_loop().time())
     assert await tracker.locate() is None
     assert transport.asked == ["h3:7001", *(f"h{n}:7001" for n in range(1, 10) if n != 3)]
 
 
-async def test_reads_and_watches_begin_at_a_node_that_has_answered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(random, "choice", lambda addresses: addresses[0])
+async def test_reads_and_watches_begin_at_a_node_that_has_answered() -> None:
     tracker = LeaderTracker(("h3:7001", "h4:7001", "h5:7001"), RecordingTransport(silent="h3:7001"))
     await tracker.locate()
     assert tracker.home == "h4:7001"
@@ -104,7 +104,7 @@ async def test_a_leader_without_the_entries_that_were_seen_before_is_not_used() 
     tracker = LeaderTracker(("h1:7001",), transport, cluster_id=1)
     assert await tracker.locate() == "h1:7001"
     transport.last_index = 3  # the same node, the same cluster id, the same term
-    tracker.leader = None
+    tracker.choice.move(SEARCHING)
     assert await tracker.locate() is None
     assert "without its disk" in str(tracker.no_leader(1, "nothing was sent"))
 

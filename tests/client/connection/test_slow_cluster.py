@@ -40,7 +40,8 @@ async def connect(nodes, store):
 
 
 @pytest.mark.parametrize("delay_s", [0.001, 0.4, 1.5])
-def test_a_start_asks_each_node_once_however_slow_they_are(delay_s):
+@pytest.mark.usefixtures("busy")
+def test_a_busy_start_asks_each_node_once_however_slow_they_are(delay_s):
     async def scenario(nodes, store):
         nodes.delay_s = {N1: 1.3 * delay_s, N2: delay_s, N3: delay_s}
         await store.put("k", b"")
@@ -133,7 +134,7 @@ def test_a_slow_answer_leaves_a_short_call_time_for_the_next_leader(call):
         nodes.delay_s[N1], nodes.leader = math.inf, None
         asyncio.get_running_loop().call_later(0.6, nodes.elect, N2)
         await call(store)
-        assert store._connected().tracker.leader == N2
+        assert store._connected().tracker.choice.node == N2
 
     run(scenario)
 
@@ -169,7 +170,7 @@ def test_searches_become_rare_while_all_nodes_are_down():
         nodes.are_down, tracker = True, store._connected().tracker
         tracker.forget(N1)
         asyncio.get_running_loop().call_later(30, setattr, nodes, "are_down", False)
-        assert await tracker.find(60, 60) == N1
+        assert await tracker.find(60, 60) in ADDRESSES
         assert nodes.asked[N1] < 80
         assert now_s() < 31
 
@@ -180,10 +181,10 @@ def test_an_idle_watcher_asks_only_when_the_members_change():
     async def scenario(nodes, store):
         async with store.watch("k"):
             await asyncio.sleep(100)
-            assert nodes.asked.total() == 3
+            assert nodes.asked.total() == 1
             nodes.members_checksum += 1
             await asyncio.sleep(100)
-            assert (nodes.asked.total(), len(nodes.streams)) == (4, 1)
+            assert (nodes.asked.total(), len(nodes.streams)) == (2, 1)
 
     run(scenario)
 
@@ -210,7 +211,7 @@ def test_a_watcher_leaves_a_bad_node_in_time(fault, limit_s, calls, after_s):
                 nodes.delay_s[first] = math.inf
             nodes.cut_off.add(first)
             await asyncio.sleep(limit_s)
-            assert (len(set(nodes.streams)), nodes.asked.total()) == (2, 3 + calls)
+            assert (len(set(nodes.streams)), nodes.asked.total()) == (2, 2 + calls)
 
     run(scenario)
 

@@ -75,6 +75,12 @@ class Node:
     async def write(self, message: object) -> None:
         self.written = message
 
+    async def read(self) -> object:
+        return self.written
+
+    def cancel(self) -> None:
+        pass
+
     async def close(self) -> None:
         pass
 
@@ -289,19 +295,19 @@ async def test_a_port_that_has_worked_gets_more_time(node: Node, monkeypatch: py
     await assert_uses_the_port(transport)
 
 
-async def test_a_slow_node_gets_no_further_tls_handshake_for_a_while(
-    node: Node, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("pause_s", "moves"), [(0.01, True), (0.5, False)])
+async def test_with_tls_only_a_client_with_many_answers_pays_for_the_port(
+    node: Node, monkeypatch: pytest.MonkeyPatch, pause_s: float, moves: bool
 ) -> None:
-    monkeypatch.setattr(tcp_streams, "SLOW_STATUS_S", -1)
     transport = TcpStreams(cast(Any, node), certificates=cast(Any, "unused"))
+    await transport.unary(ADDRESS, STATUS, cluster_pb2.StatusRequest(), 1)
     stream = assert_does_not_wait(node, transport)
-    assert not should_reopen(stream)
-    loop = asyncio.get_running_loop()
-    then = loop.time() + tcp_streams.POSTPONE_S
     with monkeypatch.context() as later:
-        later.setattr(loop, "time", lambda: then)
-        await transport.unary(ADDRESS, STATUS, cluster_pb2.StatusRequest(), 1)
-        assert should_reopen(stream)
+        for number in range(3 * tcp_streams.HANDSHAKE_ANSWERS):
+            later.setattr(asyncio.get_running_loop(), "time", lambda now=number * pause_s: now)
+            assert number > 10 or not should_reopen(stream)
+            await stream.read()
+    assert should_reopen(stream) is moves
 
 
 async def test_a_node_without_the_port_is_reached_over_grpc(node: Node) -> None:

@@ -39,9 +39,12 @@ class Nodes:
         self.leader, self.term, self.members_checksum = N1, 1, 5
         self.delay_s = dict.fromkeys(ADDRESSES, 0.001)
         self.cut_off, self.asked, self.streams = set(), Counter(), []
+        self.write_s = 0
+        """How much longer a write takes."""
         self.unheard = set()
         """These nodes hear the leader, but it doesn't hear them."""
         self.refuses_streams = self.are_down = False
+        self.down, self.closed, self.confirmation_ms = set(), set(), 0
         self.applied_index, self.birth = dict.fromkeys(ADDRESSES, 1), dict.fromkeys(ADDRESSES, 1)
 
     def leader_id(self, address):
@@ -63,7 +66,8 @@ class Nodes:
     async def unary(self, address, method, request, timeout_s, silent_s=None):
         self.asked[address] += method is STATUS
         timeout_s = silent_s or timeout_s
-        if self.are_down:
+        self.closed.discard(address)
+        if self.are_down or address in self.down:
             raise RpcFailure(address, StatusCode.UNAVAILABLE, "connection refused", None)
         await asyncio.sleep(min(timeout_s, self.delay_s[address]))
         if timeout_s < self.delay_s[address]:
@@ -81,11 +85,16 @@ class Nodes:
             leader_id=self.leader_id(address),
             members=[{"id": int(each[1]), "client_address": each} for each in ADDRESSES],
             can_wait_for_leader=True,
+            confirmation_ms=self.confirmation_ms,
+            leader_silent_ms=5_000 * (address in self.cut_off),
         )
 
     def stream(self, address, method):
         self.streams.append(address)
         return (Writes if method is WRITE else Watches)(self, address)
+
+    def reconnect(self, address):
+        self.closed.add(address)
 
     async def close(self):
         pass
@@ -103,7 +112,11 @@ class Stream:
 class Writes(Stream):
     async def read(self):
         batch = await self.requests.get()
-        await asyncio.sleep(self.nodes.delay_s[self.address])
+        if self.address in self.nodes.down:
+            raise RpcFailure(self.address, StatusCode.UNAVAILABLE, "the connection broke", None)
+        await asyncio.sleep(self.nodes.write_s + self.nodes.delay_s[self.address])
+        while not self.nodes.leader_id(self.address) or self.address in self.nodes.unheard:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
         answers = [{"serial": each.serial, "lease": {"id": 1, "ttl_ms": 10_000}} for each in batch.commands]
         return pipeline_pb2.BatchReply(header=self.nodes.header(self.address), answers=answers)
 

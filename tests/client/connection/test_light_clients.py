@@ -1,0 +1,122 @@
+"""A client with few calls keeps its node, and moves for a reason. It begins at N1. The clock is virtual."""
+
+import asyncio
+import math
+from collections import Counter
+
+import pytest
+
+from raftstate.client.connection.choice import BUSY_CALLS
+from raftstate.protocol.operations import RenewLease
+from tests.client.connection.test_slow_cluster import renew, run, same_jitter  # noqa: F401 (a fixture)
+from tests.client.connection.virtual import N1, N2, N3, now_s
+
+
+async def connect(nodes, store):
+    nodes.leader = N3
+    await store.put("k", b"")
+    assert (nodes.asked, nodes.streams) == (Counter([N1]), [N1])
+    nodes.asked.clear()
+
+
+def renew_short(store):
+    """Renew a lease of 2 s, as its holder does in the background."""
+    return store._execute(RenewLease(1, slack_s=0.2), 1.33, first=True)
+
+
+@pytest.mark.parametrize("election_s", [0, 0.8])
+def test_it_starts_with_one_status_and_stays_through_an_election(election_s):
+    async def scenario(nodes, store):
+        await connect(nodes, store)
+        for _ in range(3 * BUSY_CALLS):
+            await renew(store)
+        nodes.leader = None
+        asyncio.get_running_loop().call_later(election_s, nodes.elect, N2)
+        await renew(store)
+        await renew(store)
+        assert (nodes.asked.total(), nodes.streams) == (0, [N1])
+
+    run(scenario)
+
+
+def test_a_start_during_an_election_waits_at_one_node():
+    async def scenario(nodes, store):
+        nodes.leader = None
+        asyncio.get_running_loop().call_later(0.8, nodes.elect, N2)
+        await store.put("k", b"")
+        assert (nodes.asked, nodes.streams, now_s() < 0.9) == ({N1: 2}, [N1], True)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("delay_s", "limit_s"), [(0, 0.05), (math.inf, 0.55)])
+def test_a_start_passes_a_dead_node(delay_s, limit_s):
+    async def scenario(nodes, store):
+        nodes.leader, nodes.delay_s[N1], nodes.down = N3, delay_s, set() if delay_s else {N1}
+        await store.put("k", b"")
+        assert (nodes.asked, nodes.streams, now_s() < limit_s) == (Counter([N1, N2]), [N2], True)
+
+    run(scenario)
+
+
+def test_it_leaves_a_dead_node_with_one_status_and_closes_its_connection():
+    async def scenario(nodes, store):
+        await connect(nodes, store)
+        nodes.down.add(N1)
+        await renew(store)
+        assert (nodes.asked, nodes.streams, N1 in nodes.closed) == ({N2: 1}, [N1, N2], True)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("fault", ["frozen", "cut off", "unheard"])
+@pytest.mark.parametrize("write", [renew_short, renew, lambda store: store.put("k", b"", timeout=5)])
+def test_a_bad_follower_costs_no_call(fault, write):
+    async def scenario(nodes, store):
+        await connect(nodes, store)
+        if fault == "frozen":
+            nodes.delay_s[N1] = math.inf
+        else:
+            (nodes.cut_off if fault == "cut off" else nodes.unheard).add(N1)
+        await write(store)
+        assert nodes.streams == [N1, N2]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("write_s", "streams"), [(2, 1), (10, 2)])
+def test_a_slow_leader_makes_it_move_once_at_most(write_s, streams):
+    async def scenario(nodes, store):
+        await connect(nodes, store)
+        nodes.write_s = write_s
+        await store.put("k", b"")
+        assert len(nodes.streams) == streams
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("pause_s", [0, 1])
+def test_a_program_with_more_calls_moves_to_the_leader_without_a_wait(pause_s):
+    async def scenario(nodes, store):
+        await connect(nodes, store)
+        nodes.delay_s[N3] = 0.1
+        for _ in range(BUSY_CALLS):
+            await asyncio.sleep(pause_s)
+            began_s = now_s()
+            await store.put("k", b"")
+            assert now_s() - began_s < 0.01
+        await asyncio.sleep(1)
+        for _ in range(2):
+            await store.put("k", b"")
+        assert nodes.streams == [N1, N3]
+
+    run(scenario)
+
+
+def test_the_first_call_goes_to_a_distant_leader():
+    async def scenario(nodes, store):
+        nodes.leader, nodes.confirmation_ms = N3, 50
+        await store.put("k", b"")
+        assert nodes.streams == [N3]
+
+    run(scenario)
