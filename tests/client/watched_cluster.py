@@ -49,7 +49,7 @@ class WatchedCluster(FakeCluster):
             there[event.kv.key] = not event.kind
         return sorted(key for key in there if there[key])
 
-    def _watcher(self, transport: Transport, tracker: LeaderTracker) -> Watcher:
+    def _watcher(self, transport: Transport, tracker: LeaderTracker, _timeout_s: float) -> Watcher:
         watches = FakeWatches(history=self.history, revision=self.rig.machine.revision)
         self.watches.append(watches)
         watches.watcher = Watcher(watches, watches.tracker)

@@ -293,7 +293,7 @@ class BaseClient(HoldsClient):
         require_fitting_loop(self.endpoints, loop)
         others = list(self._connections.values())
         made = self._connections[loop] = Connections(
-            self.endpoints, loop, self._transport(), self._clocks, self._cluster_id
+            self.endpoints, loop, self._transport(), self._clocks, self._cluster_id, self.timeout_s
         )
         for other in others:
             made.tracker.adopt(other.tracker)

@@ -252,7 +252,7 @@ class Pipeline:
     async def _write_on_one_stream(self) -> None:
         """Find a node and write to it until the stream ends. Raises `RpcFailure`, `WrongClusterError`."""
         try:
-            address = self._tracker.choice.node or await self._tracker.locate()
+            address = self._tracker.choice.node or await self._tracker.locate(self._expiry_at)
         finally:
             self._late_leader = None
         if address is None:

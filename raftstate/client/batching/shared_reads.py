@@ -18,7 +18,15 @@ import msgspec
 from raftstate.client.connection.errors import RpcFailure, StatusCode
 from raftstate.client.connection.methods import GET, RANGE, READ
 from raftstate.client.connection.tcp_streams import should_reopen
-from raftstate.client.connection.transport import Method, Request, Response, Stream, Transport, reconnect
+from raftstate.client.connection.transport import (
+    Method,
+    Request,
+    Response,
+    Stream,
+    Transport,
+    has_tls,
+    reconnect,
+)
 from raftstate.pb.v1 import common_pb2, kv_pb2
 from raftstate.protocol.limits import MEMORY_FIELD
 
@@ -49,6 +57,7 @@ class SharedReads:
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
+        self.has_tls = has_tls(transport)
         self._nodes: dict[str, _NodeReads] = {}
         self._retired: set[_NodeReads] = set()
         self._old_until: dict[str, float] = {}

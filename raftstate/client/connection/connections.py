@@ -53,7 +53,8 @@ class Connections:
         loop: asyncio.AbstractEventLoop,
         transport: Transport,
         clocks: Clocks,
-        cluster_id: int = 0,
+        cluster_id: int,
+        timeout_s: float,
     ) -> None:
         self.loop = loop
         self.transport = transport
@@ -61,7 +62,7 @@ class Connections:
         self.clock_check = ClockCheck(clocks, self.tracker, self.transport, self.spawn)
         self.pipeline = Pipeline(self.transport, self.tracker)
         self.reads = Reads(self.transport, self.tracker)
-        self.watcher = Watcher(self.transport, self.tracker)
+        self.watcher = Watcher(self.transport, self.tracker, timeout_s)
         self.mirror_checks = Checks()
         self.expiring_puts = asyncio.Semaphore(EXPIRING_PUTS_MAX)
         self.holder_watches = asyncio.Semaphore(HOLDERS_WATCHED_MAX)

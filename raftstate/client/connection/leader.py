@@ -35,7 +35,7 @@ from raftstate.client.connection.status_calls import (
     leader_address,
     mark_error_seen,
 )
-from raftstate.client.connection.transport import Transport
+from raftstate.client.connection.transport import Transport, has_tls
 from raftstate.pb.v1 import cluster_pb2
 from raftstate.protocol.waiting import wait_for_event
 
@@ -50,9 +50,10 @@ _DOWN_PAUSE_S_MAX = 0.8
 _FOREIGN_S = 3.0
 """How long a balancer may lead only to another cluster before that is an error."""
 
-_TURN_S = 2.0
-"""A light client asks the next node after this time, and later if answers were slow. A node that takes over
-the clients of another is slow for a while, and a new connection would give the next one more work, too.
+_TURN_S, _TURN_PART = 2.0, 0.4
+"""A light client asks the next node after this time, or this part of what its caller has left. It waits
+longer if answers were slow. A node that meets a crowd is slow for a while, and a new connection would give
+the next one more work, too. A start without TLS is cheap, and waits only for `_ASK_S_MIN`.
 """
 
 LATE_S = 0.1
@@ -74,7 +75,7 @@ class LeaderTracker(KnownNodes):
         self._discovery = Discovery(endpoints, self._foreign.keys())
         self._round: asyncio.Task[str | None] | None = None
         self._ask_s = _ASK_S_MIN
-        self._searching_since = math.inf
+        self._searching_since = self._deadline = math.inf
         self._next_round_at = self._election_ends_at = 0.0
         self._is_closed = asyncio.Event()
         self._moves = 0
@@ -92,12 +93,15 @@ class LeaderTracker(KnownNodes):
         if is_open and not self._reached.issuperset(self._learned):
             self._begin_round()
 
-    async def locate(self) -> str | None:
+    async def locate(self, deadline: float = math.inf) -> str | None:
         """Search once. Return the address for writes; None: no leader is known at the moment.
+
+        `deadline`: the caller's, of the loop's clock. It only makes the search ask further nodes sooner.
 
         Concurrent callers share a round. Raises `WrongClusterError` if the user's addresses belong to several
         clusters before this client has chosen one, or all to other clusters than this client's.
         """
+        self._deadline = min(self._deadline, deadline)
         return await asyncio.shield(self._begin_round())
 
     def _begin_round(self) -> asyncio.Task[str | None]:
@@ -126,7 +130,7 @@ class LeaderTracker(KnownNodes):
         while (address := known()) is None:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
-                    if await self.locate() is None and known() is None:
+                    if await self.locate(deadline) is None and known() is None:
                         await asyncio.sleep(backoff_s(attempt))
             attempt += 1
             if known() is None and loop.time() >= deadline:
@@ -223,15 +227,16 @@ class LeaderTracker(KnownNodes):
         loop, choice = asyncio.get_running_loop(), self.choice
         replies: dict[str, Status | None] = {}
         began = loop.time()
+        turn_s, self._deadline = min(_TURN_S, max(MOMENT_S, _TURN_PART * (self._deadline - began))), math.inf
         if began < self._next_round_at and self._down_since < math.inf:
             await wait_for_event(self._is_closed, self._next_round_at - began)
             began = self._next_round_at
         if not self._is_discovered:
-            replies |= await self._discover()
+            replies |= await self._discover(turn_s if has_tls(self._transport) else min(turn_s, _ASK_S_MIN))
             if choice.node or not self._is_discovered:
                 return
         elif choice.node is None and not choice.is_busy(began):
-            home, wait_s = choice.home, _ASK_S_MIN if self.balancers.are_possible else _TURN_S
+            home, wait_s = choice.home, min(turn_s, _ASK_S_MIN) if self.balancers.are_possible else turn_s
             wait_s += self.latency.extend(0)
             addresses = sorted([home, *choice.after(home, self.endpoints)], key=self._calls.is_silent)
             replies = await self._ask_in_turn(addresses, wait_s, self._is_enough)
@@ -244,7 +249,7 @@ class LeaderTracker(KnownNodes):
         """Return whether a light client has its node. During an election, the others know no more."""
         return self.choice.node is not None or asyncio.get_running_loop().time() < self._election_ends_at
 
-    async def _discover(self) -> dict[str, Status]:
+    async def _discover(self, turn_s: float) -> dict[str, Status]:
         """Find out which cluster this is, if that is already possible. Return the nodes' answers.
 
         Raises `WrongClusterError`.
@@ -252,7 +257,7 @@ class LeaderTracker(KnownNodes):
         choice, first = self.choice, {}
         if len(self._user_addresses) > 1 and not choice.is_busy(asyncio.get_running_loop().time()):
             addresses = choice.home, *choice.after(choice.home, self._user_addresses)
-            first = await self._ask_in_turn(addresses, _ASK_S_MIN, lambda _: True)
+            first = await self._ask_in_turn(addresses, turn_s, lambda _: True)
         replies, is_trusted = await self._discovery.ask(self._try_status, first)
         if not replies:
             self.raise_refusal()

@@ -72,6 +72,7 @@ class TcpStreams:
     ) -> None:
         self._transport = transport
         self._certificates = certificates
+        self.has_tls = certificates is not None
         self._token = token
         self._ports: dict[str, _StreamPort | None] = {}
         """The port of each node that has given its status; None: it has none for this client."""
@@ -82,7 +83,7 @@ class TcpStreams:
         self._retrying: set[asyncio.Task[None]] = set()
         self._latency = Latency()
         self._has_opened = False
-        self._answers_min = 0 if certificates is None else round(jitter(HANDSHAKE_ANSWERS))
+        self._answers_min = round(jitter(HANDSHAKE_ANSWERS)) if self.has_tls else 0
         """How many answers make the ports worth their handshakes; 0: they are."""
         self._answers, self._counted_since = 0, 0.0
         self.is_firewalled = False

@@ -95,6 +95,11 @@ def reconnect(transport: Transport, address: str) -> None:
         transport.reconnect(address)
 
 
+def has_tls(transport: Transport) -> bool:
+    """Return whether a transport says that each new connection costs a node a handshake."""
+    return getattr(transport, "has_tls", False)
+
+
 class LazyStream(Generic[Request, Response]):
     """A `Stream` that is opened when first used. `open` raises the errors of that first use."""
 

@@ -93,10 +93,11 @@ _WatchStream = Stream[watch_pb2.WatchRequest, watch_pb2.WatchResponse]
 
 
 class Watcher:
-    """The watches of one client on one event loop."""
+    """The watches of one client on one event loop. `timeout_s`: the client's."""
 
-    def __init__(self, transport: Transport, tracker: LeaderTracker) -> None:
+    def __init__(self, transport: Transport, tracker: LeaderTracker, timeout_s: float = math.inf) -> None:
         self._transport = transport
+        self._timeout_s = timeout_s
         self._tracker = tracker
         self._loop = asyncio.get_running_loop()
         self._inboxes: dict[Inbox, None] = {}
@@ -246,7 +247,7 @@ class Watcher:
         address, is_down = None, False
         try:
             if self._tracker.home is None:
-                await self._tracker.locate()
+                await self._tracker.locate(self._loop.time() + self._timeout_s)
             address = self._tracker.home
             if address is None:
                 return

@@ -165,7 +165,7 @@ async def test_a_slow_node_that_forwards_is_kept_if_the_other_would_only_forward
                 await asyncio.sleep(0.01)
             return await ask(address, timeout_s)
 
-        async def counted() -> str | None:
+        async def counted(*_: float) -> str | None:
             nonlocal looks
             looks += 1
             if looks == 5:

@@ -59,6 +59,16 @@ def test_a_start_passes_a_dead_node(delay_s, limit_s):
     run(scenario)
 
 
+@pytest.mark.parametrize(("delay_s", "timeout_s", "asked"), [(1.2, 5, [N1]), (math.inf, 0.5, [N1, N2])])
+def test_with_tls_a_start_waits_for_a_slow_node_as_long_as_its_timeout_allows(delay_s, timeout_s, asked):
+    async def scenario(nodes, store):
+        nodes.has_tls, nodes.delay_s[N1] = True, delay_s
+        await store.get("k", timeout=timeout_s)
+        assert nodes.asked == Counter(asked)
+
+    run(scenario)
+
+
 def test_it_leaves_a_dead_node_with_one_status_and_closes_its_connection():
     async def scenario(nodes, store):
         await connect(nodes, store)
