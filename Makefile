@@ -137,7 +137,7 @@ chaos: $(VENV)/.dev  ## [Prove] Cut off, kill and pause real nodes under load, a
 	@$(PY) -m chaos run folder --seconds 30 --out out/folder
 	@$(PY) -m chaos run models --seconds 30 --out out/models
 	@$(PY) -m chaos run discovery --seconds 135 --out out/discovery
-	@$(PY) -m chaos run fleet --seconds 135 --out out/fleet
+	@$(PY) -m chaos run fleet --seconds 180 --out out/fleet
 
 .PHONY: replays
 replays: $(VENV)/.all  ## [Prove] Judge the ledgers of jobs under each edit and fault. Replay 3,000 random concurrent jobs on SQLite, and 200 each on three nodes and PostgreSQL (an hour).

@@ -162,7 +162,7 @@ class LocalServices:
 
     def stop(self, name: str) -> None:
         """Stop a node with SIGTERM."""
-        self._cluster.kill(name, signal.SIGTERM)
+        self._cluster.kill(name, signal.SIGTERM, timeout_s=30)  # it may have many clients to send away
 
     def kill(self, name: str) -> None:
         """Kill a node with SIGKILL."""
@@ -177,11 +177,11 @@ class LocalServices:
 
     def pause(self, name: str) -> None:
         """Pause a node's process."""
-        os.kill(self._pid(name), signal.SIGSTOP)
+        os.kill(self.pid(name), signal.SIGSTOP)
 
     def resume(self, name: str) -> None:
         """Resume a paused node."""
-        os.kill(self._pid(name), signal.SIGCONT)
+        os.kill(self.pid(name), signal.SIGCONT)
 
     def wipe(self, name: str) -> None:
         """Delete the data of a stopped node."""
@@ -261,18 +261,18 @@ class LocalServices:
 
     def delay_syncs(self, name: str, seconds: float) -> None:
         """Delay each sync of a node."""
-        self._disk_faults.enter_context(delayed_syncs(self._pid(name), seconds))
+        self._disk_faults.enter_context(delayed_syncs(self.pid(name), seconds))
 
     def chill_disk(self, name: str, reads_per_s: int) -> None:
         """Drop a node's state from the page cache, and limit its reads."""
         if self._disk is None:
             raise FailedPreconditionError("reads can't be limited: only root can mount a disk for that")
         data = self._cluster.node(name).data / "data"
-        self._disk_faults.enter_context(cold_reads(self._pid(name), data, reads_per_s))
+        self._disk_faults.enter_context(cold_reads(self.pid(name), data, reads_per_s))
 
     def disk_reads(self, name: str) -> DiskReads:
         """Return the reads of a node since its start."""
-        return count_reads(self._pid(name))
+        return count_reads(self.pid(name))
 
     def heal_disks(self) -> None:
         """Undo all delays and limits of disks."""
@@ -287,7 +287,8 @@ class LocalServices:
             raise FailedPreconditionError("the cluster was not started")
         return self._proxies
 
-    def _pid(self, name: str) -> int:
+    def pid(self, name: str) -> int:
+        """Return the process id of a node that runs."""
         pid = self._cluster.node(name).pid
         if pid is None:
             raise FailedPreconditionError(f"{name} is not running")

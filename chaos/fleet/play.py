@@ -33,6 +33,7 @@ from chaos.fleet.member import (
     Written,
     lock_of,
 )
+from chaos.fleet.quota import cpu_s, limited
 from chaos.fleet.verdict import RECOVERY_S_MAX, Outage, Run, Stored
 from chaos.live.released import ROOT
 from cluster.local import LocalServices
@@ -40,11 +41,15 @@ from cluster.local import LocalServices
 PROCESSES = 3
 _LONG_S = TTL_S + 2
 """A lease that is not renewed ends within this time."""
+ROLLING = "restart all nodes in turn, with a CPU quota"
+QUOTA_FACTOR = 2.5
+"""The quota of each node is this multiple of what the busiest one needs for the idle fleet."""
 FAULTS = (
     ("kill the leader", 2.0),
     ("cut off the leader", _LONG_S),
     ("kill all nodes", _LONG_S),
     ("stop the leader", 0.0),
+    (ROLLING, 0.0),
     ("cut all links", 1.5),
     ("pause the leader", _LONG_S),
     ("stop all nodes", 0.0),
@@ -152,8 +157,11 @@ class _Stage:
     def _outage(self, fault: str, length_s: float) -> Outage:
         time.sleep(self._draw.uniform(0, _CHANGE_PAUSE_S))
         term, calls, began_s = self._term(), self._status_calls(), time.monotonic()
-        with node_fault(self._cluster, fault, self._draw) as ended:
-            time.sleep(length_s)
+        if fault == ROLLING:
+            ended = self._restart_in_turn()
+        else:
+            with node_fault(self._cluster, fault, self._draw) as ended:
+                time.sleep(length_s)
         healed_s = time.monotonic()
         absent = self._call_roll()
         back_s = time.monotonic() - healed_s
@@ -165,13 +173,33 @@ class _Stage:
             fault=fault,
             began_s=began_s,
             ended_s=time.monotonic(),
-            no_majority_s=0 if fault.endswith("the leader") else round(healed_s - began_s, 2),
+            no_majority_s=0 if fault.endswith(("the leader", ROLLING)) else round(healed_s - began_s, 2),
             back_s=round(back_s, 2),
             absent=absent,
             unregistered=sorted(key for key, _ in before - self._registry),
             elections=self._term() - term,
             status_calls=sum(self._status_calls().values()) - earlier_calls,
         )
+
+    def _restart_in_turn(self) -> list[str]:
+        """Restart each node as an upgrade does, while the others have a quota. Return the nodes."""
+        cluster, names = self._cluster, list(self._cluster.names)
+        before_s = {pid: cpu_s(pid) for pid in map(cluster.pid, names)}
+        time.sleep(TTL_S / 3)  # each service renews once
+        cores = QUOTA_FACTOR * max(cpu_s(pid) - used_s for pid, used_s in before_s.items()) / (TTL_S / 3)
+        for name in names:
+            with limited([cluster.pid(other) for other in names if other != name], cores):
+                cluster.stop(name)
+                cluster.restart(name)
+                end_s = time.monotonic() + RECOVERY_S_MAX
+                while not self._is_healthy():
+                    if time.monotonic() > end_s:
+                        raise TimeoutError(f"the cluster has not recovered from the restart of {name}")
+                    time.sleep(_POLL_S)
+        return names
+
+    def _is_healthy(self) -> bool:
+        return all(node.leader_id and not node.error for node in self._store.status())
 
     def _call_roll(self) -> list[str]:
         """Wait until each service, and a holder of each lock, has written. Return those that have not."""

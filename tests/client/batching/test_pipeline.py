@@ -455,7 +455,7 @@ async def test_a_write_behind_a_late_one_does_not_say_that_there_is_no_leader(
     await store.put("k", b"1")
     searching = asyncio.Event()
 
-    async def search_slowly() -> None:
+    async def search_slowly(_deadline: float) -> None:
         searching.set()
         await asyncio.Event().wait()
 

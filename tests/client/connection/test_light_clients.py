@@ -63,7 +63,7 @@ def test_a_start_passes_a_dead_node(delay_s, limit_s):
 def test_with_tls_a_start_waits_for_a_slow_node_as_long_as_its_timeout_allows(delay_s, timeout_s, asked):
     async def scenario(nodes, store):
         nodes.has_tls, nodes.delay_s[N1] = True, delay_s
-        await store.get("k", timeout=timeout_s)
+        await store.put("k", b"", timeout=timeout_s)
         assert nodes.asked == Counter(asked)
 
     run(scenario)

@@ -14,8 +14,16 @@ OF_THE_HEADER = common_pb2.ResponseHeader.DESCRIPTOR.fields_by_name
 
 
 def test_the_client_shows_each_field_of_a_status() -> None:
-    # These are only for the client library.
-    not_shown = {"header", "stream_token", "peers", "can_wait_for_leader", "no_room"}
+    # These are only for the client library, and for other nodes.
+    not_shown = {
+        "header",
+        "stream_token",
+        "peers",
+        "can_wait_for_leader",
+        "no_room",
+        "confirmation_ms",
+        "stopping",
+    }
     shown = {*types.NodeStatus.__struct_fields__} - {"endpoint", "error", "via"} - {*OF_THE_HEADER}
     assert shown == {*FIELDS} - not_shown
 
