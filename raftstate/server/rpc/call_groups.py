@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import Generic, TypeVar
 
 from raftstate.errors import ClosedError, IndefiniteError
@@ -50,7 +50,8 @@ class _Group(Generic[Key, Request, Result]):
 
     def take(self, size_bytes: int, now_s: float, deadline_s: float) -> bool:
         """Make room for a call, if it fits. Return whether it does."""
-        earliest_s, latest_s = min(self.earliest_s, deadline_s), max(self.latest_s, deadline_s)
+        earliest_s = deadline_s if deadline_s < self.earliest_s else self.earliest_s
+        latest_s = deadline_s if deadline_s > self.latest_s else self.latest_s
         has_room = self.size_bytes + size_bytes <= GROUP_BYTES_MAX and len(self.calls) < BATCH_COMMANDS_MAX
         if not has_room or earliest_s - now_s < (latest_s - now_s) * DEADLINE_FRACTION:
             return False
@@ -101,6 +102,10 @@ class CallGroups(Generic[Key, Request, Result]):
         """The number of calls in the groups that have started."""
         self._expected: _Expected | None = None
 
+    @cached_property
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        return asyncio.get_running_loop()  # each call of this is a system call in Python 3.11
+
     def call(
         self, key: Key, request: Request, size_bytes: int, timeout_s: float, *, may_linger: bool = True
     ) -> Awaitable[Result]:
@@ -108,8 +113,7 @@ class CallGroups(Generic[Key, Request, Result]):
 
         `may_linger`: whether it may wait for earlier groups.
         """
-        loop = asyncio.get_running_loop()
-        now_s, groups = loop.time(), self._open.setdefault(key, [])
+        now_s, groups = self._loop.time(), self._open.setdefault(key, [])
         for group in groups:
             if (may_linger or not group.may_linger) and group.take(size_bytes, now_s, now_s + timeout_s):
                 break
@@ -118,9 +122,9 @@ class CallGroups(Generic[Key, Request, Result]):
             groups.append(group)
             if may_linger and (self._under_way or self._expected) and self._is_worth_a_wait(key):
                 linger_s = min(LINGER_S_MAX, timeout_s * (1 - DEADLINE_FRACTION))
-                self._lingering[group] = loop.call_later(linger_s, self._start, group)
+                self._lingering[group] = self._loop.call_later(linger_s, self._start, group)
             else:
-                loop.call_soon(self._start, group)
+                self._loop.call_soon(self._start, group)
         answered: Waiter[Result] = Waiter(group.leave)
         group.calls[answered] = request
         group.size_bytes += size_bytes
@@ -150,7 +154,7 @@ class CallGroups(Generic[Key, Request, Result]):
         for group in list(self._lingering):
             if not self._is_worth_a_wait(group.key):
                 self._lingering.pop(group).cancel()
-                asyncio.get_running_loop().call_soon(self._start, group)
+                self._loop.call_soon(self._start, group)
 
     def _start(self, group: _Group[Key, Request, Result]) -> None:
         self._lingering.pop(group, None)
@@ -161,7 +165,7 @@ class CallGroups(Generic[Key, Request, Result]):
         calls = group.calls = {each: request for each, request in group.calls.items() if not each.done()}
         if calls:
             self._under_way[group.key] = self._under_way.get(group.key, 0) + len(calls)
-            group.began_s, group.began_cpu_ns = asyncio.get_running_loop().time(), self._cpu_ns()
+            group.began_s, group.began_cpu_ns = self._loop.time(), self._cpu_ns()
             serving = self._serve(group.key, list(calls.values()), max(0.0, group.earliest_s - group.began_s))
             group.running = Eager(serving, partial(self._ended, group, list(calls)))
             group.running.step()
@@ -174,7 +178,7 @@ class CallGroups(Generic[Key, Request, Result]):
         results: Sequence[Result | Exception],
         error: BaseException | None,
     ) -> None:
-        loop, key = asyncio.get_running_loop(), group.key
+        loop, key = self._loop, group.key
         if others := self._under_way.pop(key) - len(calls):
             self._under_way[key] = others
         group.running, group.calls = None, {}
