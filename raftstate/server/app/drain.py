@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 
 from raftstate._util.logs import get_logger
+from raftstate.errors import NoLeaderError
 from raftstate.pb.v1 import cluster_pb2
 from raftstate.server.node.health import STOPPING
 from raftstate.server.node.local_service import LocalService
+from raftstate.server.rpc.access import Caller
 from raftstate.server.rpc.server import RpcServer
 from raftstate.server.rpc.watch import LEADER_SILENT_MS_MAX
 
@@ -29,12 +31,15 @@ log = get_logger("raftstate.server.serving")
 
 async def drain(service: LocalService, rpc: RpcServer, hurry: asyncio.Event) -> None:
     """Return when the node has no streams left, its clients have nowhere to go, or `hurry` is set."""
-    service.driver.health.limit(
-        STOPPING, "it is stopping", may_lead=False, as_last_resort=True, is_ready=False
-    )
+    service.driver.health.limit(STOPPING, "it is stopping", may_lead=False, as_last_resort=True)
     if not rpc.gate.streaming or not _others_serve(service, set()):
         return
-    log.info("sending the clients away; a second signal ends that", streams=len(rpc.gate.streaming))
+    streaming = rpc.gate.streaming
+    log.info(
+        "sending the clients away (a second signal cuts this short)",
+        node=service.name,
+        streams=len(streaming),
+    )
     rpc.stop_accepting()
     ends = _end_streams(service, rpc), _until_others_fail(service), hurry.wait()
     tasks = [asyncio.create_task(each, name="raftstate-drain") for each in ends]
@@ -45,6 +50,13 @@ async def drain(service: LocalService, rpc: RpcServer, hurry: asyncio.Event) -> 
             task.cancel()
     for task in done:
         task.result()
+    left = len(streaming)
+    log.info(
+        "not all clients were sent away" if left else "all clients have left", node=service.name, streams=left
+    )
+    if hurry.is_set():
+        for caller in list(streaming):
+            _send_away(caller)
 
 
 async def _end_streams(service: LocalService, rpc: RpcServer) -> None:
@@ -54,10 +66,14 @@ async def _end_streams(service: LocalService, rpc: RpcServer) -> None:
     while callers:
         caller = callers.pop()
         if caller in streaming:
-            caller.memory.break_stream()
+            _send_away(caller)
             pause_s = max(PAUSE_S_MIN, PAUSE_FRACTION * service.driver.requests.took_ns / 1e9)
             due_s += min(pause_s, (end_s - due_s) / (len(callers) + 1))
             await asyncio.sleep(due_s - loop.time())
+
+
+def _send_away(caller: Caller) -> None:
+    caller.end_stream(NoLeaderError("this node is stopping"))
 
 
 async def _until_others_fail(service: LocalService) -> None:

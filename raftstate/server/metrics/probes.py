@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from raftstate.server.node.consensus.driver import Driver
+from raftstate.server.node.health import STOPPING
 from raftstate.server.raft.types import NONE
 
 TICKS_SILENT_NS_MAX = 5_000_000_000
@@ -41,7 +42,8 @@ def alive(driver: Driver, now_ns: int) -> Iterator[Check]:
 def ready(driver: Driver) -> Iterator[Check]:
     """Yield the readiness checks."""
     raft = driver.raw.raft
-    yield Check("running", "" if driver.running else "the node is starting or stopping, or has halted")
+    is_running = driver.running and STOPPING not in driver.health.limits
+    yield Check("running", "" if is_running else "the node is starting or stopping, or has halted")
     yield Check("leader", "" if raft.lead != NONE else driver.leadership.describe_leader())
     behind = raft.raft_log.committed - driver.applied_index
     too_slow = f"{behind} committed entries are not applied yet; at most {READY_LAG_ENTRIES_MAX} are allowed"

@@ -82,6 +82,7 @@ def begin_drain(leader, holders):
     os.kill(leader.pid, signal.SIGTERM)
     [first] = until(lambda: [holder for holder in holders if holder.call.done()])
     assert first.call.code() is grpc.StatusCode.UNAVAILABLE  # etcd's clients go on after this one
+    assert "this node is stopping" in first.call.details()
     return [holder for holder in holders if holder is not first]
 
 
@@ -94,11 +95,12 @@ def test_it_hands_over_takes_nobody_new_and_forwards_until_a_second_signal(clust
     with pytest.raises(HTTPError) as refused:
         build_opener(ProxyHandler({})).open(f"http://{status.metrics_address}/readyz", timeout=30)
     with refused.value:
-        assert (refused.value.code, b"it is stopping" in refused.value.read()) == (503, True)
+        assert (refused.value.code, b"[-]running" in refused.value.read()) == (503, True)
     with raftstate.connect(leader.endpoint, timeout=0.5) as new, pytest.raises(raftstate.NoLeaderError):
         new.get("k")
     os.kill(leader.pid, signal.SIGTERM)
     assert until(lambda: has_ended(leader)).si_status == 0
+    assert "not all clients were sent away" in leader.log.read_text()
 
 
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
