@@ -1,4 +1,4 @@
-"""Gives nodes a quota of CPU time, as a pod's limit does. It pauses them with signals, so it needs no root."""
+"""Gives nodes a quota of CPU time, as a pod's limit does. It uses signals, so it needs no root."""
 
 from __future__ import annotations
 

@@ -160,8 +160,10 @@ class Pipeline:
         loop = self._loop
         deadline = loop.time() + timeout_s
         write = Write(loop.create_future(), operation, deadline, timeout_s, extends=extends)
-        if not (first and isinstance(operation, RenewLease) and operation.slack_s):
-            self._tracker.note_call(deadline - timeout_s)
+        is_in_background = first and isinstance(operation, RenewLease) and operation.slack_s
+        if not is_in_background and self._tracker.note_call(deadline - timeout_s, timeout_s):
+            self._draining = True
+            self._changed.set()
         if first or self._slack_s:
             self._note_slack(operation)
         if first:

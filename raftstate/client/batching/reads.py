@@ -162,7 +162,7 @@ class Reads:
         consistency = getattr(request, "consistency", common_pb2.CONSISTENCY_LINEARIZABLE)
         linearizable = consistency == common_pb2.CONSISTENCY_LINEARIZABLE
         if linearizable:
-            tracker.note_call(loop.time())
+            tracker.note_call(loop.time(), timeout_s)
         part_s = timeout_s / _SILENT_PARTS
         if tracker.balancers.are_possible:  # each attempt may reach the same bad node, so more must fit in
             part_s = min(part_s, _SILENT_S_MIN if tracker.balancers.are_known else ANSWER_S_MAX)
@@ -211,6 +211,8 @@ class Reads:
                     tracker.forget(address)
                     if not failure.is_down:
                         tracker.balancers.leave(address, asked_at)
+                if linearizable and attempt and failure.status is StatusCode.DEADLINE_EXCEEDED:
+                    tracker.choice.need_leader(loop.time())  # all followers may be behind
                 pause_s = backoff_s(attempt)
                 if loop.time() + pause_s >= deadline:
                     raise _timeout_error(tracker, failure, timeout_s) from failure

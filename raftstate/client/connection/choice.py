@@ -6,7 +6,8 @@ gets its writes and linearizable reads.
 Every node forwards those to the leader. So a *light* client uses its home for everything, also through
 elections, and the end of a node moves only that node's clients. A *busy* client saves time at the leader, so
 it follows the leader. A client is busy while its program makes more than a few calls, or any call if the
-nodes are far apart. Renewals in the background don't count.
+nodes are far apart. So is one with a call whose timeout leaves no time to get past a bad follower. Renewals
+in the background don't count.
 """
 
 from __future__ import annotations
@@ -84,8 +85,8 @@ class Choice:
 
     def __init__(self, addresses: Iterable[str], draw: Callable[[str], float], *, can_forward: bool) -> None:
         self._draw, self._ranks = draw, dict[str, float]()
-        self._can_forward = can_forward
         self._calls_at = deque([-math.inf] * BUSY_CALLS, maxlen=BUSY_CALLS)
+        self._needs_leader_until = -math.inf if can_forward else math.inf
         self.home = min(addresses, key=self._rank)
         self.node: str | None = None
         self.state = SEARCHING
@@ -94,21 +95,20 @@ class Choice:
 
     def is_busy(self, now: float) -> bool:
         """Return whether the client wants the leader."""
-        return now < self._calls_at[-1 if self.is_far else 0] + BUSY_S or not self._can_forward
+        return now < self._calls_at[-1 if self.is_far else 0] + BUSY_S or now < self._needs_leader_until
 
     def note_call(self, now: float) -> bool:
         """Count a write or a linearizable read. Return whether to look for the leader meanwhile."""
         self._calls_at.append(now)
-        if self.state is not AT_FOLLOWER or not self.is_busy(now):
-            return False
-        self.state = SETTLED
-        return True
+        return self.state is AT_FOLLOWER and self.is_busy(now)
 
-    def need_leader(self, now: float) -> None:
-        """Make the client busy, and leave a follower at once."""
-        self._calls_at.extend([now] * BUSY_CALLS)
-        if self.state is AT_FOLLOWER:
+    def need_leader(self, now: float) -> bool:
+        """Make the client busy, and leave a follower at once. Return whether it has left one."""
+        self._needs_leader_until = max(self._needs_leader_until, now + BUSY_S)
+        leaves = self.state is AT_FOLLOWER
+        if leaves:
             self.move(SEARCHING)
+        return leaves
 
     def hear(self, address: str, news: News, now: float) -> None:
         """Move, if the table says so."""

@@ -1,9 +1,9 @@
 """Finds out which cluster a URL belongs to, before anything is read or written.
 
 A node started without its disk may have become a new cluster of one, at a member's address. So one answer is
-enough only if it names all of the URL's addresses as members. Otherwise a new client asks them all at once.
-It trusts the answers if they all come from one cluster, and if the nodes that answered and the members that
-they name cover a majority of the URL's addresses.
+enough only if it names a leader, and all of the URL's addresses as members. Otherwise a new client asks them
+all at once. It trusts the answers if they all come from one cluster, and if the nodes that answered and the
+members that they name cover a majority of the URL's addresses.
 
 Then the other addresses get a moment to object (`MOMENT_S`). A dead host costs no more than that. If only the
 process is down, the connection is refused at once.
@@ -81,7 +81,9 @@ class Discovery:
         return replies, has_several or self._is_majority(replies) or self._has_waited_enough(replies, began)
 
     def _names_all(self, reply: cluster_pb2.StatusResponse) -> bool:
-        return {member.client_address for member in reply.members}.issuperset(self._endpoints)
+        """A node without a leader may be left over from an earlier cluster at the same addresses."""
+        addresses = {member.client_address for member in reply.members}
+        return bool(reply.leader_id) and addresses.issuperset(self._endpoints)
 
     def _keep_main_cluster(
         self, replies: dict[str, cluster_pb2.StatusResponse]

@@ -56,6 +56,11 @@ longer if answers were slow. A node that meets a crowd is slow for a while, and 
 the next one more work, too. A start without TLS is cheap, and waits only for `_ASK_S_MIN`.
 """
 
+_HURRY_S, _SLOW_S = 2.0, 0.5
+"""A call with at most this timeout goes to the leader, unless recent answers were so slow that it may only be
+the rest of a longer one.
+"""
+
 LATE_S = 0.1
 """If a timer is this late, the event loop was blocked, for example because it has begun tens of thousands of
 calls. It could neither send nor receive, so it gets some time to catch up before calls time out.
@@ -76,16 +81,24 @@ class LeaderTracker(KnownNodes):
         self._round: asyncio.Task[str | None] | None = None
         self._ask_s = _ASK_S_MIN
         self._searching_since = self._deadline = math.inf
-        self._next_round_at = self._election_ends_at = 0.0
+        self._election_ends_at = math.inf
+        """Until when a light client waits at a node that hears no leader; infinite: none has said so."""
+        self._next_round_at = 0.0
         self._is_closed = asyncio.Event()
         self._moves = 0
         self.on_move: Callable[[], None] = lambda: None
         """Called when a status has given the client another node, before or after the end of a search."""
 
-    def note_call(self, now: float) -> None:
-        """Count a write or a linearizable read of the program. It may make the client move, later."""
-        if self.choice.note_call(now) and not self._is_closed.is_set():
+    def note_call(self, now: float, timeout_s: float) -> bool:
+        """Count a write or a linearizable read of the program. Return whether the client has left its node
+        for it. Otherwise it may move in the background.
+        """
+        choice = self.choice
+        is_hurried = timeout_s <= _HURRY_S and (choice.state is AT_LEADER or self.latency.extend(0) < _SLOW_S)
+        has_left = (is_hurried or choice.is_far) and choice.need_leader(now)
+        if choice.note_call(now) and not self._is_closed.is_set():
             self._begin_round()
+        return has_left
 
     def ask_other_members(self) -> None:
         """See `KnownNodes`."""
@@ -212,7 +225,7 @@ class LeaderTracker(KnownNodes):
         await self._ask_nodes()
         found = self.choice.node
         if found is not None:
-            self._searching_since = math.inf
+            self._searching_since = self._election_ends_at = math.inf
             if has_failed:
                 self.close_unused()
             if has_failed and self.balancers.should_skip_turn(found):
@@ -228,6 +241,8 @@ class LeaderTracker(KnownNodes):
         replies: dict[str, Status | None] = {}
         began = loop.time()
         turn_s, self._deadline = min(_TURN_S, max(MOMENT_S, _TURN_PART * (self._deadline - began))), math.inf
+        if self._election_ends_at < math.inf:
+            self._election_ends_at = min(self._election_ends_at, began + turn_s)
         if began < self._next_round_at and self._down_since < math.inf:
             await wait_for_event(self._is_closed, self._next_round_at - began)
             began = self._next_round_at
@@ -247,7 +262,8 @@ class LeaderTracker(KnownNodes):
 
     def _is_enough(self, _reply: Status) -> bool:
         """Return whether a light client has its node. During an election, the others know no more."""
-        return self.choice.node is not None or asyncio.get_running_loop().time() < self._election_ends_at
+        is_election = asyncio.get_running_loop().time() < self._election_ends_at < math.inf
+        return self.choice.node is not None or is_election
 
     async def _discover(self, turn_s: float) -> dict[str, Status]:
         """Find out which cluster this is, if that is already possible. Return the nodes' answers.
@@ -294,6 +310,8 @@ class LeaderTracker(KnownNodes):
                 replies |= {pending.pop(task): task.result() for task in list(pending) if task in done}
                 if any(map(is_enough, filter(None, replies.values()))):
                     break
+                if not done:
+                    wait_s /= 4  # so that many silent addresses don't use up the caller's time
         finally:
             for task in pending:
                 task.cancel()
@@ -365,6 +383,7 @@ class LeaderTracker(KnownNodes):
             choice.move(SEARCHING if forwarder is None else SETTLED, forwarder)
 
     def _note_all_down(self, asked_at: float) -> None:
+        self._election_ends_at = math.inf
         if self.is_cluster:
             self._down_since = min(self._down_since, asked_at)
             pause_s = min(_DOWN_PAUSE_S_MAX, OUTAGE_PART * (asked_at - self._down_since))
@@ -378,15 +397,16 @@ class LeaderTracker(KnownNodes):
     async def _ask_for_role(self, address: str, timeout_s: float, wait_for_leader_ms: int) -> Status:
         reply = await self.ask(address, timeout_s, wait_for_leader_ms)
         self._last_outcome[address] = describe_role(reply, self.term)
-        self._election_ends_at = asyncio.get_running_loop().time() + election_left_s(reply)
         if self._is_discovered:  # the search may have ended without this answer
             self._offer(address, reply)
+        ends_at = min(self._election_ends_at, asyncio.get_running_loop().time() + election_left_s(reply))
+        self._election_ends_at = ends_at if self.choice.node is None else math.inf
         return reply
 
     def _offer(self, address: str, reply: Status) -> None:
         """Tell the `choice` what a status says."""
         news, node = self._news(reply), self.choice.node
-        if news is None or (news is News.FORWARDS and reply.no_room):
+        if news is None:
             return
         is_alias = node is not None and self._node_ids.get(node) == reply.header.node_id
         self.hear(node if node and is_alias else address, news)
@@ -400,7 +420,7 @@ class LeaderTracker(KnownNodes):
             return None
         if reply.role == cluster_pb2.ROLE_LEADER:
             return News.LEADS
-        return News.FORWARDS if hears_leader(reply) else None
+        return News.FORWARDS if hears_leader(reply) and not reply.no_room else None
 
     def _round_done(self, task: asyncio.Task[str | None]) -> None:
         if self._round is task:

@@ -73,10 +73,12 @@ def test_a_leader_that_may_be_deposed_is_asked_again():
     assert after(AT_LEADER, OTHER, News.NEW_TERM) is None
 
 
-@pytest.mark.parametrize(("pause_s", "looks_at"), [(0, [BUSY_CALLS]), (1, [BUSY_CALLS]), (5, [])])
-def test_more_than_a_few_calls_make_one_look_for_the_leader(pause_s, looks_at):
+@pytest.mark.parametrize(("pause_s", "first"), [(0, BUSY_CALLS), (1, BUSY_CALLS), (5, None)])
+def test_more_than_a_few_calls_make_it_look_for_the_leader_until_it_has_settled(pause_s, first):
     choice = made(AT_FOLLOWER)
-    assert [number for number in range(1, 50) if choice.note_call(number * pause_s)] == looks_at
+    assert next((number for number in range(1, 50) if choice.note_call(number * pause_s)), None) == first
+    choice.move(SETTLED, OWN)
+    assert not choice.note_call(50 * pause_s)
 
 
 def test_the_first_call_does_if_the_nodes_are_far_apart():

@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 
+from raftstate import WrongClusterError
 from raftstate.client.connection.choice import BUSY_CALLS
 from raftstate.protocol.operations import RenewLease
 from tests.client.connection.test_slow_cluster import renew, run, same_jitter  # noqa: F401 (a fixture)
@@ -39,12 +40,13 @@ def test_it_starts_with_one_status_and_stays_through_an_election(election_s):
     run(scenario)
 
 
-def test_a_start_during_an_election_waits_at_one_node():
+def test_a_search_during_an_election_waits_at_one_node():
     async def scenario(nodes, store):
-        nodes.leader = None
-        asyncio.get_running_loop().call_later(0.8, nodes.elect, N2)
+        await connect(nodes, store)
+        nodes.leader, nodes.down, began_s = None, {N1}, now_s()
+        asyncio.get_running_loop().call_later(0.8, nodes.elect, N3)
         await store.put("k", b"")
-        assert (nodes.asked, nodes.streams, now_s() < 0.9) == ({N1: 2}, [N1], True)
+        assert (nodes.asked, nodes.streams, now_s() - began_s < 0.9) == ({N2: 2}, [N1, N2], True)
 
     run(scenario)
 
@@ -59,7 +61,7 @@ def test_a_start_passes_a_dead_node(delay_s, limit_s):
     run(scenario)
 
 
-@pytest.mark.parametrize(("delay_s", "timeout_s", "asked"), [(1.2, 5, [N1]), (math.inf, 0.5, [N1, N2])])
+@pytest.mark.parametrize(("delay_s", "timeout_s", "asked"), [(1.2, 5, [N1]), (math.inf, 3, [N1, N2])])
 def test_with_tls_a_start_waits_for_a_slow_node_as_long_as_its_timeout_allows(delay_s, timeout_s, asked):
     async def scenario(nodes, store):
         nodes.has_tls, nodes.delay_s[N1] = True, delay_s
@@ -128,5 +130,57 @@ def test_the_first_call_goes_to_a_distant_leader():
         nodes.leader, nodes.confirmation_ms = N3, 50
         await store.put("k", b"")
         assert nodes.streams == [N3]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+@pytest.mark.parametrize("timeout_s", [0.3, 1, 2, 5])
+@pytest.mark.parametrize("call", ["get", "put"])
+@pytest.mark.parametrize("fault", ["frozen", "just cut off", "joining", "both behind"])
+def test_no_timeout_is_too_short_to_get_past_bad_followers(fault, call, timeout_s, is_new):
+    async def scenario(nodes, store):
+        nodes.leader = N3
+        if not is_new:
+            await store.get("k")
+        if fault == "frozen":
+            nodes.delay_s[N1] = math.inf
+        elif fault == "just cut off":
+            nodes.cut_off, nodes.cut_off_at_s = {N1}, now_s()
+        elif fault == "joining":
+            nodes.joining = {N1}
+        else:
+            nodes.behind = {N1, N2}
+        await (store.get("k", timeout=timeout_s) if call == "get" else store.put("k", b"", timeout=timeout_s))
+
+    run(scenario)
+
+
+def test_a_search_does_not_wait_for_ever_at_a_node_that_lacks_the_leaders_address():
+    async def scenario(nodes, store):
+        await connect(nodes, store)
+        nodes.joining, nodes.down = {N2}, {N1}
+        await store.put("k", b"", timeout=5)
+        assert nodes.streams == [N1, N3]
+
+    run(scenario)
+
+
+def test_a_node_of_an_earlier_cluster_at_the_same_address_is_not_believed():
+    async def scenario(nodes, store):
+        nodes.leader, nodes.cut_off, nodes.cluster_ids[N1] = N3, {N1}, 9
+        with pytest.raises(WrongClusterError, match="2 clusters"):
+            await store.get("k", consistency="local")
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("calls", [1, BUSY_CALLS])
+def test_the_leader_lists_the_members(calls):
+    async def scenario(nodes, store):
+        nodes.leader, nodes.delay_s[N3] = N3, 0.1
+        for _ in range(calls):
+            await store.get("k")
+        assert (await store.members()).commit_index == 3
 
     run(scenario)

@@ -10,6 +10,7 @@ import pytest
 
 from raftstate import AsyncClient, RaftstateError
 from raftstate.client.connection import backoff, leader
+from raftstate.client.connection.choice import BUSY_CALLS
 from raftstate.protocol.operations import RenewLease
 from tests.client.connection.virtual import ADDRESSES, N1, N2, N3, Nodes, now_s, virtual_loop
 
@@ -80,13 +81,16 @@ def test_rare_renewals_keep_their_stream_and_do_not_suspect_a_slow_leader():
 
 @pytest.mark.parametrize("beside_a_renewal", [False, True])
 @pytest.mark.parametrize("election_s", [0.6, 0.7, 0.8, 0.9])
-def test_a_write_follows_an_election_at_once(beside_a_renewal, election_s):
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_a_write_follows_an_election_at_once(beside_a_renewal, election_s, is_busy):
     async def scenario(nodes, store):
         await connect(nodes, store)
+        for _ in range(is_busy * BUSY_CALLS):
+            await store.put("k", b"")
         nodes.delay_s[N1], nodes.leader, began_s = math.inf, None, now_s()
         asyncio.get_running_loop().call_later(election_s, nodes.elect, N2)
         await asyncio.gather(*([renew(store)] if beside_a_renewal else []), store.put("k", b""))
-        assert nodes.streams == [N1, N2]
+        assert nodes.streams == [N1, N2] or (nodes.streams, is_busy) == ([N1, N3], False)
         assert now_s() - began_s < election_s + 0.05
 
     run(scenario)

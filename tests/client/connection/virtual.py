@@ -1,11 +1,12 @@
 """Three imitated nodes on an event loop with a virtual clock."""
 
 import asyncio
+import math
 import selectors
 from collections import Counter
 
 from raftstate.client.connection.errors import RpcFailure, StatusCode
-from raftstate.client.connection.methods import GET, REGISTER, STATUS, WRITE
+from raftstate.client.connection.methods import GET, MEMBER_LIST, REGISTER, STATUS, WRITE
 from raftstate.pb.v1 import cluster_pb2, common_pb2, kv_pb2, pipeline_pb2, session_pb2, watch_pb2
 from raftstate.server.rpc.watch import HEARTBEAT_S
 
@@ -39,6 +40,9 @@ class Nodes:
         self.leader, self.term, self.members_checksum = N1, 1, 5
         self.delay_s = dict.fromkeys(ADDRESSES, 0.001)
         self.cut_off, self.asked, self.streams = set(), Counter(), []
+        self.cluster_ids, self.cut_off_at_s = dict.fromkeys(ADDRESSES, 1), -5
+        self.joining, self.behind = set(), set()
+        """These nodes hear the leader. They lack the members, or only its last entries."""
         self.write_s = 0
         """How much longer a write takes."""
         self.unheard = set()
@@ -52,7 +56,7 @@ class Nodes:
 
     def header(self, address):
         return common_pb2.ResponseHeader(
-            cluster_id=1,
+            cluster_id=self.cluster_ids[address],
             node_id=int(address[1]),
             term=self.term,
             members_checksum=self.members_checksum,
@@ -69,11 +73,15 @@ class Nodes:
         self.closed.discard(address)
         if self.are_down or address in self.down:
             raise RpcFailure(address, StatusCode.UNAVAILABLE, "connection refused", None)
-        await asyncio.sleep(min(timeout_s, self.delay_s[address]))
-        if timeout_s < self.delay_s[address]:
+        is_stuck = method is GET and address in self.behind | self.joining | self.cut_off
+        delay_s = math.inf if is_stuck else self.delay_s[address]
+        await asyncio.sleep(min(timeout_s, delay_s))
+        if timeout_s < delay_s:
             raise RpcFailure(address, StatusCode.DEADLINE_EXCEEDED, "no answer", None)
         if method is GET:
             return kv_pb2.GetResponse(header=self.header(address))
+        if method is MEMBER_LIST:
+            return cluster_pb2.MemberListResponse(header=self.header(address), commit_index=int(address[1]))
         if method is REGISTER:
             return session_pb2.RegisterResponse(header=self.header(address), session={"index": 1})
         for _ in range(getattr(request, "wait_for_leader_ms", 0) // 10):
@@ -83,10 +91,14 @@ class Nodes:
             header=self.header(address),
             role=cluster_pb2.ROLE_LEADER if address == self.leader else cluster_pb2.ROLE_FOLLOWER,
             leader_id=self.leader_id(address),
-            members=[{"id": int(each[1]), "client_address": each} for each in ADDRESSES],
+            members=[
+                {"id": int(each[1]), "client_address": each}
+                for each in ADDRESSES
+                if address not in self.joining
+            ],
             can_wait_for_leader=True,
             confirmation_ms=self.confirmation_ms,
-            leader_silent_ms=5_000 * (address in self.cut_off),
+            leader_silent_ms=int(1_000 * (now_s() - self.cut_off_at_s)) * (address in self.cut_off),
         )
 
     def stream(self, address, method):
