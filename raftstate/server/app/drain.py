@@ -23,6 +23,8 @@ PAUSE_S_MIN, PAUSE_FRACTION = 0.005, 0.1
 """The pause after each stream: this fraction of the time that the last write took. So a busy cluster gets
 fewer newcomers.
 """
+END_S_MAX = 0.5
+"""How long the last streams get to end."""
 CHECK_S = 0.1
 """How often the node checks that the others can take its clients."""
 
@@ -32,14 +34,10 @@ log = get_logger("raftstate.server.serving")
 async def drain(service: LocalService, rpc: RpcServer, hurry: asyncio.Event) -> None:
     """Return when the node has no streams left, its clients have nowhere to go, or `hurry` is set."""
     service.driver.health.limit(STOPPING, "it is stopping", may_lead=False, as_last_resort=True)
-    if not rpc.gate.streaming or not _others_serve(service, set()):
+    count = len(_streams(rpc))
+    if not count or not _others_serve(service, set()):
         return
-    streaming = rpc.gate.streaming
-    log.info(
-        "sending the clients away (a second signal cuts this short)",
-        node=service.name,
-        streams=len(streaming),
-    )
+    log.info("sending the clients away (a second signal cuts this short)", node=service.name, streams=count)
     rpc.stop_accepting()
     ends = _end_streams(service, rpc), _until_others_fail(service), hurry.wait()
     tasks = [asyncio.create_task(each, name="raftstate-drain") for each in ends]
@@ -50,26 +48,32 @@ async def drain(service: LocalService, rpc: RpcServer, hurry: asyncio.Event) -> 
             task.cancel()
     for task in done:
         task.result()
-    left = len(streaming)
-    log.info(
-        "not all clients were sent away" if left else "all clients have left", node=service.name, streams=left
-    )
+    left = _streams(rpc)
+    outcome = "not all clients were sent away" if left else "all clients have left"
+    log.info(outcome, node=service.name, streams=len(left))
     if hurry.is_set():
-        for caller in list(streaming):
+        for caller in left:
             _send_away(caller)
 
 
+def _streams(rpc: RpcServer) -> list[Caller]:
+    return [caller for caller in rpc.gate.streaming if not caller.is_in_line]
+
+
 async def _end_streams(service: LocalService, rpc: RpcServer) -> None:
-    loop, streaming = asyncio.get_running_loop(), rpc.gate.streaming
-    due_s, callers = loop.time(), list(streaming)
+    loop = asyncio.get_running_loop()
+    due_s, callers = loop.time(), _streams(rpc)
     end_s = due_s + DRAIN_S_MAX
     while callers:
         caller = callers.pop()
-        if caller in streaming:
+        if caller in rpc.gate.streaming:
             _send_away(caller)
             pause_s = max(PAUSE_S_MIN, PAUSE_FRACTION * service.driver.requests.took_ns / 1e9)
             due_s += min(pause_s, (end_s - due_s) / (len(callers) + 1))
             await asyncio.sleep(due_s - loop.time())
+    end_s = loop.time() + END_S_MAX
+    while _streams(rpc) and loop.time() < end_s:  # noqa: ASYNC110 - a node stops once
+        await asyncio.sleep(PAUSE_S_MIN)
 
 
 def _send_away(caller: Caller) -> None:

@@ -70,6 +70,8 @@ class Caller:
 
     is_admitted = True
     """False: the node has no room for its connection (`ClientFiles.admits`)."""
+    is_in_line = False
+    """Its call waits for one of etcd's locks. A drain leaves it alone, or it would lose its place."""
     upload: Reservation | None = None
     """The memory for the request that was read last, if that is large."""
     recheck: Callable[[], Awaitable[object]] | None = None

@@ -122,3 +122,19 @@ def test_the_python_client_keeps_its_lock_and_its_watch(cluster, leader):
         assert "sending the clients away" in leader.log.read_text()
         revision = store.txn().when(lock.held()).then(raftstate.Put("k", b"v")).commit().revision
         assert next(watch).revision == revision
+    assert "all clients have left" in leader.log.read_text()
+
+
+@pytest.mark.parametrize("pause_s", [0.01])
+def test_a_waiter_of_an_etcd_lock_keeps_its_place_and_gets_an_unknown_outcome(cluster, leader, holders):
+    with (
+        grpc.insecure_channel(leader.endpoint, [("grpc.enable_http_proxy", 0)]) as channel,
+        raftstate.connect(cluster.url, timeout=30) as store,
+    ):
+        lock = channel.unary_unary("/v3lockpb.Lock/Lock", pb.CampaignRequest.SerializeToString)
+        lock(pb.CampaignRequest(name=b"mine", lease=holders[0].lease), timeout=30)
+        waiting = lock.future(pb.CampaignRequest(name=b"mine", lease=holders[1].lease))
+        until(lambda: store.range("mine/", prefix=True).count == 2)
+        cluster.kill(leader.name, signal.SIGTERM, timeout_s=60)
+        assert "timed out" in waiting.details()
+        assert store.range("mine/", prefix=True).count == 2

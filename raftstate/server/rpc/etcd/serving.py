@@ -93,6 +93,7 @@ class EtcdHandlers:
         del raw  # it may be large, and the call may wait for ever
         call.watch()  # a caller that has gone must not get a lock
         await self._admit_stream(call, caller)
+        caller.is_in_line = True
         with caller.streaming():
             caller.memory.add(request.ByteSize())
             caller.end_upload()  # others need their turn
