@@ -160,10 +160,8 @@ class Pipeline:
         loop = self._loop
         deadline = loop.time() + timeout_s
         write = Write(loop.create_future(), operation, deadline, timeout_s, extends=extends)
-        is_in_background = first and isinstance(operation, RenewLease) and operation.slack_s
-        if not is_in_background and self._tracker.note_call(deadline - timeout_s, timeout_s):
-            self._draining = True
-            self._changed.set()
+        if not (first and isinstance(operation, RenewLease) and operation.slack_s):
+            self._tracker.note_call(deadline - timeout_s, timeout_s)
         if first or self._slack_s:
             self._note_slack(operation)
         if first:
@@ -267,7 +265,7 @@ class Pipeline:
         answers = self._ledger.answers
         stream = self._transport.stream(address, WRITE)
         tasks = (
-            asyncio.create_task(self._send(stream, self._session)),
+            asyncio.create_task(self._send(stream, self._session, address)),
             asyncio.create_task(self._receive(stream, address)),
         )
         try:
@@ -376,9 +374,12 @@ class Pipeline:
         if not self._draining:
             self._forget(address)
 
-    async def _send(self, stream: _WriteStream, session: common_pb2.SessionId) -> None:
+    async def _send(self, stream: _WriteStream, session: common_pb2.SessionId, address: str) -> None:
         ledger, tracker, work, loop = self._ledger, self._tracker, self._work, self._loop
         while True:
+            if tracker.choice.node != address and ledger.has_work:
+                self._draining = True
+                self._changed.set()
             batch = None if self._draining else ledger.next_batch(session, tracker.cluster_id, loop.time())
             if batch is None:
                 work.clear()

@@ -102,13 +102,11 @@ class Choice:
         self._calls_at.append(now)
         return self.state is AT_FOLLOWER and self.is_busy(now)
 
-    def need_leader(self, now: float) -> bool:
-        """Make the client busy, and leave a follower at once. Return whether it has left one."""
+    def need_leader(self, now: float) -> None:
+        """Make the client busy, and leave a follower at once."""
         self._needs_leader_until = max(self._needs_leader_until, now + BUSY_S)
-        leaves = self.state is AT_FOLLOWER
-        if leaves:
+        if self.state is AT_FOLLOWER:
             self.move(SEARCHING)
-        return leaves
 
     def hear(self, address: str, news: News, now: float) -> None:
         """Move, if the table says so."""

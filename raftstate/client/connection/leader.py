@@ -18,7 +18,7 @@ import random
 from collections.abc import Callable, Iterable
 
 from raftstate._util.logs import get_logger
-from raftstate.client.connection.backoff import OUTAGE_PART, backoff_s, jitter
+from raftstate.client.connection.backoff import OUTAGE_PART, SLOW_S_MAX, backoff_s, jitter
 from raftstate.client.connection.balancers import SILENT_S
 from raftstate.client.connection.choice import AT_FOLLOWER, AT_LEADER, SEARCHING, SETTLED, News
 from raftstate.client.connection.discovery import MOMENT_S, Discovery
@@ -56,7 +56,7 @@ longer if answers were slow. A node that meets a crowd is slow for a while, and 
 the next one more work, too. A start without TLS is cheap, and waits only for `_ASK_S_MIN`.
 """
 
-_HURRY_S, _SLOW_S = 2.0, 0.5
+_HURRY_S = 2.0
 """A call with at most this timeout goes to the leader, unless recent answers were so slow that it may only be
 the rest of a longer one.
 """
@@ -89,16 +89,16 @@ class LeaderTracker(KnownNodes):
         self.on_move: Callable[[], None] = lambda: None
         """Called when a status has given the client another node, before or after the end of a search."""
 
-    def note_call(self, now: float, timeout_s: float) -> bool:
-        """Count a write or a linearizable read of the program. Return whether the client has left its node
-        for it. Otherwise it may move in the background.
-        """
+    def note_call(self, now: float, timeout_s: float) -> None:
+        """Count a write or a linearizable read of the program. It may move the client, now or later."""
         choice = self.choice
-        is_hurried = timeout_s <= _HURRY_S and (choice.state is AT_LEADER or self.latency.extend(0) < _SLOW_S)
-        has_left = (is_hurried or choice.is_far) and choice.need_leader(now)
+        is_hurried = timeout_s <= _HURRY_S and (
+            choice.state is AT_LEADER or self.latency.extend(0) < SLOW_S_MAX
+        )
+        if is_hurried or choice.is_far:
+            choice.need_leader(now)
         if choice.note_call(now) and not self._is_closed.is_set():
             self._begin_round()
-        return has_left
 
     def ask_other_members(self) -> None:
         """See `KnownNodes`."""

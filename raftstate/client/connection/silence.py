@@ -57,7 +57,7 @@ async def wait_until_lost(
 
 
 async def _replaces_follower(tracker: LeaderTracker, address: str, limit_s: float, patience_s: float) -> bool:
-    """Return True when a better node has answered, and False once the client has no follower there.
+    """Return True when a better node has answered, and False if this one must be checked as a leader.
 
     `patience_s`: how long the follower is kept while it says that it hears a leader.
     """
@@ -77,7 +77,7 @@ async def _replaces_follower(tracker: LeaderTracker, address: str, limit_s: floa
             end_s = loop.time() + patience_s
         await asyncio.sleep(min(jitter(pause_s), left_s) if left_s > 0 else jitter(pause_s))
         pause_s = min(SLOW_S_MAX, 2 * pause_s)
-    return False
+    return tracker.choice.state is AT_LEADER and tracker.choice.node != address
 
 
 async def _wait_until_leader_is_lost(tracker: LeaderTracker, address: str, term: int) -> None:

@@ -112,7 +112,7 @@ def test_a_program_with_more_calls_moves_to_the_leader_without_a_wait(pause_s):
     async def scenario(nodes, store):
         await connect(nodes, store)
         nodes.delay_s[N3] = 0.1
-        for _ in range(BUSY_CALLS):
+        for _ in range(BUSY_CALLS - 1):
             await asyncio.sleep(pause_s)
             began_s = now_s()
             await store.put("k", b"")
@@ -182,5 +182,30 @@ def test_the_leader_lists_the_members(calls):
         for _ in range(calls):
             await store.get("k")
         assert (await store.members()).commit_index == 3
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("fault", ["frozen", "unheard"])
+@pytest.mark.parametrize(("gets", "timeout_s"), [(1, 0.3), (1, 2), (BUSY_CALLS, 5)])
+def test_writes_follow_when_reads_have_moved_the_client(fault, gets, timeout_s):
+    async def scenario(nodes, store):
+        await connect(nodes, store)
+        for _ in range(gets):
+            await store.get("k", timeout=timeout_s)
+        await asyncio.sleep(0.1)
+        nodes.delay_s[N1], nodes.unheard = math.inf if fault == "frozen" else 0.001, {N1}
+        began_s = now_s()
+        await store.put("k", b"", timeout=timeout_s)
+        assert (nodes.streams, now_s() - began_s < 0.05) == ([N1, N3], True)
+
+    run(scenario)
+
+
+def test_so_does_a_write_that_waits_at_the_old_node():
+    async def scenario(nodes, store):
+        await connect(nodes, store)
+        nodes.unheard = {N1}
+        await asyncio.gather(store.put("k", b"", timeout=3), store.members())
 
     run(scenario)
