@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
@@ -10,13 +10,15 @@ from tests.client.fake_watch import FakeWatches
 
 
 @pytest.fixture(autouse=True)
-def nodes_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+def nodes_in_order() -> Iterator[None]:
     """Clients begin at the first node of their URL, and try the others in its order."""
 
     def make(addresses, _draw, **options):
         return choice.Choice(addresses, lambda address: (*addresses, address).index(address), **options)
 
-    monkeypatch.setattr(known_nodes, "Choice", make)
+    with pytest.MonkeyPatch.context() as patch:  # the fixture would make the tests' own patches last longer
+        patch.setattr(known_nodes, "Choice", make)
+        yield
 
 
 @pytest.fixture

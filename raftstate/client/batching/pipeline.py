@@ -105,7 +105,7 @@ class Pipeline:
         self._ledger = Ledger(engine_of(tracker.endpoints).session_window)
         self._session: common_pb2.SessionId | None = None
         self._register_s: dict[tuple[str, int], float] = {}
-        """The time for the next registration, for the address and term in which the last one was too slow."""
+        """The time for the next registration, for the leader and term in which the last one was too slow."""
         self._work = asyncio.Event()
         self._draining = False
         self._term = 0
@@ -446,7 +446,8 @@ class Pipeline:
         """
         request = session_pb2.RegisterRequest(nonce=secrets.randbits(64), cluster_id=self._tracker.cluster_id)
         seen_index = self._tracker.applied_index
-        leader, began = (address, self._tracker.term), self._loop.time()
+        # In a cluster, each node would wait for the same leader.
+        leader, began = ("" if self._tracker.is_cluster else address, self._tracker.term), self._loop.time()
         timeout_s = self._register_s.pop(leader, REGISTER_S) + self._tracker.latency.extend(0)
         try:
             reply = await self._transport.unary(address, REGISTER, request, timeout_s)

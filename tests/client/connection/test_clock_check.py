@@ -108,6 +108,7 @@ async def test_a_tie_keeps_data_and_refuses_nothing(cluster, nodes):
         assert store._clocks.apart_ms < 0
 
 
+@pytest.mark.usefixtures("busy")
 async def test_only_the_first_call_of_a_model_asks_for_the_time(cluster, nodes, monkeypatch):
     monkeypatch.setattr("raftstate.client.connection.known_nodes.REFRESH_S", 3_600)
     async with client_of(nodes, *cluster.endpoints) as store:

@@ -134,7 +134,7 @@ def test_a_waiter_of_an_etcd_lock_keeps_its_place_and_gets_an_unknown_outcome(cl
         lock = channel.unary_unary("/v3lockpb.Lock/Lock", pb.CampaignRequest.SerializeToString)
         lock(pb.CampaignRequest(name=b"mine", lease=holders[0].lease), timeout=30)
         waiting = lock.future(pb.CampaignRequest(name=b"mine", lease=holders[1].lease))
-        until(lambda: store.range("mine/", prefix=True).count == 2)
+        until(lambda: store.range(prefix="mine/").count == 2)
         cluster.kill(leader.name, signal.SIGTERM, timeout_s=60)
         assert "timed out" in waiting.details()
-        assert store.range("mine/", prefix=True).count == 2
+        assert store.range(prefix="mine/").count == 2
