@@ -268,6 +268,8 @@ class KnownNodes(ABC):
                 self.note_failure(address, _LOST_DATA)
                 raise RpcFailure(address, StatusCode.FAILED_PRECONDITION, _LOST_DATA, None)
             self._learn(address, reply)
+        else:  # a light client may never ask this node again, and `set_home` must know it
+            self._reached.add(address)
         return reply
 
     def _wrong_cluster_error(self, endpoints: Iterable[str]) -> WrongClusterError | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -36,12 +37,18 @@ def test_clients_refuse_a_member_that_has_founded_a_cluster_of_its_own(tmp_path:
                 assert stranger.stdout is not None
                 json.loads(stranger.stdout.readline())
                 store.put("a", b"2")
-                for _ in range(5):
+                for _ in range(10):
+                    # A client that begins at a good node never meets the stranger.
                     with (
                         raftstate.connect(cluster.url, timeout=30) as new,
-                        pytest.raises(raftstate.WrongClusterError, match=f"{lost.endpoint}: cluster"),
+                        suppress(raftstate.WrongClusterError),
                     ):
-                        new.put("a", b"lost")
+                        assert new.put("a", b"2", prev_kv=True).prev_kv.value == b"2"
+                with (
+                    raftstate.connect(cluster.url, timeout=30) as new,
+                    pytest.raises(raftstate.WrongClusterError, match=f"{lost.endpoint}: cluster"),
+                ):
+                    new.members()
                 with raftstate.connect(cluster.url, timeout=30, cluster=cluster_id) as told:
                     told.put("b", b"3")
                     assert [(pair.key, pair.value) for pair in store.range()] == [(b"a", b"2"), (b"b", b"3")]
