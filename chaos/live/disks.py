@@ -124,6 +124,7 @@ async def _remove_and_crash(stage: Stage, ill: list[str]) -> None:
 async def _read_all(stage: Stage, leader: str, keys: list[str]) -> DiskReads:
     before = stage.disk_reads(leader)
     async with stage.new_client() as client:
+        await client.members(timeout=TIMEOUT_S)  # this moves the client to the leader
         for first in range(0, len(keys), COLD_READERS):
             await asyncio.gather(*(client.get(key, timeout=TIMEOUT_S) for key in keys[first:][:COLD_READERS]))
     after = stage.disk_reads(leader)
