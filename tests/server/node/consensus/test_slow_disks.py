@@ -324,7 +324,9 @@ def test_a_pause_is_not_blamed_on_the_disk() -> None:
 @pytest.mark.gate
 @pytest.mark.case(150)
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_a_client_goes_on_while_its_node_s_disk_hangs(role: str) -> None:
+def test_a_client_goes_on_while_its_node_s_disk_hangs(role: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("chaos.sim.run.wire.BREAKS", 0)  # the client must leave by itself
+
     async def act(sim: Simulation, client: AsyncClient) -> None:
         ill = next(node for node in await client.status() if node.role == role)
         client.read_from(ill.endpoint)
