@@ -25,6 +25,8 @@ PAUSE_S = 0.5
 """The first pause between two checks of a slow node. It doubles up to `SLOW_S_MAX`."""
 BUSY_S = 3.0
 """The time for the answer to a probe, and the pause between two probes."""
+PATIENCE_FACTOR = 4
+"""After a failure, a follower that seems well gets this much more time."""
 FOLLOWER_S, FOLLOWER_PART = 1.0, 1 / 3
 """How long a follower may be silent, or hear no leader: this time, or this part of a write's timeout."""
 
@@ -49,9 +51,8 @@ async def wait_until_lost(
     Raises the errors of `LeaderTracker.locate`.
     """
     # A follower may hear a leader that doesn't hear it. If the next one is no better, the leader is slow.
-    patience_s = tracker.latency.extend(min(BUSY_S, timeout_s / 2) or BUSY_S, timeout_s) * 4 ** min(
-        failures, 3
-    )
+    first_s = tracker.latency.extend(min(BUSY_S, timeout_s / 2) or BUSY_S, timeout_s)
+    patience_s = PATIENCE_FACTOR * first_s if failures else first_s
     if not await _replaces_follower(tracker, address, follower_limit_s(tracker, timeout_s), patience_s):
         await _wait_until_leader_is_lost(tracker, address, term)
 
@@ -73,8 +74,7 @@ async def _replaces_follower(tracker: LeaderTracker, address: str, limit_s: floa
         if left_s <= 0:
             if await tracker.replace(address, limit_s, has_failed=not seems_well):
                 return True
-            patience_s *= 4
-            end_s = loop.time() + patience_s
+            end_s = loop.time() + PATIENCE_FACTOR * BUSY_S
         await asyncio.sleep(min(jitter(pause_s), left_s) if left_s > 0 else jitter(pause_s))
         pause_s = min(SLOW_S_MAX, 2 * pause_s)
     return tracker.choice.state is AT_LEADER and tracker.choice.node != address
