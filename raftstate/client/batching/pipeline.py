@@ -434,6 +434,9 @@ class Pipeline:
         else:
             self._late_leader = address if error.outcome == common_pb2.OUTCOME_UNKNOWN else None
             self._tracker.note_failure(address, error.message)
+            if self._late_leader and self._failures:
+                # The leader is slow. Going from follower to follower would only send it more copies.
+                self._tracker.choice.need_leader(self._loop.time())
             self._forget(address, has_refused=True)
 
     # ---- the session
