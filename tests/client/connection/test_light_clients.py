@@ -107,6 +107,17 @@ def test_a_slow_leader_makes_it_move_once_at_most(write_s, streams):
     run(scenario)
 
 
+@pytest.mark.parametrize("give_up_s", [1, 5])
+def test_a_write_that_times_out_at_followers_goes_to_the_leader(give_up_s):
+    async def scenario(nodes, store):
+        await connect(nodes, store)
+        nodes.write_s, nodes.followers_give_up_s = 6, give_up_s
+        await store.put("k", b"", timeout=60)
+        assert nodes.streams[2:] == [N3], "each further stream would put another copy into the log"
+
+    run(scenario)
+
+
 @pytest.mark.parametrize("pause_s", [0, 1])
 def test_a_program_with_more_calls_moves_to_the_leader_without_a_wait(pause_s):
     async def scenario(nodes, store):

@@ -45,6 +45,8 @@ class Nodes:
         """These nodes hear the leader. They lack the members, or only its last entries."""
         self.write_s = 0
         """How much longer a write takes."""
+        self.followers_give_up_s = math.inf
+        """After this time, a follower says that the outcome of a slow write is unknown."""
         self.unheard = set()
         """These nodes hear the leader, but it doesn't hear them."""
         self.refuses_streams = self.are_down = False
@@ -126,6 +128,11 @@ class Writes(Stream):
         batch = await self.requests.get()
         if self.address in self.nodes.down:
             raise RpcFailure(self.address, StatusCode.UNAVAILABLE, "the connection broke", None)
+        if self.nodes.write_s > self.nodes.followers_give_up_s and self.address != self.nodes.leader:
+            await asyncio.sleep(self.nodes.followers_give_up_s)
+            error = {"code": common_pb2.ERROR_CODE_UNKNOWN_OUTCOME, "outcome": common_pb2.OUTCOME_UNKNOWN}
+            answers = [{"serial": each.serial, "error": error} for each in batch.commands]
+            return pipeline_pb2.BatchReply(header=self.nodes.header(self.address), answers=answers)
         await asyncio.sleep(self.nodes.write_s + self.nodes.delay_s[self.address])
         while not self.nodes.leader_id(self.address) or self.address in self.nodes.unheard:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
