@@ -152,8 +152,7 @@ class Caller:
         self._is_closed = True
         if self.timer is not None:
             self.timer.cancel()
-        if self.upload is not None:
-            self.upload.close()
+        self.end_upload()
         if self._answer is not None:
             self._answer.close()
 
@@ -290,8 +289,8 @@ class Caller:
             self._streaming.cancel()
 
 
-_PROGRAM = Caller()
-current_caller: ContextVar[Caller] = ContextVar("current_caller", default=_PROGRAM)
+PROGRAM = Caller()
+current_caller: ContextVar[Caller] = ContextVar("current_caller", default=PROGRAM)
 """The caller of the request or stream that is being served."""
 
 

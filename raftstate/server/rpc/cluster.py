@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
-from raftstate.pb.v1 import cluster_pb2, common_pb2
-from raftstate.server.machine.types import Member
+from raftstate.pb.v1 import cluster_pb2
 from raftstate.server.machine.users import Rights
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.members.change_rules import check_request
@@ -136,31 +136,21 @@ class ClusterHandlers:
             request.name, request.peer_address, request.client_address, promote=not request.learner
         )
         changed = await self._change(change, timeout_s)
-        return cluster_pb2.MemberAddResponse(
-            header=self._header(changed),
-            member=member_message(_changed_member(changed)),
-            members=map(member_message, changed.members),
-            times=self._service.cluster_times(),
-            already=changed.already,
-        )
+        return cluster_pb2.MemberAddResponse(already=changed.already, **self._fields_to_start(changed))
 
     async def member_promote(
         self, request: cluster_pb2.MemberPromoteRequest, timeout_s: float
     ) -> cluster_pb2.MemberPromoteResponse:
         """Give a learner a vote."""
         changed = await self._change(PromoteMember(request.name), timeout_s)
-        return cluster_pb2.MemberPromoteResponse(
-            header=self._header(changed), members=map(member_message, changed.members)
-        )
+        return cluster_pb2.MemberPromoteResponse(**self._fields(changed))
 
     async def member_remove(
         self, request: cluster_pb2.MemberRemoveRequest, timeout_s: float
     ) -> cluster_pb2.MemberRemoveResponse:
         """Remove members. Return the remaining ones."""
         changed = await self._change(RemoveMembers(list(request.names)), timeout_s)
-        return cluster_pb2.MemberRemoveResponse(
-            header=self._header(changed), members=map(member_message, changed.members)
-        )
+        return cluster_pb2.MemberRemoveResponse(**self._fields(changed))
 
     async def member_replace(
         self, request: cluster_pb2.MemberReplaceRequest, timeout_s: float
@@ -168,12 +158,7 @@ class ClusterHandlers:
         """Replace a member by an empty node. Return what it needs to start."""
         change = ReplaceMember(request.name, request.peer_address, request.client_address)
         changed = await self._change(change, timeout_s)
-        return cluster_pb2.MemberReplaceResponse(
-            header=self._header(changed),
-            member=member_message(_changed_member(changed)),
-            members=map(member_message, changed.members),
-            times=self._service.cluster_times(),
-        )
+        return cluster_pb2.MemberReplaceResponse(**self._fields_to_start(changed))
 
     async def defragment(
         self, _request: cluster_pb2.DefragmentRequest, _timeout_s: float
@@ -186,11 +171,12 @@ class ClusterHandlers:
         raise_if_fault(check_request(request))
         return await self._service.change_members(request, timeout_s=timeout_s)
 
-    def _header(self, changed: MembersChanged) -> common_pb2.ResponseHeader:
-        return write_header(self._service, index=changed.index, revision=self._service.revision)
+    def _fields(self, changed: MembersChanged) -> dict[str, Any]:
+        """Return the fields that the responses to all changes have."""
+        head = write_header(self._service, index=changed.index, revision=self._service.revision)
+        return {"header": head, "members": map(member_message, changed.members)}
 
-
-def _changed_member(changed: MembersChanged) -> Member:
-    """Return the member that was changed."""
-    (id,) = changed.ids
-    return next(member for member in changed.members if member.id == id)
+    def _fields_to_start(self, changed: MembersChanged) -> dict[str, Any]:
+        """Return those, and the fields that a new node needs for its start."""
+        (new,) = (member_message(each) for each in changed.members if each.id in changed.ids)
+        return self._fields(changed) | {"member": new, "times": self._service.cluster_times()}

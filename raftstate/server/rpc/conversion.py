@@ -228,10 +228,8 @@ def watch_message(service: LocalService, news: WatchNews) -> watch_pb2.WatchResp
 
 def canceled_message(service: LocalService, watch_id: int, error: Exception) -> watch_pb2.WatchResponse:
     """Return the message that refuses a watch."""
-    return watch_pb2.WatchResponse(
-        header=present_header(service),
-        canceled=[_canceled_message(WatchEnd(watch_id, error))],
-    )
+    canceled = _canceled_message(WatchEnd(watch_id, error))
+    return watch_pb2.WatchResponse(header=present_header(service), canceled=[canceled])
 
 
 def _canceled_message(end: WatchEnd) -> watch_pb2.WatchCanceled:

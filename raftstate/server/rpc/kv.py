@@ -10,7 +10,7 @@ from itertools import repeat
 from math import inf
 
 from raftstate.errors import InvalidArgumentError
-from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2, txn_pb2
+from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
 from raftstate.protocol.limits import encode_key
 from raftstate.server.machine.commands.budget import pair_bytes
 from raftstate.server.machine.limits import VALUE_BYTES_MAX
@@ -90,11 +90,9 @@ class KVHandlers:
 
     async def delete(self, request: kv_pb2.DeleteRequest, timeout_s: float) -> kv_pb2.DeleteResponse:
         """Delete a key, or a range of them."""
-        command = pipeline_pb2.Command(
-            delete=txn_pb2.DeleteCommand(
-                key=request.key, range_end=request.range_end, prev_kv=request.prev_kv
-            )
-        )
+        command = pipeline_pb2.Command()
+        delete = command.delete
+        delete.key, delete.range_end, delete.prev_kv = request.key, request.range_end, request.prev_kv
         head, answer = await self.writes.apply(command, timeout_s, request.context)
         response = reply(kv_pb2.DeleteResponse, head, answer, deleted=answer.deleted)
         await self.loop_budget.spend(len(answer.prev_kvs))
@@ -159,16 +157,12 @@ class KVHandlers:
         if caller.is_program:  # an embedded node answers without any wait
             [(head, found)] = await self._get_together(None, [call], timeout_s)
         else:
-            state = (
-                request.consistency,
-                request.max_staleness_ms,
-                request.fail_if_stale,
-                request.min_applied_index,
-                request.revision,
-            )
+            consistency, index = request.consistency, request.min_applied_index
+            bound = (request.max_staleness_ms, request.fail_if_stale) if consistency else None
+            state = consistency, index, request.revision, bound
             # Only a linearizable get saves a round to the leader by waiting for others. It must not wait for
             # gets whose state may take longer than a round.
-            is_usual = not (request.consistency or request.min_applied_index)
+            is_usual = not (consistency or index)
             gets = self._usual_gets if is_usual else self._other_gets
             head, found = await gets.call(state, call, 0, timeout_s, may_linger=is_usual)
         while isinstance(found, int):

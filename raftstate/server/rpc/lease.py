@@ -41,9 +41,8 @@ class LeaseHandlers:
         self, request: lease_pb2.LeaseGrantRequest, timeout_s: float
     ) -> lease_pb2.LeaseGrantResponse:
         """Grant a lease."""
-        command = pipeline_pb2.Command(
-            lease_grant=pipeline_pb2.LeaseGrantCommand(id=request.id, ttl_ms=request.ttl_ms)
-        )
+        command = pipeline_pb2.Command()
+        command.lease_grant.id, command.lease_grant.ttl_ms = request.id, request.ttl_ms
         head, answer = await self._writes.apply(command, timeout_s, request.context)
         lease = outcome(answer.lease)
         return reply(lease_pb2.LeaseGrantResponse, head, answer, id=lease.id, ttl_ms=lease.ttl_ms)

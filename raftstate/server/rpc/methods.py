@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 from raftstate.pb.v1 import cluster_pb2, kv_pb2, lease_pb2, session_pb2, users_pb2
 from raftstate.protocol.framing import FrameTooLongError
 from raftstate.server.node.local_service import LocalService
-from raftstate.server.rpc.access import Caller, current_caller
+from raftstate.server.rpc.access import PROGRAM, Caller, current_caller
 from raftstate.server.rpc.audit import MANAGING, note
 from raftstate.server.rpc.cluster import ClusterHandlers
 from raftstate.server.rpc.kv import KVHandlers
@@ -109,11 +109,8 @@ def service_names(methods: dict[str, Method]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(f"{PACKAGE}.{name.partition('/')[0]}" for name in methods))
 
 
-_PROGRAM = Caller()
-
-
 async def call(
-    method: UnaryMethod, request: bytes | Message, timeout_s: float, caller: Caller = _PROGRAM
+    method: UnaryMethod, request: bytes | Message, timeout_s: float, caller: Caller = PROGRAM
 ) -> Any:
     """Call a method.
 
@@ -151,7 +148,7 @@ async def call(
     return response
 
 
-async def serve(method: StreamMethod, stream: Stream, caller: Caller = _PROGRAM) -> None:
+async def serve(method: StreamMethod, stream: Stream, caller: Caller = PROGRAM) -> None:
     """Serve a stream to its end. `caller`: as for `call`.
 
     Raises `RefusedError` if the node ends it with an error. The errors of a broken stream are passed on.

@@ -39,8 +39,12 @@ def _delete(delete: txn_pb2.DeleteCommand | kv_pb2.DeleteRequest) -> Iterator[Ne
     yield keys_need(READ, delete.key, delete.range_end)
 
 
-def _read(read: kv_pb2.GetRequest | kv_pb2.RangeRequest | txn_pb2.RangeOp | txn_pb2.Compare) -> list[Need]:
-    return [keys_need(READ, read.key, getattr(read, "range_end", b""))]
+def _read(read: kv_pb2.RangeRequest | txn_pb2.RangeOp | txn_pb2.Compare) -> list[Need]:
+    return [keys_need(READ, read.key, read.range_end)]
+
+
+def _get(get: kv_pb2.GetRequest) -> list[Need]:
+    return [keys_need(READ, get.key)]
 
 
 def _txn(txn: txn_pb2.TxnCommand) -> Iterator[Need]:
@@ -89,7 +93,7 @@ def _command(command: pipeline_pb2.Command) -> Iterable[Need]:
 
 def _read_command(read: kv_pb2.ReadCommand) -> Iterable[Need]:
     kind = read.WhichOneof("op")
-    return _read(getattr(read, kind)) if kind is not None else ()
+    return () if kind is None else _get(read.get) if kind == "get" else _read(read.range)
 
 
 def _watch(create: watch_pb2.WatchCreate) -> list[Need]:
@@ -98,7 +102,7 @@ def _watch(create: watch_pb2.WatchCreate) -> list[Need]:
 
 METHODS: Mapping[str, Needs] = {
     "KV/Put": _put,
-    "KV/Get": _read,
+    "KV/Get": _get,
     "KV/Delete": _delete,
     "KV/Range": _read,
     "KV/Read": _read_command,

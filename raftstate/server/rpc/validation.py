@@ -83,9 +83,13 @@ def check_cluster(asked: int, cluster_id: int) -> None:
         )
 
 
-def check_range(request: kv_pb2.RangeRequest) -> None:
-    """Check the keys of a Range. Raises `InvalidArgumentError`."""
-    _check_interval(request.key, request.range_end)
+def check_range(request: kv_pb2.RangeRequest | watch_pb2.WatchCreate) -> None:
+    """Check the keys of a Range or a watch. Raises `InvalidArgumentError`."""
+    if request.range_end:
+        encode_bound(request.key, "key")
+        encode_bound(request.range_end, "range_end")
+    else:
+        encode_key(request.key)
 
 
 def check_watch(create: watch_pb2.WatchCreate) -> None:
@@ -94,7 +98,7 @@ def check_watch(create: watch_pb2.WatchCreate) -> None:
     Raises `InvalidArgumentError`. It also refuses watches that could never have an event, because they must
     be mistakes.
     """
-    _check_interval(create.key, create.range_end)
+    check_range(create)
     start, end = covers(create.key, create.range_end)
     if end is not None and end <= start:
         raise InvalidArgumentError(
@@ -119,14 +123,6 @@ def check_sort(order: int, target: int) -> Sort | None:
     return sort_of(
         _check_enum(SortOrder, "sort_order", order), _check_enum(SortTarget, "sort_target", target)
     )
-
-
-def _check_interval(key: bytes, range_end: bytes) -> None:
-    if range_end:
-        encode_bound(key, "key")
-        encode_bound(range_end, "range_end")
-    else:
-        encode_key(key)
 
 
 def _check_enum(kind: type[E], field: str, value: int) -> E:

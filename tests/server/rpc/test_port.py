@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import sys
 import threading
 import time
 from types import SimpleNamespace
@@ -16,8 +18,9 @@ from h2.settings import SettingCodes
 
 from raftstate.pb.v1 import common_pb2, kv_pb2, kv_pb2_grpc
 from raftstate.server.rpc.budgets.reservations import COPIES
-from raftstate.server.rpc.port import public, serving, turns
+from raftstate.server.rpc.port import core, public, serving, turns
 from raftstate.server.rpc.port.core import Call
+from raftstate.server.rpc.port.cork import Corks
 from raftstate.server.rpc.port.turns import STARTS_A_TURN, Turns
 from raftstate.server.rpc.server import RpcServer
 from tests.server.rpc.errors import refusal
@@ -228,6 +231,41 @@ async def test_a_stopped_server_leaves_no_thread_and_frees_its_port(has_started)
         thread.join(10)
         assert not thread.is_alive()
     await RpcServer(FakeNode(), host="127.0.0.1", port=server.port).stop(0)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has TCP_CORK")
+async def test_the_answers_of_a_group_leave_corked_and_no_socket_stays_so(served, monkeypatch):
+    uncork, states = Corks.uncork, set()
+
+    def observe(corks, files):
+        with socket.fromfd(*files, socket.AF_INET, socket.SOCK_STREAM) as connection:
+            before = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CORK)
+            uncork(corks, files)
+            states.add((before, connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CORK)))
+
+    monkeypatch.setattr(Corks, "uncork", observe)
+    monkeypatch.setattr(core, "WATCH_S", 60)
+    await asyncio.gather(*(served.kv.Get(kv_pb2.GetRequest(key=b"k")) for _ in range(200)))
+    assert states == {(1, 0)}
+
+
+@pytest.mark.parametrize("then", ["timer", "stop"])
+async def test_the_end_of_an_answered_call_wakes_nobody_and_is_handled_later(served, monkeypatch, then):
+    monkeypatch.setattr(core, "WATCH_S", 600)
+    port, gate = served.server._server, Gate()
+    served.node.on_write = gate
+    put = served.kv.Put(kv_pb2.PutRequest(key=b"k"))
+    await take(gate.entered, 1)
+    for _ in range(10):  # the port looks again, and then leaves the wait to its thread
+        await asyncio.sleep(0)
+    gate.open()
+    await put
+    await until_async(lambda: port._deferred)
+    if then == "timer":
+        port._watch_calls()
+    else:
+        await served.server.stop(0)
+    await until_async(lambda: not served.server.handlers._turns._open_calls)
 
 
 class Port:

@@ -18,6 +18,8 @@ from dataclasses import dataclass
 from math import ceil
 from typing import NamedTuple
 
+import msgspec
+
 from raftstate.errors import DeadlineError, NoLeaderError, RaftstateError
 from raftstate.server.node.consensus.read_index import ReadDone
 from raftstate.server.node.eager import Waiter
@@ -56,7 +58,7 @@ ANSWER_NS_MAX = 1_000_000_000
 """How long a renewal waits for its answer."""
 
 
-class Confirmed(NamedTuple):
+class Confirmed(msgspec.Struct, frozen=True, gc=False):
     """A confirmation: this node's state has every write that was acknowledged before `asked_ns`.
 
     `asked_ns`: when the leader was asked (boot time). `wall_ahead_ns`: the time of day minus the boot time,

@@ -29,6 +29,7 @@ from raftstate.errors import InvariantError
 from raftstate.server.node.eager import Waiter
 from raftstate.server.rpc.loop_budget import BUSY_CPU_FRACTION
 from raftstate.server.rpc.port.call import Metadata, Received
+from raftstate.server.rpc.port.cork import WRITES_MIN, Corks
 
 try:
     from grpc._cython import cygrpc
@@ -54,6 +55,8 @@ UNREAD_S_MAX = 1.0
 """A stream that has ended with an error gives its client this long to read the last message."""
 _NO_DEADLINE_S = 1e9
 """The core reports a deadline further away than this for a call without one."""
+_ARRIVAL_EVENTS = 2
+"""One brings a call, and one its request."""
 _NO_FLAGS = 0
 _OK = 0
 _STATUS_OK = grpc.StatusCode.OK
@@ -72,6 +75,10 @@ _CYGRPC = PrivateNames(
 
 _Completed = Callable[[Any], None]
 """The tag of a request to the core. It gets the event that completes the request."""
+
+
+class _Deferrable(partial[None]):
+    """The tag for the end of an answered call. It only frees the call, so it can wait for `WATCH_S`."""
 
 
 class Call:
@@ -157,7 +164,7 @@ class Call:
         completed: _Completed = _ignore
         if self._server.unwatched.pop(self, False):
             operations.append(cygrpc.ReceiveCloseOnServerOperation(_NO_FLAGS))
-            completed = self._closed
+            completed = self._closed if message is None else _Deferrable(self._closed)
         self._server.operate(self._core, operations, completed)
 
     def watch(self) -> None:
@@ -177,6 +184,7 @@ class Call:
     def _sending(self, message: bytes | None) -> list[object]:
         operations = [] if self._has_sent_headers else [cygrpc.SendInitialMetadataOperation(None, _NO_FLAGS)]
         self._has_sent_headers = True
+        self._server.receivers.append(self.peer)
         if message is not None:
             operations.append(cygrpc.SendMessageOperation(message, _NO_FLAGS))
         return operations
@@ -235,7 +243,12 @@ class CoreServer:
         """The calls whose end the core would not report yet. See `WATCH_S`."""
         self._operations: list[tuple[Any, Sequence[object], _Completed]] = []
         """The operations that start together, each with its call in the core."""
+        self.receivers: list[str] = []
+        """The peer of each of them that sends something. A peer's answers share their packets."""
+        self._corks = Corks()
         self._watching: asyncio.TimerHandle | None = None
+        self._deferred: list[Any] = []
+        """The events that the thread has taken without waking the loop."""
         self._is_busy = False
         self._measured_s = time.monotonic(), time.thread_time()
         """When `_is_busy` was measured, and the loop's CPU time then."""
@@ -297,7 +310,8 @@ class CoreServer:
                 self._start_operations()
 
     def _start_operations(self) -> None:
-        waiting, self._operations = self._operations, []
+        corked = self._corks.cork(self.receivers) if len(self.receivers) >= WRITES_MIN else None
+        waiting, self._operations, self.receivers = self._operations, [], []
         for core, operations, completed in waiting:
             try:
                 if core.start_server_batch(operations, completed) != _OK:
@@ -306,6 +320,8 @@ class CoreServer:
                 self._pending_events -= 1
                 core.cancel()
                 self.loop.call_exception_handler({"message": "a gRPC operation failed", "exception": error})
+        if corked:
+            self._corks.uncork(corked)
 
     def _request_calls(self) -> None:
         while self._accepts < ACCEPTS_AHEAD:
@@ -334,30 +350,38 @@ class CoreServer:
             if not (self._is_busy and 0 <= now_s - call.accepted_s < WATCH_BUSY_S):
                 call.watch()
         self._watching = self.loop.call_later(WATCH_S, self._watch_calls) if self.unwatched else None
+        self._handle(self._deferred)
 
     def _wait_for_events(self) -> None:
         while self._keep_waiting.get():
             # No variable holds the event, so that this thread keeps no call alive.
             try:
-                self.loop.call_soon_threadsafe(self._take_events, self._queue.poll())
+                self.loop.call_soon_threadsafe(self._take_events, self._next_urgent_event())
             except RuntimeError:  # the loop was closed without a stop of the server
                 return
+
+    def _next_urgent_event(self) -> Any:
+        """Wait for an event that is worth waking the loop. None: the deferred ones can't wait any longer."""
+        while isinstance((event := self._queue.poll()).tag, _Deferrable):
+            self._deferred.append(event)  # before the check, or the last timer could miss it
+            del event
+            if self._is_stopping or not self._watching:
+                return None
+        return event
 
     def _take_events(self, event: Any = None, may_gather: bool = False) -> None:
         """Handle this event, and those in the queue. If there were any, look again soon."""
         taken, until_s = 0, time.monotonic() + TURN_S_MAX
         events = [] if event is None else [event]
+        if self._deferred and not events:
+            self._handle(self._deferred)
         while taken < EVENTS_A_TURN and (events or self._poll(events, until_s)):
             taken += len(events)
-            self._pending_events -= len(events)
-            while events:
-                event = events.pop(0)  # so that a large request is freed as soon as it is refused
-                try:
-                    event.tag(event)
-                except Exception as error:  # noqa: BLE001 - logged by the loop; the other calls must go on
-                    self.loop.call_exception_handler({"message": "a gRPC event failed", "exception": error})
-            if self._operations:
-                self._start_operations()
+            self._handle(events)
+            if taken == _ARRIVAL_EVENTS and len(self.unwatched) == 1 and not may_gather:
+                # A lone call has woken the port. Further looks would find nothing, and only delay it.
+                self.loop.call_soon(self.loop.call_soon, partial(self._keep_waiting.put, True))
+                return
         if taken or time.monotonic() >= until_s:
             # A group starts in the next turn, and its messages leave in the one after. They go first.
             self.loop.call_soon(self.loop.call_soon, self._take_events, None, True)
@@ -370,6 +394,17 @@ class CoreServer:
             self._stopped.set()
         else:
             self._keep_waiting.put(True)
+
+    def _handle(self, events: list[Any]) -> None:
+        while events:
+            event = events.pop(0)  # so that a large request is freed as soon as it is refused
+            self._pending_events -= 1
+            try:
+                event.tag(event)
+            except Exception as error:  # noqa: BLE001 - logged by the loop; the other calls must go on
+                self.loop.call_exception_handler({"message": "a gRPC event failed", "exception": error})
+        if self._operations:
+            self._start_operations()
 
     def _poll(self, events: list[Any], until_s: float) -> bool:
         """Add events from the queue. Return whether there are any."""
