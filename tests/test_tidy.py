@@ -275,7 +275,8 @@ def test_code_that_a_call_may_run_asks_for_a_task_before_it_needs_one() -> None:
         for function in ast.walk(ast.parse(path.read_text())):
             if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
                 before, *needs = re.split(
-                    r"asyncio\.(timeout|wait_for|TaskGroup|current_task)\(", ast.unparse(function)
+                    r"(asyncio\.(timeout|wait_for|TaskGroup|current_task)|wait_for_event)\(",
+                    ast.unparse(function),
                 )
                 if needs and "await need_task()" not in before:
                     without.add(f"{path.stem}.{function.name}")

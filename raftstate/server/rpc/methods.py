@@ -8,6 +8,7 @@ the node's own process call them without a socket. Here, every exception from a 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 from google.protobuf.message import Message
@@ -20,7 +21,7 @@ from raftstate.server.rpc.audit import MANAGING, note
 from raftstate.server.rpc.cluster import ClusterHandlers
 from raftstate.server.rpc.kv import KVHandlers
 from raftstate.server.rpc.lease import LeaseHandlers
-from raftstate.server.rpc.pipeline import PipelineHandlers
+from raftstate.server.rpc.pipeline import serve_pipeline
 from raftstate.server.rpc.read_stream import ReadHandlers
 from raftstate.server.rpc.refusals import RefusedError, refusal_of_error
 from raftstate.server.rpc.session import SessionHandlers
@@ -71,7 +72,7 @@ def methods_of(service: LocalService, kv: KVHandlers | None = None) -> dict[str,
         UnaryMethod("KV/Compact", kv_pb2.CompactRequest, kv.compact, write=True),
         UnaryMethod("KV/Erase", kv_pb2.EraseRequest, kv.erase, write=True),
         UnaryMethod("KV/RevisionAt", kv_pb2.RevisionAtRequest, kv.revision_at, write=False),
-        StreamMethod("Pipeline/Write", PipelineHandlers(service, loop_budget).write, write=True),
+        StreamMethod("Pipeline/Write", partial(serve_pipeline, service, loop_budget), write=True),
         UnaryMethod("Session/Register", session_pb2.RegisterRequest, session.register, write=True),
         UnaryMethod("Session/Cancel", session_pb2.CancelRequest, session.cancel, write=True),
         UnaryMethod("Session/Close", session_pb2.CloseRequest, session.close, write=True),

@@ -27,7 +27,7 @@ from raftstate.pb.v1 import pipeline_pb2
 from raftstate.protocol.framing import LARGE_BYTES
 from raftstate.server.machine.commands.budget import answer_pairs, pair_bytes
 from raftstate.server.machine.commands.checks import check_batch, parse_batch
-from raftstate.server.machine.types import Batch, BatchResult, Fault
+from raftstate.server.machine.types import Batch, BatchResult, Fault, Item
 from raftstate.server.node.eager import EagerGroup, Waiter
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.service import TIMEOUT_S_DEFAULT
@@ -36,11 +36,10 @@ from raftstate.server.rpc.audit import note_commands, note_refused
 from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX, Reservation
 from raftstate.server.rpc.conversion import answer_message, write_header
 from raftstate.server.rpc.loop_budget import LoopBudget
-from raftstate.server.rpc.refusals import RefusedError, raise_if_fault, refusal_of_error, refusal_of_fault
+from raftstate.server.rpc.refusals import raise_if_fault, refusal_of_error, remove_refused
 from raftstate.server.rpc.stream import Stream
 from raftstate.server.rpc.validation import check_cluster
 from raftstate.server.rpc.writing import (
-    Author,
     author_of_call,
     authored,
     expected_bytes,
@@ -67,16 +66,9 @@ such answers fits into a turn.
 """
 
 
-class PipelineHandlers:
-    """Answers for one node."""
-
-    def __init__(self, service: LocalService, loop_budget: LoopBudget) -> None:
-        self._service = service
-        self._loop_budget = loop_budget
-
-    async def write(self, stream: Stream) -> None:
-        """Serve one stream to its end. Raises `RefusedError` if a message is not a batch."""
-        await _Pipeline(self._service, self._loop_budget, stream).serve()
+async def serve_pipeline(service: LocalService, loop_budget: LoopBudget, stream: Stream) -> None:
+    """Serve one stream to its end. Raises `RefusedError` if a message is not a batch."""
+    await _Pipeline(service, loop_budget, stream).serve()
 
 
 class _Window:
@@ -194,25 +186,20 @@ class _Pipeline:
         refused: list[pipeline_pb2.Answer] = []
         checked_key: int | None = None
         memory: Reservation | None = None
-        timeout_s = _timeout_s(batch)
+        timeout_s = batch.timeout_ms / 1_000 or TIMEOUT_S_DEFAULT
         try:
             if upload is not None:
                 timeout_s = await reserve(upload, size_bytes, timeout_s)
                 batch = pipeline_pb2.CommandBatch.FromString(raw)
             check_cluster(batch.cluster_id, self._service.cluster_id)
             check = check_batch(batch, size_bytes=size_bytes)
-            if check.fault is not None:
-                raise RefusedError(refusal_of_fault(check.fault))
+            raise_if_fault(check.fault)
             denied = denied_commands(batch, await current_caller.get().rights())
             if denied:
                 denied = denied_commands(batch, await current_caller.get().rights(max_age_ms=0))
                 current_caller.get().count_refusals("permission_denied", len(denied))
             author = author_of_call(self._service)
-            faults = {
-                **await refuse_too_new(self._service, batch, timeout_s),
-                **denied,
-                **check.faults,
-            }
+            faults = await refuse_too_new(self._service, batch, timeout_s) | denied | check.faults
             reading = [at for at in check.reading if at not in faults] if faults else check.reading
             expected, _ = expected_bytes(self._service, batch, check.serials, reading)
             if expected > SMALL_BYTES_MAX:
@@ -220,13 +207,12 @@ class _Pipeline:
                 timeout_s = await reserve(memory, expected, timeout_s)
             if faults:
                 note_refused(current_caller.get(), faults, batch)
-                refused = _remove_refused(batch, faults)
+                refused = remove_refused(batch.commands, faults, pipeline_pb2.Answer)
                 raw = batch.SerializeToString()
             else:
                 checked_key = self._service.checked.add(raw, batch, check)
-            index, revision, result = await self._write(
-                author, Batch(raw), batch, check.operations, expected, timeout_s
-            )
+            item = authored(author, Batch(raw))
+            index, revision, result = await self._write(item, batch, check.operations, expected, timeout_s)
         except Exception as error:  # noqa: BLE001 - every command gets an answer, and unexpected errors are logged
             self._release(memory)
             error_message = refusal_of_error(error, write=True).error
@@ -269,22 +255,16 @@ class _Pipeline:
             memory.close()
 
     async def _write(
-        self,
-        author: Author,
-        item: Batch,
-        batch: pipeline_pb2.CommandBatch,
-        txn_operations: int,
-        expected: int,
-        timeout_s: float,
+        self, item: Item, batch: pipeline_pb2.CommandBatch, operations: int, expected: int, timeout_s: float
     ) -> tuple[int, int, BatchResult]:
         """Apply a checked batch. Return (index of its log entry, revision, result)."""
         if not batch.commands and not batch.HasField("session"):
             return 0, self._service.revision, BatchResult([], [], [])
         index, revision, result = await self._service.write(
-            authored(author, item),
+            item,
             client=self,
             commands=len(batch.commands),
-            txn_operations=txn_operations,
+            txn_operations=operations,
             answer_bytes=expected,
             timeout_s=timeout_s,
         )
@@ -321,19 +301,3 @@ def _outline(batch: pipeline_pb2.CommandBatch) -> pipeline_pb2.CommandBatch:
     """Return enough of a large batch to refuse it. It is parsed again when its copies have memory."""
     serials = [pipeline_pb2.Command(serial=command.serial) for command in batch.commands]
     return pipeline_pb2.CommandBatch(timeout_ms=batch.timeout_ms, commands=serials)
-
-
-def _timeout_s(batch: pipeline_pb2.CommandBatch) -> float:
-    return batch.timeout_ms / 1_000 if batch.timeout_ms else TIMEOUT_S_DEFAULT
-
-
-def _remove_refused(batch: pipeline_pb2.CommandBatch, faults: dict[int, Fault]) -> list[pipeline_pb2.Answer]:
-    """Remove the invalid commands, given by position, from a batch. Return the answers to them."""
-    answers = [
-        pipeline_pb2.Answer(serial=batch.commands[position].serial, error=refusal_of_fault(fault).error)
-        for position, fault in sorted(faults.items())
-    ]
-    kept = [command for position, command in enumerate(batch.commands) if position not in faults]
-    del batch.commands[:]
-    batch.commands.extend(kept)
-    return answers

@@ -28,7 +28,7 @@ from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX, Reservati
 from raftstate.server.rpc.conversion import fill_kv, read_header
 from raftstate.server.rpc.kv import KVHandlers, confirm_s
 from raftstate.server.rpc.loop_budget import LoopBudget
-from raftstate.server.rpc.refusals import refusal_of_error, refusal_of_fault
+from raftstate.server.rpc.refusals import refusal_of_error, remove_refused
 from raftstate.server.rpc.required_rights import METHODS
 from raftstate.server.rpc.stream import Stream
 from raftstate.server.rpc.validation import check_consistency, check_known, decode
@@ -150,11 +150,9 @@ class ReadHandlers:
                 except Exception as error:  # noqa: BLE001 - becomes the answer to each, and unexpected errors are logged
                     memory.release()
                     error_message = refusal_of_error(error, write=False).error
-                    reply = kv_pb2.ReadReply(
-                        answers=(
-                            kv_pb2.ReadAnswer(serial=serial, error=error_message) for serial, _ in unanswered
-                        )
-                    )
+                    reply = kv_pb2.ReadReply()
+                    for serial, _ in unanswered:
+                        reply.answers.add(serial=serial, error=error_message)
                     waiting.clear()
                 memory.begin_transfer()
                 if not await send(reply):
@@ -282,17 +280,8 @@ async def _take_refused(batch: kv_pb2.ReadBatch) -> list[kv_pb2.ReadAnswer]:
     faults = _denied_reads(batch, rights)
     if faults:
         faults = _denied_reads(batch, await caller.rights(max_age_ms=0))
-    if not faults:
-        return []
-    caller.count_refusals("permission_denied", len(faults))
-    refused = [
-        kv_pb2.ReadAnswer(serial=batch.reads[position].serial, error=refusal_of_fault(fault).error)
-        for position, fault in faults.items()
-    ]
-    kept = [read for position, read in enumerate(batch.reads) if position not in faults]
-    del batch.reads[:]
-    batch.reads.extend(kept)
-    return refused
+        caller.count_refusals("permission_denied", len(faults))
+    return remove_refused(batch.reads, faults, kv_pb2.ReadAnswer) if faults else []
 
 
 def _denied_reads(batch: kv_pb2.ReadBatch, rights: Rights | None) -> dict[int, Fault]:

@@ -10,7 +10,7 @@ or one that occurs while the node handles a write, it is "unknown", because the 
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import grpc
 
@@ -63,6 +63,8 @@ ROWS = (
     Row(0, errors.DeadlineError, grpc.StatusCode.DEADLINE_EXCEEDED),
 )
 
+_NUMBERS = "term", "leader_id", "leader_silent_ms", "compacted_revision", "least_staleness_ms"
+"""Clients get these details of an error."""
 _STATUS_OF_CODE = {row.code: row.status for row in reversed(ROWS) if row.code}
 _ROW_OF_ERROR = {row.error: row for row in ROWS if row.error is not None}
 
@@ -108,6 +110,14 @@ def raise_if_fault(fault: Fault | None) -> None:
         raise RefusedError(refusal_of_fault(fault))
 
 
+def remove_refused(commands: Any, faults: dict[int, Fault], answer: type[Any]) -> list[Any]:
+    """Remove the commands at these positions from a batch's repeated field. Return an `answer` to each."""
+    return [
+        answer(serial=commands.pop(position - removed).serial, error=refusal_of_fault(fault).error)
+        for removed, (position, fault) in enumerate(sorted(faults.items()))
+    ]
+
+
 def refusal_of_error(error: Exception, *, write: bool) -> Refusal:
     """Return the refusal for any exception from the node.
 
@@ -119,18 +129,14 @@ def refusal_of_error(error: Exception, *, write: bool) -> Refusal:
     if row is None or not isinstance(error, errors.RaftstateError):
         return _refuse_unexpected(error, write=write)
     definite = row.error in _DEFINITE_ON_WRITES if write else row.error is not errors.IndefiniteError
-    detail = error.detail
+    numbers: Any = {name: value for name in _NUMBERS if isinstance(value := error.detail.get(name), int)}
     message = common_pb2.Error(
         code=common_pb2.ErrorCode.Name(row.code),
         outcome=common_pb2.OUTCOME_NOT_APPLIED if definite else common_pb2.OUTCOME_UNKNOWN,
         message=_shorten(error.message),
         field=error.field,
-        term=_number(detail, "term"),
-        leader_id=_number(detail, "leader_id"),
-        leader_address=str(detail.get("leader_address") or ""),
-        leader_silent_ms=_number(detail, "leader_silent_ms"),
-        compacted_revision=_number(detail, "compacted_revision"),
-        least_staleness_ms=_number(detail, "least_staleness_ms"),
+        leader_address=str(error.detail.get("leader_address") or ""),
+        **numbers,
     )
     return Refusal(row.status, message)
 
@@ -158,8 +164,3 @@ def _shorten(message: str) -> str:
     if len(message) <= MESSAGE_CHARACTERS_MAX:
         return message
     return message[: MESSAGE_CHARACTERS_MAX - 3] + "..."
-
-
-def _number(detail: dict[str, object], name: str) -> int:
-    value = detail.get(name)
-    return value if isinstance(value, int) else 0

@@ -46,20 +46,20 @@ class WatchHandlers:
     """Answers for one node."""
 
     def __init__(self, service: LocalService) -> None:
-        self._service = service
-        self._heartbeats = _Heartbeats()
-        self._messages = _Messages(service)
+        self.service = service
+        self.heartbeats = _Heartbeats()
+        self.messages = _Messages(service)
 
     async def watch(self, stream: Stream) -> None:
         """Serve a stream until the client has finished and no watch is left.
 
         Raises `InvalidArgumentError` if a request is malformed, and `ClosedError` if the node stops.
         """
-        with closing(self._service.watches()) as watches:
+        with closing(self.service.watches()) as watches:
             try:
-                await _WatchStream(self._service, watches, stream, self._heartbeats, self._messages).serve()
+                await _WatchStream(self, watches, stream).serve()
             finally:
-                self._heartbeats.remove(watches)
+                self.heartbeats.remove(watches)
 
 
 def _hears_leader(service: LocalService) -> bool:
@@ -159,19 +159,12 @@ class WatchRights:
 class _WatchStream:
     """One stream: a reader and a writer."""
 
-    def __init__(
-        self,
-        service: LocalService,
-        watches: Watches,
-        stream: Stream,
-        heartbeats: _Heartbeats,
-        messages: _Messages,
-    ) -> None:
-        self._heartbeats = heartbeats
-        self._messages = messages
+    def __init__(self, handlers: WatchHandlers, watches: Watches, stream: Stream) -> None:
+        self._heartbeats = handlers.heartbeats
+        self._messages = handlers.messages
         self._loop = asyncio.get_running_loop()
         self._wants_heartbeats = False
-        self._service = service
+        self._service = handlers.service
         self._watches = watches
         self._stream = stream
         self._writing = asyncio.Lock()
