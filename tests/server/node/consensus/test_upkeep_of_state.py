@@ -1,0 +1,131 @@
+"""A leader in a simulated world compacts old history, and moves to a machine version that all nodes know."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+import pytest
+
+from chaos.sim.world.clock import MS
+from chaos.sim.world.cluster import SimCluster
+from raftstate.server.machine.types import (
+    MACHINE_VERSION,
+    CompactTo,
+    MoveTo,
+)
+from raftstate.server.node.consensus.upkeep import (
+    SAMPLES_MAX,
+    RevisionAges,
+)
+from tests.server.node.consensus.test_upkeep import done, proposed
+
+# -- compaction by age
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("retention_s", [2, 10])
+def test_history_is_kept_for_its_retention_and_compacted_soon_after(retention_s: int) -> None:
+    cluster = SimCluster(3, 10, retention_s=retention_s)
+    leader = cluster.elect()
+    written: list[tuple[int, int]] = []  # (time, revision that was the latest from then on)
+    for n in range(100):
+        done(cluster, cluster.put(leader.id, f"k{n % 7}"))
+        written.append((cluster.time.now_ns, leader.machine.revision))
+        cluster.run_for(0.2)
+        now_ns, compacted = cluster.time.now_ns, leader.machine.compacted_revision
+        # Each revision that was the latest within the last `retention_s` can still be read, because it is not
+        # below the compacted revision.
+        ages_s = [(now_ns - at_ns) / 1e9 for at_ns, revision in written if revision >= compacted]
+        superseded_s = [
+            (now_ns - later_ns) / 1e9
+            for (_, revision), (later_ns, _) in pairwise(written)
+            if revision < compacted
+        ]
+        assert all(age_s >= retention_s for age_s in superseded_s)
+        assert max(ages_s) <= retention_s + 2
+    assert leader.machine.compacted_revision > 1
+    assert len({node.machine.digest for node in cluster.nodes.values()}) in (1, 2)
+
+
+def test_a_new_leader_knows_the_age_of_history_from_before_its_election() -> None:
+    cluster = SimCluster(3, 11, retention_s=10)
+    leader = cluster.elect()
+    done(cluster, cluster.put(leader.id, "a", "1"))
+    done(cluster, cluster.put(leader.id, "a", "2"))
+    cluster.run_for(8)
+    cluster.crash(leader.id)
+    new = cluster.elect()
+    cluster.run_until(lambda: new.machine.compacted_revision == 3, 5)
+
+
+def test_without_a_retention_nothing_is_compacted() -> None:
+    cluster = SimCluster(1, 12, retention_s=0)
+    leader = cluster.elect()
+    done(cluster, cluster.put(1, "a"))
+    cluster.run_for(30)
+    assert not any(isinstance(item, CompactTo) for items in proposed(leader) for item in items)
+
+
+def test_an_idle_store_is_compacted_once() -> None:
+    cluster = SimCluster(1, 13, retention_s=2)
+    leader = cluster.elect()
+    done(cluster, cluster.put(1, "a"))
+    cluster.run_for(30)
+    compactions = [item for items in proposed(leader) for item in items if isinstance(item, CompactTo)]
+    assert compactions == [CompactTo(2)]
+
+
+def test_the_ages_of_revisions_take_bounded_memory_and_are_precise_to_a_hundredth() -> None:
+    retention_ns = 3_600_000 * MS
+    ages = RevisionAges(retention_ns)
+    for second in range(100_000):
+        now_ns = second * 1_000 * MS
+        ages.note(now_ns, second)
+        known = ages.revision_before(now_ns)
+        if second >= 3_636:
+            assert known is not None
+            assert 3_600 <= second - known <= 3_636
+    assert len(ages._samples) <= SAMPLES_MAX + 2
+
+
+# -- the machine version
+
+
+def versions(cluster: SimCluster) -> list[int]:
+    return [node.machine.machine_version for node in cluster.nodes.values()]
+
+
+def test_a_cluster_moves_to_a_new_machine_version_once_all_members_know_it() -> None:
+    cluster = SimCluster(3, 14, machine_version=3)
+    old = cluster.nodes[3]
+    old.knows = 3
+    for node in cluster.nodes.values():
+        node.driver.upkeep.note_version(3, 3)
+    cluster.elect()
+    cluster.run_for(5)
+    assert versions(cluster) == [3, 3, 3]
+    cluster.crash(3)
+    cluster.run_for(5)
+    assert versions(cluster)[:2] == [3, 3]  # the absent node may come back with its old software
+    old.knows = 4
+    old.start()
+    cluster.run_until(lambda: versions(cluster) == [4, 4, 4], 2)
+    moves = [item for items in proposed(cluster.elect()) for item in items if isinstance(item, MoveTo)]
+    assert moves == [MoveTo(4)]
+
+
+def test_a_leader_that_has_not_heard_from_all_members_keeps_the_machine_version() -> None:
+    cluster = SimCluster(3, 15, machine_version=3)
+    for node in cluster.nodes.values():
+        node.driver.upkeep.forget_version(3)
+    cluster.nodes[3].crash()
+    cluster.elect()
+    cluster.run_for(5)
+    assert versions(cluster)[:2] == [3, 3]
+
+
+def test_a_single_node_moves_at_once_and_leads_at_once() -> None:
+    cluster = SimCluster(1, 16, machine_version=3)
+    began_ns = cluster.time.now_ns
+    cluster.run_until(lambda: versions(cluster) == [MACHINE_VERSION])
+    assert cluster.time.now_ns - began_ns < 100 * MS  # virtual: some log writes and one heartbeat
