@@ -169,6 +169,20 @@ async def test_a_full_port_refuses_definitely_and_still_answers_health_checks(se
     assert sum(served.node.commands) == 10
 
 
+async def test_a_full_port_serves_a_connection_that_makes_one_call_at_a_time(served, monkeypatch):
+    monkeypatch.setattr(turns, "CALLS_MAX", 10 - turns.FEW_CALLS_MAX)
+    gate = served.node.on_write = Gate()
+    held = [served.kv.Put(kv_pb2.PutRequest(key=b"k")) for _ in range(10)]
+    await until_async(lambda: sum(served.node.commands) == 10 and not served.server._server.unwatched)
+    address = f"127.0.0.1:{served.server.port}"
+    with grpc.insecure_channel(address, [("grpc.primary_user_agent", "2")]) as other:
+        get, request = kv_pb2_grpc.KVStub(other).Get, kv_pb2.GetRequest(key=b"k")
+        codes = await asyncio.to_thread(lambda: [get.future(request, timeout=10).code() for _ in range(300)])
+    gate.open()
+    await asyncio.gather(*held)
+    assert codes.count(grpc.StatusCode.OK) == len(codes)
+
+
 async def test_many_health_checks_at_once_are_all_answered(served):
     check = health_pb2_grpc.HealthStub(served.channel).Check
     answers = await asyncio.gather(*(check(health_pb2.HealthCheckRequest()) for _ in range(100)))
