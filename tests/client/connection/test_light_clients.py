@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from raftstate import WrongClusterError
+from raftstate import DeadlineError, WrongClusterError
 from raftstate.client.connection.choice import BUSY_CALLS
 from raftstate.protocol.operations import RenewLease
 from tests.client.connection.test_slow_cluster import renew, run, same_jitter  # noqa: F401 (a fixture)
@@ -213,10 +213,30 @@ def test_writes_follow_when_reads_have_moved_the_client(fault, gets, timeout_s):
     run(scenario)
 
 
-def test_so_does_a_write_that_waits_at_the_old_node():
+@pytest.mark.parametrize("fault", ["frozen", "unheard"])
+@pytest.mark.parametrize(("after_s", "leader_s"), [(0, 0.001), (0.2, 0.1), (0, 0.3)])
+def test_so_does_a_write_that_waits_at_the_old_node(fault, after_s, leader_s):
     async def scenario(nodes, store):
         await connect(nodes, store)
-        nodes.unheard = {N1}
-        await asyncio.gather(store.put("k", b"", timeout=3), store.members())
+        nodes.delay_s[N1], nodes.unheard = math.inf if fault == "frozen" else 0.001, {N1}
+        nodes.delay_s[N3] = leader_s
+        put = asyncio.create_task(store.put("k", b"", timeout=3))
+        await asyncio.sleep(after_s)
+        await asyncio.gather(put, store.members())
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("timeout_s", [0.5, 2])
+def test_reads_that_time_out_at_a_slow_leader_make_no_copies_of_writes(timeout_s):
+    async def scenario(nodes, store):
+        await store.put("k", b"")
+        nodes.write_s, nodes.behind, puts = 3, {N1, N2, N3}, []
+        for _ in range(5):
+            puts.append(asyncio.create_task(store.put("k", b"")))
+            with pytest.raises(DeadlineError):
+                await store.get("k", timeout=timeout_s)
+        await asyncio.gather(*puts)
+        assert nodes.streams == [N1]
 
     run(scenario)
