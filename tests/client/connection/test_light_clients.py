@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from raftstate import DeadlineError, WrongClusterError
+from raftstate import AsyncClient, DeadlineError, WrongClusterError
 from raftstate.client.connection.choice import BUSY_CALLS
 from raftstate.protocol.operations import RenewLease
 from tests.client.connection.test_slow_cluster import renew, run, same_jitter  # noqa: F401 (a fixture)
@@ -238,5 +238,27 @@ def test_reads_that_time_out_at_a_slow_leader_make_no_copies_of_writes(timeout_s
                 await store.get("k", timeout=timeout_s)
         await asyncio.gather(*puts)
         assert nodes.streams == [N1]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("has_read", [True, False])
+def test_read_from_knows_the_nodes_of_an_early_status(has_read):
+    async def scenario(nodes, _store):
+        async with AsyncClient((N1,), transport=lambda: nodes) as store:
+            *_, last = await store.status()
+            if has_read:
+                await store.get("k")
+            store.read_from(last.endpoint)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("write_s", [10, 14])
+def test_a_slow_leader_that_only_followers_reach_gets_its_time(write_s):
+    async def scenario(nodes, store):
+        await connect(nodes, store)
+        nodes.write_s, nodes.down = write_s, {N3}
+        await store.put("k", b"", timeout=120)
 
     run(scenario)
