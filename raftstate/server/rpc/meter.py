@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-import grpc
-
 from raftstate._util.histogram import Histogram
 
 
@@ -42,10 +40,10 @@ class Meter:
         if kind.type == "unary":
             self.seconds[kind] = Histogram()
 
-    def count_refused(self, kind: CallKind, status: grpc.StatusCode) -> None:
+    def count_refused(self, kind: CallKind, status: str) -> None:
         """Count a call that was refused before it began."""
         self.started[kind] += 1
-        self.handled[kind, status.name] = self.handled.get((kind, status.name), 0) + 1
+        self.handled[kind, status] = self.handled.get((kind, status), 0) + 1
 
     def count_ended(self, kind: CallKind, status: str, took_s: float) -> None:
         """Count the end of a call that is counted in `started`."""

@@ -77,10 +77,6 @@ _Completed = Callable[[Any], None]
 """The tag of a request to the core. It gets the event that completes the request."""
 
 
-class _Deferrable(partial[None]):
-    """The tag for the end of an answered call. It only frees the call, so it can wait for `WATCH_S`."""
-
-
 class Call:
     """Implements `PortCall`."""
 
@@ -164,7 +160,7 @@ class Call:
         completed: _Completed = _ignore
         if self._server.unwatched.pop(self, False):
             operations.append(cygrpc.ReceiveCloseOnServerOperation(_NO_FLAGS))
-            completed = self._closed if message is None else _Deferrable(self._closed)
+            completed = self.__call__ if message is None else self
         self._server.operate(self._core, operations, completed)
 
     def watch(self) -> None:
@@ -173,7 +169,7 @@ class Call:
             return
         if self._owes_headers and not self._has_sent_headers:
             self._send(None, _ignore)
-        self._server.operate(self._core, [cygrpc.ReceiveCloseOnServerOperation(_NO_FLAGS)], self._closed)
+        self._server.operate(self._core, [cygrpc.ReceiveCloseOnServerOperation(_NO_FLAGS)], self.__call__)
 
     def cancel(self, status: tuple[grpc.StatusCode, str] | None = None, /) -> None:
         """See `PortCall`. Any thread may call this."""
@@ -206,10 +202,14 @@ class Call:
         else:
             done(ConnectionResetError("the client has gone"))
 
-    def _closed(self, event: Any) -> None:
-        self._core = None
-        on_closed, self.on_closed = self.on_closed, _ignore
-        on_closed(event.batch_operations[-1].cancelled())
+    def release(self, event: Any) -> Callable[[], object]:
+        """Let the core free a closed call, on any thread. Return the work that is left for the loop."""
+        self._core, on_closed, self.on_closed = None, self.on_closed, _ignore
+        return partial(on_closed, event.batch_operations[-1].cancelled())
+
+    def __call__(self, event: Any) -> None:
+        """Close the call. An answered call is itself the tag of that event, which need not wake the loop."""
+        self.release(event)()
 
 
 @lru_cache(maxsize=1_024)
@@ -247,8 +247,8 @@ class CoreServer:
         """The peer of each of them that sends something. A peer's answers share their packets."""
         self._corks = Corks()
         self._watching: asyncio.TimerHandle | None = None
-        self._deferred: list[Any] = []
-        """The events that the thread has taken without waking the loop."""
+        self._deferred: list[Callable[[], object]] = []
+        """The ends of calls that the thread has seen. They wait for the next event, or for `WATCH_S`."""
         self._is_busy = False
         self._measured_s = time.monotonic(), time.thread_time()
         """When `_is_busy` was measured, and the loop's CPU time then."""
@@ -350,7 +350,7 @@ class CoreServer:
             if not (self._is_busy and 0 <= now_s - call.accepted_s < WATCH_BUSY_S):
                 call.watch()
         self._watching = self.loop.call_later(WATCH_S, self._watch_calls) if self.unwatched else None
-        self._handle(self._deferred)
+        self._run_deferred()
 
     def _wait_for_events(self) -> None:
         while self._keep_waiting.get():
@@ -362,8 +362,8 @@ class CoreServer:
 
     def _next_urgent_event(self) -> Any:
         """Wait for an event that is worth waking the loop. None: the deferred ones can't wait any longer."""
-        while isinstance((event := self._queue.poll()).tag, _Deferrable):
-            self._deferred.append(event)  # before the check, or the last timer could miss it
+        while isinstance((event := self._queue.poll()).tag, Call):
+            self._deferred.append(event.tag.release(event))  # first, or the last timer could miss it
             del event
             if self._is_stopping or not self._watching:
                 return None
@@ -373,11 +373,19 @@ class CoreServer:
         """Handle this event, and those in the queue. If there were any, look again soon."""
         taken, until_s = 0, time.monotonic() + TURN_S_MAX
         events = [] if event is None else [event]
-        if self._deferred and not events:
-            self._handle(self._deferred)
+        if self._deferred:  # first, because those calls still count towards their connections' limits
+            self._run_deferred()
         while taken < EVENTS_A_TURN and (events or self._poll(events, until_s)):
             taken += len(events)
-            self._handle(events)
+            self._pending_events -= len(events)
+            while events:
+                event = events.pop(0)  # so that a large request is freed as soon as it is refused
+                try:
+                    event.tag(event)
+                except Exception as error:  # noqa: BLE001 - logged by the loop; the other calls must go on
+                    self.loop.call_exception_handler({"message": "a gRPC event failed", "exception": error})
+            if self._operations:
+                self._start_operations()
             if taken == _ARRIVAL_EVENTS and len(self.unwatched) == 1 and not may_gather:
                 # A lone call has woken the port. Further looks would find nothing, and only delay it.
                 self.loop.call_soon(self.loop.call_soon, partial(self._keep_waiting.put, True))
@@ -395,16 +403,10 @@ class CoreServer:
         else:
             self._keep_waiting.put(True)
 
-    def _handle(self, events: list[Any]) -> None:
-        while events:
-            event = events.pop(0)  # so that a large request is freed as soon as it is refused
+    def _run_deferred(self) -> None:
+        while self._deferred:
             self._pending_events -= 1
-            try:
-                event.tag(event)
-            except Exception as error:  # noqa: BLE001 - logged by the loop; the other calls must go on
-                self.loop.call_exception_handler({"message": "a gRPC event failed", "exception": error})
-        if self._operations:
-            self._start_operations()
+            self._deferred.pop()()
 
     def _poll(self, events: list[Any], until_s: float) -> bool:
         """Add events from the queue. Return whether there are any."""

@@ -310,7 +310,7 @@ class Handlers:
         route = self._routes[call.path]
         status = route.refuse(call, refusal)
         if route.kind is not None:
-            self._meter.count_refused(route.kind, status)
+            self._meter.count_refused(route.kind, status.name)
 
     async def read_and_answer(self, call: PortCall, caller: Caller) -> Reply:
         """Serve a unary call that may have to wait before its request is read."""
