@@ -356,6 +356,8 @@ class RenewLease(_Lease):
 
     id: int
     slack_s: float = field(default=0.0, compare=False)
+    is_hedged: bool = field(default=False, compare=False)
+    """Whether the client may send copies if the answer is late."""
 
     def fill(self, command: pipeline_pb2.Command) -> None:
         """See `Operation.fill`."""

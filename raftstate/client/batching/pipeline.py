@@ -22,6 +22,7 @@ import secrets
 from collections.abc import Iterable
 from typing import Any
 
+from raftstate.client.batching.hedging import hedge
 from raftstate.client.batching.ledger import BATCHES_EAGER, LESS_AT_ONCE, LINGER_S, Advice, Ledger, Write
 from raftstate.client.connection.backoff import SLOW_FACTOR, backoff_s, jitter
 from raftstate.client.connection.balancers import SILENT_S
@@ -37,7 +38,7 @@ from raftstate.client.connection.errors import (
 )
 from raftstate.client.connection.leader import LATE_S, LeaderTracker
 from raftstate.client.connection.methods import CLOSE, REGISTER, WRITE
-from raftstate.client.connection.silence import BUSY_S, FOLLOWER_S, follower_limit_s, wait_until_lost
+from raftstate.client.connection.silence import BUSY_S, wait_until_lost
 from raftstate.client.connection.status_calls import mark_error_seen
 from raftstate.client.connection.tcp_streams import should_reopen
 from raftstate.client.connection.transport import Stream, Transport
@@ -110,6 +111,8 @@ class Pipeline:
         self._draining = False
         self._term = 0
         """The term in which the stream's node was last known to lead or to forward writes."""
+        self._leader: tuple[str, int] | None = None
+        """The stream's node and its term, if it was last known to lead."""
         self._is_waiting = False
         """Whether the stream's node owes an answer. That stays so if the callers give up."""
         self._silent_since = 0.0
@@ -133,6 +136,7 @@ class Pipeline:
         self._late_leader: str | None = None
         """A node that has not finished its writes in time, until the next search has ended."""
         self._task: asyncio.Task[None] | None = None
+        self._hedging: set[asyncio.Task[None]] = set()
         self._expiry_timer: asyncio.TimerHandle | None = None
         self._expiry_at = float("inf")
         self._is_catching_up = False
@@ -162,6 +166,10 @@ class Pipeline:
         write = Write(loop.create_future(), operation, deadline, timeout_s, extends=extends)
         if not (first and isinstance(operation, RenewLease) and operation.slack_s):
             self._tracker.note_call(deadline - timeout_s, timeout_s)
+        elif operation.is_hedged and self._tracker.balancers.are_possible:
+            hedging = asyncio.create_task(self._hedge(write, operation.id), name="raftstate-hedge")
+            self._hedging.add(hedging)
+            hedging.add_done_callback(self._hedging.discard)
         if first or self._slack_s:
             self._note_slack(operation)
         if first:
@@ -175,6 +183,13 @@ class Pipeline:
             self._task = asyncio.create_task(self._run(), name="raftstate-pipeline")
             self._task.add_done_callback(self._on_task_end)
         return write
+
+    async def _hedge(self, write: Write, lease_id: int) -> None:
+        if await hedge(self._transport, self._tracker, write, lease_id):
+            self.give_up(write)
+            if not self._ledger.batches_in_flight:  # otherwise large writes may have held the renewal up
+                self._draining = True
+                self._changed.set()
 
     def _note_slack(self, operation: Operation[Any]) -> None:
         slack_s = operation.slack_s if isinstance(operation, RenewLease) and self._tracker.is_cluster else 0.0
@@ -206,7 +221,7 @@ class Pipeline:
         self._ledger.end_all(ClosedError("the client was closed"))
         if self._task is not None:
             self._task.cancel()
-            await asyncio.wait([self._task])
+            await asyncio.wait([self._task, *self._hedging])
         if self._session is not None and self._tracker.choice.node is not None:
             await self._close_session(self._session, self._tracker.choice.node)
 
@@ -333,9 +348,6 @@ class Pipeline:
             self._cancel_check()
             if overdue_s >= 0:
                 self._silent_s_max = min(REGISTER_S_MAX, 1.5 * self._silent_s_max)
-            elif self._slack_s and (limit_s := follower_limit_s(tracker, timeout_s)) < FOLLOWER_S:
-                # The renewal of a short lease can't wait for a second failure.
-                return silent_s >= limit_s and tracker.balancers.leave(address)
             return overdue_s >= 0
         # A follower passes each check if it hears a leader that doesn't hear it. On a new connection, the
         # check may show that this is a balancer. Until then the stream stays, because it may only be slow.
@@ -374,10 +386,23 @@ class Pipeline:
         if not self._draining:
             self._forget(address)
 
+    def _has_moved(self, address: str) -> bool:
+        """Return whether the client has left the stream's node.
+
+        A read that times out makes it search. Open writes stay at their leader meanwhile, or a slow one would
+        get them again and again.
+        """
+        tracker, choice = self._tracker, self._tracker.choice
+        if choice.node == address:
+            self._leader = (address, tracker.term) if choice.state is AT_LEADER else None
+            return False
+        is_at_leader = choice.node is None and self._leader == (address, tracker.term)
+        return not (is_at_leader and self._ledger.batches_in_flight)
+
     async def _send(self, stream: _WriteStream, session: common_pb2.SessionId, address: str) -> None:
         ledger, tracker, work, loop = self._ledger, self._tracker, self._work, self._loop
         while True:
-            if tracker.choice.node != address and ledger.has_work:
+            if self._has_moved(address) and ledger.has_work:
                 self._draining = True
                 self._changed.set()
             batch = None if self._draining else ledger.next_batch(session, tracker.cluster_id, loop.time())
@@ -400,7 +425,7 @@ class Pipeline:
             if reply is None:
                 return
             tracker.observe(address, reply.header)
-            if tracker.choice.node != address or should_reopen(stream):
+            if self._has_moved(address) or should_reopen(stream):
                 self._draining = True
             self._term = reply.header.term
             now = self._loop.time()

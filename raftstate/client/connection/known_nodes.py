@@ -127,7 +127,7 @@ class KnownNodes(ABC):
 
     def set_home(self, address: str) -> bool:
         """Make an endpoint `home`. Return False, with nothing done, if it is unknown."""
-        if address not in self.endpoints:
+        if address not in (*self._user_addresses, *self._reached):
             return False
         self.choice.home = address
         return True

@@ -291,7 +291,7 @@ class LeaderTracker(KnownNodes):
         for address, reply in newest_first:
             self.cluster_id = reply.header.cluster_id
             self._learn(address, reply)
-        while choice.home not in replies:
+        while choice.home not in replies and choice.home in self._user_addresses:
             self.forget(choice.home)
         for address in sorted(replies, key=lambda address: address != choice.home):
             self._offer(address, replies[address])

@@ -26,7 +26,7 @@ PAUSE_S = 0.5
 BUSY_S = 3.0
 """The time for the answer to a probe, and the pause between two probes."""
 PATIENCE_FACTOR = 4
-"""After a failure, a follower that seems well gets this much more time."""
+"""After each failure, a follower that seems well gets this much more time, as far as the timeout allows."""
 FOLLOWER_S, FOLLOWER_PART = 1.0, 1 / 3
 """How long a follower may be silent, or hear no leader: this time, or this part of a write's timeout."""
 
@@ -52,7 +52,9 @@ async def wait_until_lost(
     """
     # A follower may hear a leader that doesn't hear it. If the next one is no better, the leader is slow.
     first_s = tracker.latency.extend(min(BUSY_S, timeout_s / 2) or BUSY_S, timeout_s)
-    patience_s = PATIENCE_FACTOR * first_s if failures else first_s
+    patience_s = min(
+        first_s * PATIENCE_FACTOR ** min(failures, 3), max(PATIENCE_FACTOR * first_s, timeout_s / 2)
+    )
     if not await _replaces_follower(tracker, address, follower_limit_s(tracker, timeout_s), patience_s):
         await _wait_until_leader_is_lost(tracker, address, term)
 
@@ -95,7 +97,7 @@ async def _wait_until_leader_is_lost(tracker: LeaderTracker, address: str, term:
                     term = tracker.term
                     if probing.done():
                         probing = _begin_probes(tracker, address)
-                elif tracker.term != term or probing.done():
+                elif tracker.term != term or probing.done() or tracker.choice.state is AT_LEADER:
                     return
                 else:  # there is no other leader, and the other nodes only offer to forward
                     tracker.choice.move(AT_LEADER, address)

@@ -21,6 +21,7 @@ from typing import Self
 import raftstate
 from raftstate._util.logs import get_logger
 from raftstate._util.sync_wrapper import SyncWrapper, acquire_or_undo, blocking, direct, repr_of_async
+from raftstate.client.batching.hedging import SHORT_TTL_S_MAX
 from raftstate.client.connection.backoff import backoff_s
 from raftstate.client.connection.methods import TIME_TO_LIVE
 from raftstate.errors import (
@@ -216,8 +217,11 @@ class AsyncLease:
         if self._end_reason:
             raise self._error()
         sent_s = self._now_s()
+        is_hedged = slack_s > 0 and (self.ttl_s or 0) <= SHORT_TTL_S_MAX and not self._is_overdue
         try:
-            renewed = await self._client._execute(RenewLease(self.id, slack_s), timeout, first=True)
+            renewed = await self._client._execute(
+                RenewLease(self.id, slack_s, is_hedged), timeout, first=True
+            )
         except LeaseNotFoundError as error:
             self._note_not_found(error)
             raise

@@ -8,7 +8,14 @@ from contextlib import nullcontext, suppress
 
 import pytest
 
-from raftstate import AsyncClient, DeadlineError, IndefiniteError, NoLeaderError, WrongClusterError
+from raftstate import (
+    AsyncClient,
+    AsyncLease,
+    DeadlineError,
+    IndefiniteError,
+    NoLeaderError,
+    WrongClusterError,
+)
 from raftstate.client.batching.shared_reads import SharedReads
 from raftstate.client.connection import backoff
 from raftstate.client.connection.errors import RpcFailure, StatusCode, explain_proxy, not_applied
@@ -112,6 +119,9 @@ class Reads(Batches):
 class Writes(Batches):
     def reply(self, batch, header, refusal):
         serials = [each.serial for each in batch.commands]
+        if not refusal and not batch.commands[0].HasField("put"):
+            answers = [{"serial": each, "lease": {"id": 1, "ttl_ms": 2_000}} for each in serials]
+            return pipeline_pb2.BatchReply(header=header, answers=answers)
         if refusal:
             return pipeline_pb2.BatchReply(
                 header=header, answers=[{"serial": each, **refusal} for each in serials]
@@ -197,6 +207,38 @@ def test_a_write_leaves_a_node_that_the_leader_does_not_hear(run):
         return now_s()
 
     assert max(run(scenario, seed) for seed in range(SEEDS)) < 15
+
+
+@each_balancer
+@pytest.mark.parametrize("fault", ["cut off", "silent"])
+def test_a_short_lease_outlives_its_bad_node_and_the_copies_end(run, fault):
+    async def scenario(balancer, store):
+        async with AsyncLease(store, 2_000, 0, now_s, give_up=True) as lease:
+            await asyncio.sleep(3)
+            assert balancer.connections == 1
+            break_node(balancer.nodes, balancer.last_stream, fault)
+            await asyncio.sleep(30)
+            connections = balancer.connections
+            await asyncio.sleep(10)
+            lease.check()
+            assert balancer.connections == connections < 40
+
+    for seed in range(10 * SEEDS):
+        run(scenario, seed)
+
+
+@each_balancer
+@pytest.mark.parametrize("delay_s", [0.4, 0.6, 0.9])
+def test_slow_nodes_get_no_copies_of_renewals_once_that_is_known(run, delay_s):
+    async def scenario(balancer, store):
+        async with AsyncLease(store, 2_000, 0, now_s, give_up=True):
+            balancer.nodes.delay_s = dict.fromkeys(ADDRESSES, delay_s)
+            await asyncio.sleep(5)
+            connections = balancer.connections
+            await asyncio.sleep(20)
+            assert balancer.connections == connections < 12
+
+    run(scenario)
 
 
 @pytest.mark.parametrize("by_call", [False])

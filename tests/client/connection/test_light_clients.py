@@ -250,6 +250,8 @@ def test_read_from_knows_the_nodes_of_an_early_status(has_read):
             if has_read:
                 await store.get("k")
             store.read_from(last.endpoint)
+            async with store.watch("k"):
+                assert nodes.streams == [N3]
 
     run(scenario)
 

@@ -6,7 +6,7 @@ import selectors
 from collections import Counter
 
 from raftstate.client.connection.errors import RpcFailure, StatusCode
-from raftstate.client.connection.methods import GET, MEMBER_LIST, REGISTER, STATUS, WRITE
+from raftstate.client.connection.methods import GET, MEMBER_LIST, REGISTER, RENEW, STATUS, WRITE
 from raftstate.pb.v1 import cluster_pb2, common_pb2, kv_pb2, pipeline_pb2, session_pb2, watch_pb2
 from raftstate.server.rpc.watch import HEARTBEAT_S
 
@@ -75,7 +75,7 @@ class Nodes:
         self.closed.discard(address)
         if self.are_down or address in self.down:
             raise RpcFailure(address, StatusCode.UNAVAILABLE, "connection refused", None)
-        is_stuck = method is GET and address in self.behind | self.joining | self.cut_off
+        is_stuck = method in (GET, RENEW) and address in self.behind | self.joining | self.cut_off
         delay_s = math.inf if is_stuck else self.delay_s[address]
         await asyncio.sleep(min(timeout_s, delay_s))
         if timeout_s < delay_s:
@@ -84,6 +84,8 @@ class Nodes:
             return kv_pb2.GetResponse(header=self.header(address))
         if method is MEMBER_LIST:
             return cluster_pb2.MemberListResponse(header=self.header(address), commit_index=int(address[1]))
+        if method is RENEW:
+            return RENEW.response(header=self.header(address), id=request.id, ttl_ms=2_000)
         if method is REGISTER:
             return session_pb2.RegisterResponse(header=self.header(address), session={"index": 1})
         for _ in range(getattr(request, "wait_for_leader_ms", 0) // 10):

@@ -1,0 +1,57 @@
+"""Sends further copies of a short lease's late renewal, if the client may be behind a load balancer.
+
+A balancer can choose the same frozen node several times in a row, and a lease of a few seconds has no time to
+try one connection after the other. So the copies overlap, each on a new connection, and the first answer
+counts. They need no session, because a renewal may run twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from raftstate.client.batching.ledger import Write
+from raftstate.client.connection.errors import RpcFailure
+from raftstate.client.connection.leader import LeaderTracker
+from raftstate.client.connection.methods import RENEW
+from raftstate.client.connection.transport import Transport, reconnect
+from raftstate.errors import RaftstateError
+from raftstate.pb.v1 import lease_pb2
+from raftstate.protocol.operations import Granted
+
+SHORT_TTL_S_MAX = 5.0
+"""A longer lease has the time to wait for its stream. A fleet's copies would only add to an outage."""
+FIRST_FRACTION, PAUSE_FRACTION = 0.25, 0.075
+"""The first copy leaves after this fraction of the renewal's timeout, and the others at these intervals. So
+there are ten at most. After slow answers, the waits are longer.
+"""
+
+
+async def hedge(transport: Transport, tracker: LeaderTracker, write: Write, lease_id: int) -> bool:
+    """Send copies until the write has its outcome. Return whether a copy has given it its result."""
+    loop = asyncio.get_running_loop()
+    request = lease_pb2.LeaseRenewRequest(id=lease_id, context={"cluster_id": tracker.cluster_id})
+
+    async def send(address: str) -> bool:
+        with suppress(RpcFailure, RaftstateError):  # the write itself reports a lasting problem
+            began_s, seen_index = loop.time(), tracker.applied_index
+            reconnect(transport, address)
+            reply = await transport.unary(address, RENEW, request, write.deadline - began_s)
+            tracker.observe(address, reply.header, seen_index=seen_index)
+            tracker.latency.note(began_s, loop.time())
+            if not write.future.done():
+                write.resolve(Granted(reply.id, reply.ttl_ms))
+                return True
+        return False
+
+    async with asyncio.TaskGroup() as group:
+        copies, fraction = [], FIRST_FRACTION
+        while not write.future.done():
+            wait_s = tracker.latency.extend(fraction * write.timeout_s)
+            done, _ = await asyncio.wait([write.future], timeout=wait_s)
+            address, fraction = tracker.choice.node or tracker.choice.home, PAUSE_FRACTION
+            if not done and loop.time() < write.deadline and tracker.balancers.may_be_balancer(address):
+                copies.append(group.create_task(send(address)))
+        for copy in copies:
+            copy.cancel()
+    return any(not copy.cancelled() and copy.result() for copy in copies)
