@@ -31,7 +31,12 @@ from raftstate.server.node.consensus.entries import fill_entries, last_stamp
 from raftstate.server.node.consensus.flow.admission import Admission
 from raftstate.server.node.consensus.flow.backlog import Backlog
 from raftstate.server.node.consensus.flow.holds import Hold, HoldMeter
-from raftstate.server.node.consensus.flow.renewals import Gathering, renewed_leases
+from raftstate.server.node.consensus.flow.renewals import (
+    UPLOAD_BYTES_MIN,
+    Gathering,
+    is_late_behind_upload,
+    renewed_leases,
+)
 from raftstate.server.node.consensus.request import RENEWALS, Request, Tally, size_of
 from raftstate.server.node.consensus.write_gate import Gate
 from raftstate.server.node.peers.frames import FrameError
@@ -331,6 +336,8 @@ class Requests:
                 continue
             more_bytes = request.size_bytes + (0 if hold else request.answer_bytes)
             has_many_bytes = size_bytes > max(bytes_max - more_bytes, bytes_max * TRICKLE_FRACTION)
+            if hold and more_bytes >= UPLOAD_BYTES_MIN and not has_many_bytes:
+                has_many_bytes = any(is_late_behind_upload(each, now_ns) for each in sent)
             has_many_commands = commands and commands + request.commands > commands_max
             # Renewals may exceed the limits, but only twofold, so that reads don't fall behind.
             may_exceed = request.only_renews and commands < 2 * self.proposed_commands_max

@@ -162,6 +162,26 @@ def test_a_large_write_does_not_wait_for_a_gap_between_small_ones(role, trickle,
     assert [type(outcome) for outcome in large] == [Executed]
 
 
+@pytest.mark.gate
+@pytest.mark.parametrize(("timeout_s", "overlaps"), [(1.3, False), (60, True)])
+def test_the_next_upload_waits_for_a_late_renewal_but_not_for_a_gap(timeout_s, overlaps, monkeypatch):
+    monkeypatch.setattr(requests, "PROPOSED_BYTES_MAX", 1 << 20)
+    cluster = SimCluster(3, 19)
+    leader = cluster.elect()
+    cluster.run_for(0.2)
+    for node in cluster.nodes.values():
+        node.log_throttle.set(0.15)
+    *_, last = (submit(leader, "large", upload(1 << 20)) for _ in range(2))
+    cluster.run_for(0.01)
+    renewed = submit(leader, "holder", renewal(), timeout_s)
+    cluster.run_for(0.2)
+    assert (renewed, not leader.driver.requests.held) == ([], overlaps)
+    for _ in range(50):
+        cluster.run_for(0.02)
+        submit(leader, "holder", renewal(), timeout_s)
+    assert [type(outcome) for outcome in last] == [Executed]
+
+
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_a_renewal_goes_at_once_also_if_it_is_the_first_to_find_no_room(role):
     _, node = crowded(role)

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from raftstate.server.machine.commands.checks import parse_batch
 from raftstate.server.machine.types import Batch, Fault, Item, Register, plain
 from raftstate.server.node.consensus.flow.admission import PAUSE_NS_MIN
-from raftstate.server.node.consensus.request import Request
+from raftstate.server.node.consensus.request import COMMAND_BYTES, Request
 from raftstate.server.node.environment import Timer
 
 if TYPE_CHECKING:
@@ -42,6 +42,18 @@ CROWD_WAIT_NS_MIN, CROWD_WAIT_NS_MAX = 25_000_000, 50_000_000
 """A request of a crowd waits as long as the last write took, within these bounds."""
 NEW_SERIAL_MAX = 4
 """A session is new for this many writes. That is enough to register and to lock."""
+UPLOAD_BYTES_MIN, LATE_FRACTION = 1 << 20, 0.05
+"""A request of this size is an upload. A renewal is late after this fraction of its timeout."""
+
+
+def is_late_behind_upload(request: Request, now_ns: int) -> bool:
+    """Return whether a request in the log is a renewal that has waited long for an upload.
+
+    The next upload waits for it. Otherwise the nodes would copy and sync both together, and the renewal would
+    take as long as two or three uploads. Later renewals have no upload ahead, so they can't starve it.
+    """
+    is_late = now_ns - request.arrived_ns > (request.deadline_ns - request.arrived_ns) * LATE_FRACTION
+    return request.only_renews and is_late and request.work_ahead * COMMAND_BYTES >= UPLOAD_BYTES_MIN
 
 
 def renewed_leases(item: Item) -> list[int] | None:
