@@ -7,6 +7,7 @@ import pytest
 from raftstate.client.connection import choice, known_nodes
 from tests.client.fake_cluster import FakeCluster
 from tests.client.fake_watch import FakeWatches
+from tests.client.real_node import RealNode, running
 
 
 @pytest.fixture(autouse=True)
@@ -34,14 +35,22 @@ async def cluster() -> AsyncIterator[FakeCluster]:
 
 
 @pytest.fixture
-def url(cluster: FakeCluster) -> str:
-    return cluster.url
+async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[RealNode]:
+    with pytest.MonkeyPatch.context() as patch:
+        async with running(tmp_path_factory.mktemp("node"), patch) as node:
+            yield node
 
 
 @pytest.fixture
-def connect_options() -> dict[str, object]:
-    """These tests check the defaults."""
-    return {}
+def url(request: pytest.FixtureRequest) -> str:
+    """The real `node`, unless the test uses the fake `cluster`."""
+    return request.getfixturevalue("cluster" if "cluster" in request.fixturenames else "node").url
+
+
+@pytest.fixture
+def connect_options(request: pytest.FixtureRequest, connect_options: dict[str, object]) -> dict[str, object]:
+    """Tests on the fake check the defaults. A real node may have to wait for its disk."""
+    return {} if "cluster" in request.fixturenames else connect_options
 
 
 @pytest.fixture

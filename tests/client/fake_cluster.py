@@ -31,13 +31,12 @@ from raftstate.pb.v1 import (
     session_pb2_grpc,
 )
 from raftstate.server.machine.reader import Reader
-from raftstate.server.machine.rows.layout import ChangeKind, KeyChange, read_change
+from raftstate.server.machine.rows.layout import ChangeKind, read_change
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import (
     Batch,
     BatchResult,
     Close,
-    ExpireLease,
     ItemResult,
     Refused,
     Register,
@@ -68,10 +67,9 @@ class FakeCluster:
     """`batches` and `batch_nodes` have all batches that arrived, and the nodes at which they arrived. `reads`
     has the nodes that were asked to read.
 
-    `clock_ms` is the lease clock. `advance` moves it, and ends the leases that are due. `member_requests` has
-    (node, request) for each request about members, and each of `member_faults` meets the next of them.
-    `told_address` is the address that the records of all members name, or None for their own. With `is_old`,
-    the nodes have no stream of reads.
+    `member_requests` has (node, request) for each request about members, and each of `member_faults` meets
+    the next of them. `told_address` is the address that the records of all members name, or None for their
+    own. With `is_old`, the nodes have no stream of reads.
     """
 
     size: int = 3
@@ -82,7 +80,6 @@ class FakeCluster:
     """How long it says that its log is before anything is written. A real leader has at least one entry."""
     leader: int | None = 0
     term: int = 1
-    clock_ms: int = 0
     rig: Rig = field(default_factory=Rig)
     sessions: list[SessionId] = field(default_factory=list)
     batches: list[pipeline_pb2.CommandBatch] = field(default_factory=list)
@@ -131,17 +128,11 @@ class FakeCluster:
         """The serials of each batch received."""
         return [[command.serial for command in batch.commands] for batch in self.batches]
 
-    def commands(self, kind: str) -> list[pipeline_pb2.Command]:
-        """The commands received of one kind, for example "lease_renew"."""
-        return [command for batch in self.batches for command in batch.commands if command.HasField(kind)]
-
     # ---- the machine
 
     @property
     def executed(self) -> list[tuple[bytes, bytes | None]]:
-        """The (key, value) of every change made, in order; None stands for the value of a deletion."""
-        changes = [read_change(*row) for row in self.rig.tables.scan(Table.CHANGES)]
-        return [(change.key, _value(change)) for change in changes]
+        return changes_in(self.rig.tables)
 
     def register(self, nonce: int) -> SessionId:
         [result] = self._run(Register(nonce, 0))
@@ -173,14 +164,8 @@ class FakeCluster:
         reply.answers.extend(answer_message(answer) for answer in result.answers)
         return reply
 
-    def advance(self, by_ms: int) -> None:
-        """Let time pass, and end the leases that are due."""
-        self.clock_ms += by_ms
-        for lease in self.rig.machine.expired_leases(self.clock_ms):
-            self._run(ExpireLease(lease, self.clock_ms))
-
     def _run(self, item: Any) -> list[ItemResult]:
-        return self.rig.run(item, lease_ms=self.clock_ms)
+        return self.rig.run(item, lease_ms=0)
 
     def header(self, node: int) -> common_pb2.ResponseHeader:
         return common_pb2.ResponseHeader(
@@ -193,8 +178,10 @@ class FakeCluster:
         )
 
 
-def _value(change: KeyChange) -> bytes | None:
-    return None if change.kind is ChangeKind.DELETE else change.value
+def changes_in(tables: Any) -> list[tuple[bytes, bytes | None]]:
+    """Return the (key, value) of every change made, in order. A deletion has the value None."""
+    changes = [read_change(*row) for row in tables.scan(Table.CHANGES)]
+    return [(change.key, None if change.kind is ChangeKind.DELETE else change.value) for change in changes]
 
 
 class FakeNode:
@@ -234,6 +221,12 @@ class FakeNode:
         server, self._server = self._server, None
         if server is not None:
             await server.stop(None)
+
+    def header(self) -> common_pb2.ResponseHeader:
+        return self.cluster.header(self.number)
+
+    async def apply(self, batch: pipeline_pb2.CommandBatch) -> Reply:
+        return self.cluster.apply(batch)
 
     def freeze(self) -> None:
         """Apply nothing more, until `thaw`."""
@@ -288,9 +281,7 @@ class FakeNode:
         ):
             self.behind.set()
             await self._thawed.wait()
-        yield FakeReader(
-            Reader(self.frozen or self.cluster.rig.tables), self.staleness_bound_us, self.cluster.clock_ms
-        )
+        yield FakeReader(Reader(self.frozen or self.cluster.rig.tables), self.staleness_bound_us, 0)
 
 
 class _Service:
@@ -393,14 +384,14 @@ class _Session(_Service, session_pb2_grpc.SessionServicer):
     async def Register(self, request: Any, context: Any) -> session_pb2.RegisterResponse:  # noqa: N802
         session = self.cluster.register(request.nonce)
         return session_pb2.RegisterResponse(
-            header=self.cluster.header(self.node.number),
+            header=self.node.header(),
             session=common_pb2.SessionId(index=session.index, nonce=session.nonce),
             ttl_ms=600_000,
         )
 
     async def Close(self, request: Any, context: Any) -> session_pb2.CloseResponse:  # noqa: N802
         self.cluster.close_session(SessionId(request.session.index, request.session.nonce))
-        return session_pb2.CloseResponse(header=self.cluster.header(self.node.number))
+        return session_pb2.CloseResponse(header=self.node.header())
 
 
 class _Cluster(_Service, cluster_pb2_grpc.ClusterServicer):
@@ -420,18 +411,16 @@ class _Cluster(_Service, cluster_pb2_grpc.ClusterServicer):
 
     async def Defragment(self, request: Any, context: Any) -> cluster_pb2.DefragmentResponse:  # noqa: N802
         self.node.defragmented += 1
-        return cluster_pb2.DefragmentResponse(header=self.cluster.header(self.node.number), state_bytes=77)
+        return cluster_pb2.DefragmentResponse(header=self.node.header(), state_bytes=77)
 
     async def TransferLeader(self, request: Any, context: Any) -> cluster_pb2.TransferLeaderResponse:  # noqa: N802
         self.cluster.move_leader(request.target_id - 1)
-        return cluster_pb2.TransferLeaderResponse(
-            header=self.cluster.header(self.node.number), leader_id=request.target_id
-        )
+        return cluster_pb2.TransferLeaderResponse(header=self.node.header(), leader_id=request.target_id)
 
     async def MemberList(self, request: Any, context: Any) -> cluster_pb2.MemberListResponse:  # noqa: N802
         await self._asked(request, context)
         return cluster_pb2.MemberListResponse(
-            header=self._header(), members=self.cluster.members(), leader_id=1, commit_index=9
+            header=self.node.header(), members=self.cluster.members(), leader_id=1, commit_index=9
         )
 
     async def MemberAdd(self, request: Any, context: Any) -> cluster_pb2.MemberAddResponse:  # noqa: N802
@@ -446,23 +435,23 @@ class _Cluster(_Service, cluster_pb2_grpc.ClusterServicer):
             promote=not request.learner,
         )
         return cluster_pb2.MemberAddResponse(
-            header=self._header(), member=member, members=[*self.cluster.members(), member], times=TIMES
+            header=self.node.header(), member=member, members=[*self.cluster.members(), member], times=TIMES
         )
 
     async def MemberPromote(self, request: Any, context: Any) -> cluster_pb2.MemberPromoteResponse:  # noqa: N802
         await self._asked(request, context)
-        return cluster_pb2.MemberPromoteResponse(header=self._header(), members=self.cluster.members())
+        return cluster_pb2.MemberPromoteResponse(header=self.node.header(), members=self.cluster.members())
 
     async def MemberRemove(self, request: Any, context: Any) -> cluster_pb2.MemberRemoveResponse:  # noqa: N802
         await self._asked(request, context)
-        return cluster_pb2.MemberRemoveResponse(header=self._header(), members=self.cluster.members())
+        return cluster_pb2.MemberRemoveResponse(header=self.node.header(), members=self.cluster.members())
 
     async def MemberReplace(self, request: Any, context: Any) -> cluster_pb2.MemberReplaceResponse:  # noqa: N802
         await self._asked(request, context)
         member = self.cluster.members()[0]
         member.incarnation = 2
         return cluster_pb2.MemberReplaceResponse(
-            header=self._header(), member=member, members=self.cluster.members(), times=TIMES
+            header=self.node.header(), member=member, members=self.cluster.members(), times=TIMES
         )
 
     async def _asked(self, request: Any, context: Any) -> None:
@@ -471,20 +460,17 @@ class _Cluster(_Service, cluster_pb2_grpc.ClusterServicer):
             status, error = self.cluster.member_faults.popleft()
             await context.abort(status, "refused on demand", _trailers(error))
 
-    def _header(self) -> common_pb2.ResponseHeader:
-        return self.cluster.header(self.node.number)
-
 
 async def _serve(node: FakeNode, batch: pipeline_pb2.CommandBatch) -> Reply:
-    return node.cluster.apply(batch)
+    return await node.apply(batch)
 
 
-# ---- faults
+# ---- faults; a `RealNode` takes them too, unless they need `node.cluster`
 
 
 async def apply_and_break(node: FakeNode, batch: pipeline_pb2.CommandBatch) -> Reply | None:
     """Apply the batch, but lose the answer."""
-    node.cluster.apply(batch)
+    await node.apply(batch)
     return None
 
 
@@ -495,8 +481,8 @@ async def break_stream(node: FakeNode, batch: pipeline_pb2.CommandBatch) -> Repl
 
 async def apply_twice(node: FakeNode, batch: pipeline_pb2.CommandBatch) -> Reply:
     """Apply the batch, and a copy that a forwarder has sent."""
-    node.cluster.apply(batch)
-    return node.cluster.apply(batch)
+    await node.apply(batch)
+    return await node.apply(batch)
 
 
 async def never_answer(node: FakeNode, batch: pipeline_pb2.CommandBatch) -> Reply:
@@ -523,7 +509,7 @@ def refuse(
         if by_node:
             for answer in answers:
                 answer.error.term = node.cluster.term
-        return Reply(header=node.cluster.header(node.number), answers=answers)
+        return Reply(header=node.header(), answers=answers)
 
     return fault
 

@@ -8,8 +8,6 @@ can cut the stream.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import threading
 from bisect import bisect_left
 from collections import deque
 from dataclasses import dataclass, field
@@ -72,7 +70,6 @@ class FakeWatches:
     closed: bool = False
     nodes: list[FakeNode] = field(default_factory=list)
     members: list[cluster_pb2.Member] = field(default_factory=list)
-    mutex: Any = field(default_factory=threading.RLock)
 
     def __post_init__(self) -> None:
         self.nodes = [FakeNode(self, f"n{number + 1}:1") for number in range(self.size)]
@@ -148,14 +145,10 @@ class FakeWatches:
         for key, value in events:
             event = deletion(key, self.revision) if value is None else put(key, self.revision, value)
             self.history.append(event)
-        self.apply()
-        return self.revision
-
-    def apply(self) -> None:
-        """Let all nodes that don't lag apply the history."""
         for node in self.nodes:
             if not node.lagging:
                 node.apply(self.revision)
+        return self.revision
 
 
 class FakeNode:
@@ -218,7 +211,6 @@ class FakeStream:
         self._waiting: deque[watch_pb2.WatchResponse] = deque()
         self._end: RpcFailure | None = None
         self._news = asyncio.Event()
-        self._loop = asyncio.get_running_loop()
         if node.down:
             self.break_off()
 
@@ -249,29 +241,24 @@ class FakeStream:
 
     def cancel(self) -> None:
         self.cancelled = self.ended = True
-        self._notify()
+        self._news.set()
 
     # ---- the node's side
 
     def say(self, **fields: Any) -> None:
         self._waiting.append(watch_pb2.WatchResponse(header=self.node.header(), **fields))
-        self._notify()
+        self._news.set()
 
     def end(self, failure: RpcFailure | None = None) -> None:
         """End the stream after its waiting messages, with a failure or without one."""
         self.ended = True
         self._end = failure
-        self._notify()
+        self._news.set()
 
     def break_off(self, keep: int = 0) -> None:
         """Break the stream. Only the first `keep` of the waiting messages still arrive."""
         self._waiting = deque(list(self._waiting)[:keep])
         self.end(unavailable(self.node.address))
-
-    def _notify(self) -> None:
-        # A test may write on another thread than that of the client.
-        with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._news.set)
 
     @property
     def waiting(self) -> int:
@@ -318,10 +305,6 @@ class FakeStream:
     def pump(self) -> None:
         """Send applied events: at most `portion` events a message, and no more messages than fit the
         stream."""
-        with self.cluster.mutex:
-            self._pump()
-
-    def _pump(self) -> None:
         history = self.cluster.history
         for watch_id, watch in self.watches.items():
             found: list[watch_pb2.Event] = []

@@ -8,7 +8,6 @@ import pytest
 
 import raftstate
 from raftstate.errors import InvalidArgumentError
-from tests.client.fake_cluster import FakeCluster
 
 UNREACHABLE = "127.0.0.1:1"
 
@@ -111,17 +110,13 @@ def test_a_bad_default_timeout_is_refused_at_connect() -> None:
 
 
 @pytest.mark.parametrize("value", [b"v", bytearray(b"v"), memoryview(b"v")])
-async def test_any_bytes_like_value_and_the_longest_key_are_accepted(
-    cluster: FakeCluster, store: raftstate.AsyncClient, value: bytes | bytearray | memoryview
-) -> None:
+async def test_any_bytes_like_value_and_the_longest_key_are_accepted(node, store, value):
     await store.put("k" * 480, value)
-    assert cluster.executed == [(b"k" * 480, b"v")]
+    assert node.executed == [(b"k" * 480, b"v")]
 
 
-async def test_put_many_sends_nothing_if_one_pair_is_invalid(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_put_many_sends_nothing_if_one_pair_is_invalid(node, store):
     with pytest.raises(InvalidArgumentError):
         await store.put_many([("a", b"1"), ("b", 2)])  # type: ignore[list-item]
     await store.put("c", b"3")
-    assert cluster.executed == [(b"c", b"3")]
+    assert node.executed == [(b"c", b"3")]

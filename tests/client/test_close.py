@@ -13,7 +13,8 @@ from raftstate.client.connection.channels import Channels
 from raftstate.client.connection.connections import Connections
 from raftstate.client.connection.transport import Method
 from raftstate.errors import ClosedError, FailedPreconditionError, IndefiniteError, RaftstateError
-from tests.client.fake_cluster import FakeCluster, hold
+from tests.client.fake_cluster import hold
+from tests.client.real_node import RealNode
 
 
 class FailingTransport(Channels):
@@ -76,16 +77,15 @@ def links_of(store: raftstate.AsyncClient) -> Connections:
 
 def running() -> list[str]:
     """The names of the tasks of clients that still run."""
-    return [name for task in asyncio.all_tasks() if (name := task.get_name()).startswith("raftstate-")]
+    names = {task.get_name() for task in asyncio.all_tasks()} - {"raftstate-access"}  # that is the node's
+    return [name for name in names if name.startswith("raftstate-")]
 
 
 # ---- closing
 
 
-async def test_a_cancelled_close_continues_and_the_next_close_waits_for_it(
-    cluster: FakeCluster, transport: FailingTransport
-) -> None:
-    store = raftstate.connect_async(cluster.url)
+async def test_a_cancelled_close_continues_and_the_next_close_waits_for_it(node, transport):
+    store = node.connect()
     await store.put("k", b"1")
     transport.may_close.clear()
     closing = asyncio.create_task(store.close())
@@ -101,13 +101,11 @@ async def test_a_cancelled_close_continues_and_the_next_close_waits_for_it(
     await store.close()
     assert transport.closed
     assert running() == []
-    assert cluster.sessions == []
+    assert node.machine.session_count == 0
 
 
-async def test_a_close_that_is_cancelled_at_once_still_closes_the_client(
-    cluster: FakeCluster, transport: FailingTransport
-) -> None:
-    store = raftstate.connect_async(cluster.url)
+async def test_a_close_that_is_cancelled_at_once_still_closes_the_client(node, transport):
+    store = node.connect()
     await store.put("k", b"1")
     closing = asyncio.create_task(store.close())
     await asyncio.sleep(0)
@@ -118,13 +116,11 @@ async def test_a_close_that_is_cancelled_at_once_still_closes_the_client(
     assert transport.closed
 
 
-async def test_a_close_leaves_nothing_open_after_every_task_was_cancelled(
-    cluster: FakeCluster, transport: FailingTransport
-) -> None:
-    store = raftstate.connect_async(cluster.url)
+async def test_a_close_leaves_nothing_open_after_every_task_was_cancelled(node, transport):
+    store = node.connect()
     await store.put("k", b"1")
     arrived = asyncio.Event()
-    cluster.faults.append(hold(arrived, asyncio.Event()))
+    node.faults.append(hold(arrived, asyncio.Event()))
     before = asyncio.all_tasks()
     writing = asyncio.create_task(store.put("k", b"2"))
     await arrived.wait()
@@ -137,10 +133,8 @@ async def test_a_close_leaves_nothing_open_after_every_task_was_cancelled(
     assert transport.closed
 
 
-async def test_a_client_whose_node_is_gone_can_be_closed(
-    cluster: FakeCluster, transport: FailingTransport
-) -> None:
-    store = raftstate.connect_async(cluster.url)
+async def test_a_client_whose_node_is_gone_can_be_closed(node, transport):
+    store = node.connect()
     await store.put("k", b"1")
     transport.error = ClosedError("the node has halted")
     await store.close()
@@ -149,10 +143,8 @@ async def test_a_client_whose_node_is_gone_can_be_closed(
     assert running() == []
 
 
-async def test_if_one_part_fails_to_close_the_others_are_still_closed(
-    cluster: FakeCluster, transport: FailingTransport, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    store = raftstate.connect_async(cluster.url)
+async def test_if_one_part_fails_to_close_the_others_are_still_closed(node, transport, monkeypatch):
+    store = node.connect()
     await store.put("k", b"1")
 
     async def fail() -> None:
@@ -163,7 +155,7 @@ async def test_if_one_part_fails_to_close_the_others_are_still_closed(
         with pytest.raises(ZeroDivisionError):
             await store.close()
     assert transport.closed
-    assert cluster.sessions == []
+    assert node.machine.session_count == 0
 
 
 # ---- a transport that no longer works
@@ -176,10 +168,10 @@ def _no_linger_ends(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def two_sent_and_one_not(
-    cluster: FakeCluster, store: raftstate.AsyncClient
+    node: RealNode, store: raftstate.AsyncClient
 ) -> tuple[list[asyncio.Task[raftstate.PutResult]], asyncio.Task[raftstate.PutResult]]:
     """Begin three writes. The client has sent two of them, and sends the third one only after an answer."""
-    cluster.faults.append(hold(asyncio.Event(), asyncio.Event()))
+    node.faults.append(hold(asyncio.Event(), asyncio.Event()))
     ledger = links_of(store).pipeline._ledger
     sent = []
     for count in (1, 2):
@@ -193,12 +185,10 @@ async def two_sent_and_one_not(
 
 
 @pytest.mark.parametrize("error", [ClosedError("the node has halted"), FailedPreconditionError("of a fork")])
-async def test_when_the_node_is_gone_for_good_all_calls_end_at_once(
-    cluster: FakeCluster, transport: FailingTransport, error: RaftstateError
-) -> None:
-    store = raftstate.connect_async(cluster.url, timeout=1_000)
+async def test_when_the_node_is_gone_for_good_all_calls_end_at_once(node, transport, error):
+    store = raftstate.connect_async(node.url, timeout=1_000)
     await store.put("k", b"1")
-    sent, unsent = await two_sent_and_one_not(cluster, store)
+    sent, unsent = await two_sent_and_one_not(node, store)
     transport.halt(error)
     outcomes = await asyncio.gather(*sent, unsent, return_exceptions=True)
     assert [type(outcome) for outcome in outcomes] == [IndefiniteError, IndefiniteError, type(error)]
@@ -209,15 +199,13 @@ async def test_when_the_node_is_gone_for_good_all_calls_end_at_once(
     await store.close()
 
 
-async def test_writes_end_when_the_task_of_their_pipeline_is_cancelled_from_outside(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_writes_end_when_the_task_of_their_pipeline_is_cancelled_from_outside(node, store):
     await store.put("k", b"1")
-    sent, unsent = await two_sent_and_one_not(cluster, store)
+    sent, unsent = await two_sent_and_one_not(node, store)
     task = links_of(store).pipeline._task
     assert task is not None
     task.cancel()
     outcomes = await asyncio.gather(*sent, unsent, return_exceptions=True)
     assert [type(outcome) for outcome in outcomes] == [IndefiniteError, IndefiniteError, ClosedError]
     await store.put("k", b"4")
-    assert cluster.executed[-1] == (b"k", b"4")
+    assert node.executed[-1] == (b"k", b"4")

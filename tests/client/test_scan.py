@@ -24,9 +24,7 @@ async def filled(store: raftstate.AsyncClient) -> raftstate.AsyncClient:
 
 @pytest.mark.gate
 @pytest.mark.parametrize("page_size", [1, 3, 7, 10_000])
-async def test_a_scan_sees_one_revision_despite_later_writes(
-    cluster: FakeCluster, filled: raftstate.AsyncClient, page_size: int
-) -> None:
+async def test_a_scan_sees_one_revision_despite_later_writes(node, filled, page_size):
     scan = filled.scan(prefix="k", page_size=page_size)
     assert scan.revision is None
     found = []
@@ -38,7 +36,7 @@ async def test_a_scan_sees_one_revision_despite_later_writes(
     assert [pair.key for pair in found] == KEYS
     assert {pair.value for pair in found} == {b"old"}
     assert scan.revision == 8
-    assert len(cluster.reads) == -(-7 // page_size)
+    assert len(node.reads) == -(-7 // page_size)
 
 
 async def test_a_scan_takes_an_interval_a_revision_and_keys_alone(filled: raftstate.AsyncClient) -> None:

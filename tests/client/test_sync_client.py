@@ -14,7 +14,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import raftstate
-from raftstate.client.batching import pipeline
 from tests.client.fake_cluster import FakeCluster, hold
 
 TIMEOUT_S = 30
@@ -53,22 +52,20 @@ async def test_a_sync_client_has_every_call(cluster: FakeCluster) -> None:
 
 
 @pytest.mark.gate
-async def test_many_threads_share_a_client_and_a_session(cluster: FakeCluster) -> None:
+async def test_many_threads_share_a_client_and_a_session(node):
     def use() -> None:
-        with raftstate.connect(cluster.url) as store, ThreadPoolExecutor(8) as pool:
+        with raftstate.connect(node.url, timeout=60) as store, ThreadPoolExecutor(8) as pool:
             list(pool.map(lambda number: store.put(f"k{number}", b""), range(200)))
-            assert len(cluster.sessions) == 1
+            assert node.machine.session_count == 1
 
     await asyncio.to_thread(use)
-    assert sorted(key for key, _ in cluster.executed) == sorted(
-        f"k{number}".encode() for number in range(200)
-    )
+    assert sorted(key for key, _ in node.executed) == sorted(f"k{number}".encode() for number in range(200))
 
 
-async def test_a_close_from_another_thread_ends_waiting_calls(cluster: FakeCluster) -> None:
+async def test_a_close_from_another_thread_ends_waiting_calls(node):
     arrived = asyncio.Event()
-    cluster.faults.append(hold(arrived, asyncio.Event()))
-    store = raftstate.connect(cluster.url)
+    node.faults.append(hold(arrived, asyncio.Event()))
+    store = raftstate.connect(node.url, timeout=60)
     write = asyncio.create_task(asyncio.to_thread(store.put, "k", b"1"))
     await arrived.wait()
     await asyncio.to_thread(store.close)
@@ -84,13 +81,9 @@ def test_an_unused_client_starts_no_thread() -> None:
 
 
 @pytest.mark.gate
-async def test_a_client_that_is_garbage_collected_ends_its_thread(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(pipeline, "CLOSE_SESSION_S", TIMEOUT_S)
-
+async def test_a_client_that_is_garbage_collected_ends_its_thread(node):
     def use() -> None:
-        store = raftstate.connect(cluster.url)
+        store = raftstate.connect(node.url, timeout=60)
         store.put("k", b"1")
 
     await asyncio.to_thread(use)
@@ -99,21 +92,21 @@ async def test_a_client_that_is_garbage_collected_ends_its_thread(
     if thread is not None:
         await asyncio.to_thread(thread.join, 20)
     assert "raftstate-client" not in {thread.name for thread in threading.enumerate()}
-    assert cluster.sessions == []
+    assert node.machine.session_count == 0
 
 
 @pytest.mark.gate
 @pytest.mark.parametrize("end", ["", "del store", "store.close()"])
-async def test_a_process_ends_cleanly_with_or_without_close(cluster: FakeCluster, end: str) -> None:
+async def test_a_process_ends_cleanly_with_or_without_close(node, end):
     script = (
         "import sys, raftstate; from raftstate.client.batching import pipeline;"
         f"pipeline.CLOSE_SESSION_S = {TIMEOUT_S};"
         f"store = raftstate.connect(sys.argv[1], timeout={TIMEOUT_S}); store.put('k', b'1'); {end}"
     )
-    done = await asyncio.to_thread(run, script, cluster.url)
+    done = await asyncio.to_thread(run, script, node.url)
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
-    assert cluster.executed == [(b"k", b"1")]
-    assert cluster.sessions == []
+    assert node.executed == [(b"k", b"1")]
+    assert node.machine.session_count == 0
 
 
 FORK_BEFORE_USE = """
@@ -169,22 +162,20 @@ def test_a_child_forked_in_a_coroutine_shares_no_connections_and_does_without_gr
 
 @pytest.mark.gate
 @pytest.mark.case(74)
-async def test_a_child_forked_before_the_first_call_has_a_session_of_its_own(cluster: FakeCluster) -> None:
-    done = await asyncio.to_thread(run, FORK_BEFORE_USE, cluster.url)
+async def test_a_child_forked_before_the_first_call_has_a_session_of_its_own(node):
+    done = await asyncio.to_thread(run, FORK_BEFORE_USE, node.url)
     assert (done.returncode, done.stderr) == (0, "")
-    assert sorted(cluster.executed) == [(b"child", b"1"), (b"parent", b"1")]
-    assert len({batch.session.nonce for batch in cluster.batches}) == 2
+    assert sorted(node.executed) == [(b"child", b"1"), (b"parent", b"1")]
+    assert len({batch.session.nonce for batch in node.batches}) == 2
 
 
 @pytest.mark.gate
 @pytest.mark.case(74)
-async def test_a_child_forked_after_the_first_call_has_a_session_of_its_own_and_leaves_its_parent_s(
-    cluster: FakeCluster,
-) -> None:
-    done = await asyncio.to_thread(run, FORK_AFTER_USE, cluster.url)
+async def test_a_child_forked_after_the_first_call_has_a_session_of_its_own_and_leaves_its_parent_s(node):
+    done = await asyncio.to_thread(run, FORK_AFTER_USE, node.url)
     assert (done.returncode, done.stderr) == (0, "")
-    assert cluster.executed == [(b"before", b"1"), (b"child", b"1"), (b"after", b"1")]
-    assert len({batch.session.nonce for batch in cluster.batches}) == 2
+    assert node.executed == [(b"before", b"1"), (b"child", b"1"), (b"after", b"1")]
+    assert len({batch.session.nonce for batch in node.batches}) == 2
 
 
 @pytest.mark.gate

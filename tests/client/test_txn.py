@@ -1,4 +1,4 @@
-"""Transactions, compaction and reads of the past, against the real machine."""
+"""Transactions, compaction and reads of the past, against a real node."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raftstate.pb.v1 import common_pb2, pipeline_pb2, txn_pb2
 from raftstate.protocol.compare import Compare
 from raftstate.protocol.operations import RenewLease
 from raftstate.server.machine.commands.checks import parse_batch
-from tests.client.fake_cluster import FakeCluster, apply_and_break, break_stream, hold
+from tests.client.fake_cluster import apply_and_break, break_stream, hold
 
 
 async def test_the_compares_of_a_transaction_choose_its_branch(store: raftstate.AsyncClient) -> None:
@@ -113,22 +113,18 @@ async def test_all_compares_must_hold(store: raftstate.AsyncClient) -> None:
     assert not (await txn.commit()).succeeded
 
 
-async def test_a_transaction_whose_answer_is_lost_is_done_once(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
-    cluster.faults.extend([break_stream, apply_and_break, apply_and_break])
+async def test_a_transaction_whose_answer_is_lost_is_done_once(node, store):
+    node.faults.extend([break_stream, apply_and_break, apply_and_break])
     txn = store.txn().when(where("k").missing()).then(Put("k", b"1")).otherwise(Put("k", b"twice"))
     assert await txn.commit() == raftstate.TxnResult(2, True, (PutResult(2),))
-    assert cluster.executed == [(b"k", b"1")]
+    assert node.executed == [(b"k", b"1")]
 
 
 @pytest.mark.parametrize("sent", [False, True])
-async def test_a_cancelled_transaction_is_not_done_after_a_later_write(
-    cluster: FakeCluster, store: raftstate.AsyncClient, sent: bool
-) -> None:
+async def test_a_cancelled_transaction_is_not_done_after_a_later_write(node, store, sent):
     arrived, release = asyncio.Event(), asyncio.Event()
     if sent:
-        cluster.faults.append(hold(arrived, release, break_stream))
+        node.faults.append(hold(arrived, release, break_stream))
     commit = asyncio.create_task(store.txn().then(Put("k", b"cancelled")).commit())
     await (arrived.wait() if sent else asyncio.sleep(0))
     commit.cancel()
@@ -136,22 +132,18 @@ async def test_a_cancelled_transaction_is_not_done_after_a_later_write(
         await commit
     release.set()
     await store.put("k", b"later")
-    for batch in list(cluster.batches):
-        cluster.apply(batch)
-    assert cluster.executed == [(b"k", b"later")]
+    for batch in list(node.batches):
+        await node.apply(batch)
+    assert node.executed == [(b"k", b"later")]
 
 
-async def test_building_a_transaction_sends_nothing(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_building_a_transaction_sends_nothing(node, store):
     store.txn().when(where("k").missing()).then(Put("k", b"1")).otherwise(Delete("k"))
     await store.put("other", b"")
-    assert cluster.serials() == [[1]]
+    assert [[command.serial for command in batch.commands] for batch in node.batches] == [[1]]
 
 
-async def test_a_refused_transaction_leaves_nothing_and_says_why(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_refused_transaction_leaves_nothing_and_says_why(node, store):
     with pytest.raises(LeaseNotFoundError) as caught:
         await store.txn().then(Put("a", b""), Put("b", b"", lease=77)).commit()
     assert caught.value.definite
@@ -162,7 +154,7 @@ async def test_a_refused_transaction_leaves_nothing_and_says_why(
         await store.txn().then(Put("a", b"1"), Put("a", b"2")).commit()
     with pytest.raises(InvalidArgumentError):
         await store.txn().otherwise(Put("a", b"1"), Delete("", prefix=True)).commit()
-    assert cluster.executed == []
+    assert node.executed == []
 
 
 @pytest.mark.parametrize(
@@ -213,9 +205,7 @@ def test_an_invalid_part_of_a_transaction_is_refused_where_it_is_built(build: An
     assert says in caught.value.message
 
 
-async def test_a_transaction_that_is_too_large_is_not_sent(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_transaction_that_is_too_large_is_not_sent(node, store):
     many = [Put(f"k{number}", b"") for number in range(1_024)]
     with pytest.raises(InvalidArgumentError, match="at most 1,024 compares and operations in all"):
         await store.txn().when(where("k0").missing()).then(*many).commit()
@@ -224,7 +214,7 @@ async def test_a_transaction_that_is_too_large_is_not_sent(
         await store.txn().otherwise(*large).commit()
     with pytest.raises(InvalidArgumentError, match="timeout"):
         await store.txn().then(Put("k", b"")).commit(timeout=0)
-    assert cluster.batches == []
+    assert node.batches == []
 
 
 def test_a_transaction_with_the_largest_put_and_a_condition_fits_a_batch() -> None:
@@ -346,19 +336,17 @@ async def test_a_sorted_range_has_no_next_page(store: raftstate.AsyncClient) -> 
     assert (await store.range(sort="key", limit=1)).next_start == b"a\x00"
 
 
-async def test_a_range_with_too_many_keys_can_t_be_sorted(
-    cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_range_with_too_many_keys_can_t_be_sorted(node, store, monkeypatch):
     monkeypatch.setattr("raftstate.server.machine.reader.SORT_KEYS_MAX", 2)
     await store.put_many([(f"k{number}", b"") for number in range(3)])
     with pytest.raises(ResourceExhaustedError):
         await store.range(sort="value")
-    assert len(cluster.reads) == 1
+    assert len(node.reads) == 1
 
 
-async def test_a_sync_client_has_transactions_and_compaction_too(cluster: FakeCluster) -> None:
+async def test_a_sync_client_has_transactions_and_compaction_too(node):
     def use() -> None:
-        with raftstate.connect(cluster.url) as store:
+        with raftstate.connect(node.url, timeout=60) as store:
             done = store.txn().when(where("k").missing()).then(Put("k", b"1"), Get("k")).commit()
             assert done == raftstate.TxnResult(2, True, (PutResult(2), KeyValue(b"k", b"1", 2, 2, 1)))
             store.put("k", b"2")

@@ -94,9 +94,7 @@ async def test_leadership_is_handed_to_a_member_by_id_or_name(
     assert cluster.batch_nodes == [1]
 
 
-async def test_the_error_about_a_transfer_to_an_unknown_member_names_the_members(
-    store: raftstate.AsyncClient,
-) -> None:
+async def test_the_error_about_a_transfer_to_an_unknown_member_names_the_members(cluster, store):
     with pytest.raises(
         raftstate.InvalidArgumentError, match="no member is named 'n9'; members are n1, n2, n3"
     ):

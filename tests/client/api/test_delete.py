@@ -10,7 +10,7 @@ import raftstate
 from raftstate.client.api import kv
 from raftstate.errors import InvalidArgumentError, ResourceExhaustedError
 from raftstate.pb.v1 import common_pb2
-from tests.client.fake_cluster import FakeCluster, apply_twice, refuse
+from tests.client.fake_cluster import apply_twice, refuse
 
 LONGEST = b"k6" + b"x" * 478
 KEYS = [b"a", b"k0", b"k1", b"k2", b"k3", b"k4", b"k5", LONGEST, b"z"]
@@ -47,10 +47,8 @@ async def test_a_delete_in_portions_deletes_the_same_keys_in_several_steps(
     assert await keys(filled) == left
 
 
-async def test_a_delete_in_portions_that_fails_says_how_far_it_came_and_can_be_repeated(
-    cluster: FakeCluster, filled: raftstate.AsyncClient
-) -> None:
-    cluster.faults.extend([apply_twice, refuse(common_pb2.ERROR_CODE_RESOURCE_EXHAUSTED)])
+async def test_a_delete_in_portions_that_fails_says_how_far_it_came_and_can_be_repeated(node, filled):
+    node.faults.extend([apply_twice, refuse(common_pb2.ERROR_CODE_RESOURCE_EXHAUSTED)])
     with pytest.raises(ResourceExhaustedError, match=r"^3 keys were deleted before this: ") as caught:
         await filled.delete("k", prefix=True, in_portions=True)
     assert caught.value.detail["deleted"] == 3

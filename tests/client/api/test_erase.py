@@ -1,4 +1,4 @@
-"""Erase, its progress, and defragmentation, against the real machine."""
+"""Erase, its progress, and defragmentation."""
 
 from __future__ import annotations
 
@@ -21,27 +21,23 @@ async def test_an_erase_says_whether_the_key_existed_and_ends_its_past(
     assert not (await store.erase("k")).deleted
 
 
-async def test_an_erase_whose_answer_was_lost_is_done_once(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_an_erase_whose_answer_was_lost_is_done_once(node, store):
     await store.put("k", b"v")
-    cluster.faults.append(apply_and_break)
+    node.faults.append(apply_and_break)
     erased = await store.erase("k")
     assert (erased.revision, erased.deleted) == (4, True)
-    assert erased.index >= cluster.rig.machine.last_erase_index
+    assert erased.index >= node.machine.last_erase_index
 
 
-async def test_a_write_whose_stored_answer_was_erased_is_reported_as_unknown_at_once(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_write_whose_stored_answer_was_erased_is_reported_as_unknown_at_once(node, store):
     await store.put("k", b"v")
 
     async def erase_before_the_answer(node, batch):  # type: ignore[no-untyped-def]
-        cluster.apply(batch)
-        async with raftstate.connect_async(cluster.url) as other:
+        await node.apply(batch)
+        async with node.connect() as other:
             await other.erase("k")
 
-    cluster.faults.append(erase_before_the_answer)
+    node.faults.append(erase_before_the_answer)
     with pytest.raises(IndefiniteError, match="held a key that was erased since"):
         await store.put("k", b"w", prev_kv=True)
     assert await store.get("k") is None
@@ -63,10 +59,8 @@ async def test_the_progress_of_an_erase_is_reported_for_each_member(
     assert progress[2].client_address == cluster.nodes[2].address
 
 
-async def test_a_member_that_has_not_applied_the_erase_is_not_done(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
-    progress = await store.erase_progress(cluster.rig.machine.applied_index + 5)
+async def test_a_member_that_has_not_applied_the_erase_is_not_done(node, store):
+    progress = await store.erase_progress(node.machine.applied_index + 5)
     assert {each.state for each in progress} == {"pending"}
 
 

@@ -4,25 +4,22 @@ from __future__ import annotations
 
 import asyncio
 
-import grpc
 import pytest
 
 import raftstate
 from raftstate.errors import (
     ClosedError,
-    DataLossError,
     DeadlineError,
     FailedPreconditionError,
     InvalidArgumentError,
     LockLostError,
+    PermissionDeniedError,
 )
-from tests.client.watched_cluster import WatchedCluster, advance_clock, lose
+from tests.client.coordination.test_lock import advance_clock, lose
 from tests.support.waiting import until_async
 
 
-async def test_one_candidate_leads_and_the_next_follows(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_one_candidate_leads_and_the_next_follows(node, store):
     election = store.election("boss")
     assert await election.leader() is None
     async with election.campaign(b"one") as first:
@@ -36,13 +33,13 @@ async def test_one_candidate_leads_and_the_next_follows(
             return await election.campaign(b"two")
 
         other = asyncio.create_task(campaign())
-        await until_async(lambda: len(cluster.keys()) == 2)
+        await until_async(lambda: len(node.keys()) == 2)
 
         async def give_up() -> object:
             return await election.campaign(b"three", timeout=60)
 
         late = asyncio.create_task(give_up())
-        await until_async(lambda: len(cluster.watched_keys(0)) == 3)
+        await until_async(lambda: len(node.watched_keys()) == 3)
         advance_clock(60)
         with pytest.raises(DeadlineError, match="election 'boss' was not free within 60 s"):
             await late
@@ -55,7 +52,7 @@ async def test_one_candidate_leads_and_the_next_follows(
     assert leader.value == b"two"
     async with second:
         second.check()
-    assert cluster.keys() == []
+    assert node.keys() == []
     with pytest.raises(FailedPreconditionError, match="election 'boss' is not held"):
         await second.resign()
 
@@ -109,9 +106,7 @@ async def test_a_leadership_that_was_lost_before_it_is_entered_ends_at_once(
         await task
 
 
-async def test_a_leadership_that_was_lost_before_it_is_entered_cancels_no_task(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_leadership_that_was_lost_before_it_is_entered_cancels_no_task(node, store):
     leadership = await store.election("boss").campaign(b"one")
     await store.delete(leadership.key)
     await until_async(lambda: leadership._interrupted)
@@ -123,12 +118,10 @@ async def test_a_leadership_that_was_lost_before_it_is_entered_cancels_no_task(
     assert task.cancelling() == 0
     await asyncio.sleep(0)
     async with leadership:
-        assert cluster.keys() == [leadership.key]
+        assert node.keys() == [leadership.key]
 
 
-async def test_observers_see_each_leader_and_each_value_even_if_streams_break(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_observers_see_each_leader_and_each_value_even_if_streams_break(node, store):
     election = store.election("boss")
     seen: list[bytes] = []
 
@@ -142,11 +135,9 @@ async def test_observers_see_each_leader_and_each_value_even_if_streams_break(
         await until_async(lambda: seen == [b"1"])
         await leadership.proclaim(b"1b")
         await until_async(lambda: seen == [b"1", b"1b"])
-        node = cluster.watches[0].serving
-        assert node is not None
-        node.stream.break_off()
+        node.watch_streams[-1].close()
         later = asyncio.ensure_future(_campaign(election, b"2"))
-        await until_async(lambda: len(cluster.keys()) == 3)
+        await until_async(lambda: len(node.keys()) == 3)
     second = await later
     await until_async(lambda: seen == [b"1", b"1b", b"2"])
     await second.resign()
@@ -159,9 +150,7 @@ async def _campaign(election: raftstate.AsyncElection, value: bytes) -> raftstat
     return await election.campaign(value)
 
 
-async def test_an_observer_whose_position_was_compacted_continues_with_the_present_leader(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_an_observer_whose_position_was_compacted_continues_with_the_present_leader(node, store):
     election = store.election("boss")
     seen: list[bytes] = []
 
@@ -170,17 +159,13 @@ async def test_an_observer_whose_position_was_compacted_continues_with_the_prese
             seen.append(leader.value)  # noqa: PERF401 - the test reads the list meanwhile
 
     watcher = asyncio.create_task(observe())
-    await until_async(lambda: cluster.watches and cluster.watched_keys(0))
-    watches = cluster.watches[0]
-    for node in watches.nodes:
-        node.down = True
-    assert watches.serving is not None
-    watches.serving.stream.break_off()
-    async with cluster.connect() as other:
+    await until_async(lambda: node.watched_keys())
+    node.watch_error = ClosedError
+    node.watch_streams[-1].close()
+    async with node.connect() as other:
         leadership = await other.election("boss").campaign(b"1")
         await other.compact((await other.put("x", b"")).revision)
-        for node in watches.nodes:
-            node.down = False
+        node.watch_error = None
         await until_async(lambda: seen == [b"1"])
         await leadership.resign()
     watcher.cancel()
@@ -209,28 +194,24 @@ async def test_a_cancelled_or_failed_step_of_an_observer_can_be_repeated(
     await leaders.close()
 
 
-async def test_an_observer_continues_after_an_error(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_an_observer_continues_after_an_error(node, store):
     election = store.election("boss")
     async with election.campaign(b"1"):
         leaders = election.observe()
         for _ in range(2):
-            cluster.read_faults.append((grpc.StatusCode.DATA_LOSS, None))
-            with pytest.raises(DataLossError):
+            node.read_errors.append(PermissionDeniedError("refused on demand"))
+            with pytest.raises(PermissionDeniedError):
                 await anext(leaders)
         assert (await anext(leaders)).value == b"1"
 
 
-async def test_closing_an_observer_ends_all_waiting_steps(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_closing_an_observer_ends_all_waiting_steps(node, store):
     async with store.election("boss").observe() as leaders:
         waiting = [asyncio.ensure_future(anext(leaders, None)) for _ in range(3)]
-        await until_async(lambda: cluster.watches and cluster.watched_keys(0))
+        await until_async(lambda: node.watched_keys())
     assert await asyncio.gather(*waiting) == [None] * 3
     assert [leader async for leader in leaders] == []
-    await until_async(lambda: cluster.watched_keys(0) == [])
+    await until_async(lambda: node.watched_keys() == [])
 
 
 @pytest.mark.parametrize(("name", "ttl"), [("", 10), (b"x" * 464, 10), ("e", 0), ("e", float("nan"))])
@@ -242,7 +223,7 @@ async def test_bad_arguments_are_refused(store: raftstate.AsyncClient, name: str
 
 
 @pytest.mark.gate
-async def test_elections_also_work_with_a_sync_client(cluster: WatchedCluster) -> None:
+async def test_elections_also_work_with_a_sync_client(node):
     seen: list[bytes] = []
 
     def observe(store: raftstate.Client) -> None:
@@ -265,9 +246,9 @@ async def test_elections_also_work_with_a_sync_client(cluster: WatchedCluster) -
         with pytest.raises(LockLostError), election.campaign(b"4") as leadership:
             lose(store, leadership)
 
-    with raftstate.connect(cluster.url) as store:
+    with raftstate.connect(node.url, timeout=60) as store:
         watching = asyncio.create_task(asyncio.to_thread(observe, store))
-        await until_async(lambda: cluster.watches and cluster.watched_keys(0))
+        await until_async(lambda: node.watched_keys())
         await asyncio.to_thread(lead, store)
         await until_async(lambda: seen[-1:] == [b"4"])
         assert seen == [b"1", b"2", b"3", b"4"]
@@ -276,11 +257,11 @@ async def test_elections_also_work_with_a_sync_client(cluster: WatchedCluster) -
             await watching
 
 
-async def test_an_observer_can_be_closed_from_another_thread(cluster: WatchedCluster) -> None:
-    with raftstate.connect(cluster.url) as store:
+async def test_an_observer_can_be_closed_from_another_thread(node):
+    with raftstate.connect(node.url, timeout=60) as store:
         leaders = store.election("boss").observe()
         watching = asyncio.create_task(asyncio.to_thread(list, leaders))
-        await until_async(lambda: cluster.watches and cluster.watched_keys(0))
+        await until_async(lambda: node.watched_keys())
         await asyncio.to_thread(leaders.close)
         assert await watching == []
         with leaders:

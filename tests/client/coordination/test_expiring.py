@@ -9,18 +9,18 @@ import pytest
 import raftstate
 from raftstate.client.api import expiring
 from raftstate.pb.v1 import common_pb2
-from tests.client.coordination.test_lease import NO_LEADER, Clock, leases_of
+from tests.client.coordination.test_lease import NO_LEADER, Clock
 from tests.client.fake_cluster import refuse
 
 DAY_S = 86_400
 
 
 @pytest.fixture
-def offsets_s(cluster, monkeypatch):
+def offsets_s(node, monkeypatch):
     """The clients' time moves with the cluster's. Each has an offset here, if its clock is wrong."""
     offsets_s = {}
     monkeypatch.setattr(
-        expiring.ExpiringPuts, "_now_s", lambda puts: cluster.clock_ms / 1_000 + offsets_s.get(puts, 0)
+        expiring.ExpiringPuts, "_now_s", lambda puts: node.clock_ms / 1_000 + offsets_s.get(puts, 0)
     )
     return offsets_s
 
@@ -31,30 +31,30 @@ async def left_s(store, key):
 
 
 @pytest.mark.parametrize("ttl_s", [1, 9.9, 20, 39.9, 3_600, DAY_S - 3_000, DAY_S])
-async def test_a_key_ends_neither_early_nor_much_later_whatever_the_clocks(cluster, store, offsets_s, ttl_s):
+async def test_a_key_ends_neither_early_nor_much_later_whatever_the_clocks(node, store, offsets_s, ttl_s):
     chance = random.Random(1)
     for offset_s in (0, 0.01 * ttl_s, -0.03 * ttl_s, 0.06 * ttl_s, -0.2 * ttl_s):
-        async with raftstate.connect_async(cluster.url) as client:
+        async with node.connect() as client:
             offsets_s[client._expiring] = offset_s
             for _ in range(4):
-                cluster.advance(int(chance.random() * ttl_s * 20))
+                await node.advance(int(chance.random() * ttl_s * 20))
                 await client.put("k", b"", ttl=ttl_s)
                 assert ttl_s <= await left_s(client, "k") <= ttl_s + max(1, ttl_s / 10)
 
 
 @pytest.mark.usefixtures("offsets_s")
-async def test_keys_with_many_ttls_take_few_leases(cluster, store):
+async def test_keys_with_many_ttls_take_few_leases(node, store):
     await asyncio.gather(*(store.put(f"k{ttl}", b"", ttl=ttl) for ttl in range(1, DAY_S, 43)))
-    assert leases_of(cluster) < 200
+    assert node.machine.lease_count < 200
 
 
 @pytest.mark.usefixtures("offsets_s")
 @pytest.mark.parametrize("ttl_s", [20, DAY_S])
-async def test_clients_with_one_token_share_a_lease(cluster, ttl_s):
+async def test_clients_with_one_token_share_a_lease(node, ttl_s):
     for token in "aaabb":
-        async with raftstate.connect_async(cluster.url, token=token) as client:
+        async with raftstate.connect_async(node.url, token=token) as client:
             await client.put("k", b"", ttl=ttl_s)
-    assert leases_of(cluster) == 2
+    assert node.machine.lease_count == 2
 
 
 @pytest.mark.usefixtures("offsets_s")
@@ -77,13 +77,13 @@ async def test_a_full_or_revoked_lease_is_replaced(store, monkeypatch):
 
 
 @pytest.mark.usefixtures("offsets_s")
-async def test_a_put_that_gives_up_does_not_fail_one_that_waits_for_the_same_lease(cluster, store):
-    cluster.faults.extend([NO_LEADER] * 10_000)
+async def test_a_put_that_gives_up_does_not_fail_one_that_waits_for_the_same_lease(node, store):
+    node.faults.extend([NO_LEADER] * 10_000)
     hasty = asyncio.create_task(store.put("a", b"", ttl=60, timeout=0.05))
     patient = asyncio.create_task(store.put("b", b"", ttl=60, timeout=60))
     with pytest.raises((raftstate.NoLeaderError, raftstate.DeadlineError), match="not sent"):
         await hasty
-    cluster.faults.clear()
+    node.faults.clear()
     await patient
     assert [pair.key for pair in await store.range()] == [b"b"]
 
@@ -91,20 +91,20 @@ async def test_a_put_that_gives_up_does_not_fail_one_that_waits_for_the_same_lea
 @pytest.mark.parametrize(
     "options", [{"ttl": 0}, {"ttl": DAY_S + 1}, {"ttl": 5, "lease": 7}, {"ttl": 5, "owner": "ann"}]
 )
-async def test_bad_arguments_take_no_lease(cluster, store, options):
+async def test_bad_arguments_take_no_lease(node, store, options):
     with pytest.raises(raftstate.InvalidArgumentError):
         await store.put("k", b"", **options)
-    assert leases_of(cluster) == 0
+    assert node.machine.lease_count == 0
 
 
 @pytest.mark.usefixtures("offsets_s")
-async def test_a_burst_that_outlasts_the_ttl_sends_each_put_once(cluster, store, monkeypatch):
+async def test_a_burst_that_outlasts_the_ttl_sends_each_put_once(node, store, monkeypatch):
     monkeypatch.setattr("raftstate.client.connection.connections.EXPIRING_PUTS_MAX", 4)
     put, queue, sent = store._put, asyncio.Lock(), []
 
     async def slow_put(operation, timeout):
         async with queue:
-            cluster.advance(100)
+            await node.advance(100)
             sent.append(operation)
             return await put(operation, timeout)
 
@@ -114,10 +114,10 @@ async def test_a_burst_that_outlasts_the_ttl_sends_each_put_once(cluster, store,
     assert await left_s(store, "k39") >= 0.6
 
 
-async def test_all_puts_of_a_burst_time_out_together(cluster, monkeypatch):
+async def test_all_puts_of_a_burst_time_out_together(node, monkeypatch):
     monkeypatch.setattr("raftstate.client.connection.connections.EXPIRING_PUTS_MAX", 1)
-    cluster.faults.extend([NO_LEADER] * 10_000)
-    async with raftstate.connect_async(cluster.url, timeout=0.05) as store:
+    node.faults.extend([NO_LEADER] * 10_000)
+    async with raftstate.connect_async(node.url, timeout=0.05) as store:
         patient = asyncio.create_task(store.put("a", b"", ttl=60, timeout=600))
         errors = await asyncio.gather(
             *(store.put("b", b"", ttl=60) for _ in range(9)), return_exceptions=True
@@ -126,13 +126,13 @@ async def test_all_puts_of_a_burst_time_out_together(cluster, monkeypatch):
         patient.cancel()
 
 
-async def test_a_refused_grant_keeps_no_value(cluster, store):
+async def test_a_refused_grant_keeps_no_value(node, store):
     class Upload(bytearray):
         pass
 
     upload = Upload(9)
     reference = weakref.ref(upload)
-    cluster.faults.extend([refuse(common_pb2.ERROR_CODE_PERMISSION_DENIED)] * 10)
+    node.faults.extend([refuse(common_pb2.ERROR_CODE_PERMISSION_DENIED)] * 10)
     with pytest.raises(raftstate.PermissionDeniedError):
         await store.put("k", upload, ttl=60)
     del upload

@@ -1,9 +1,8 @@
-"""Leases on the real machine: grant, renewal, end, and what their holders learn."""
+"""Leases on a real node: grant, renewal, end, and what their holders learn."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 
 import grpc
 import pytest
@@ -34,13 +33,7 @@ class Clock:
         return self.now_s
 
 
-def leases_of(cluster: FakeCluster) -> int:
-    return cluster.rig.machine.lease_count
-
-
-async def test_the_end_of_a_lease_deletes_the_keys_that_are_attached_to_it(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_the_end_of_a_lease_deletes_the_keys_that_are_attached_to_it(node, store):
     async with store.lease(10) as lease:
         assert lease.ttl_s == 10
         await store.put("a", b"1", lease=lease)
@@ -51,17 +44,15 @@ async def test_the_end_of_a_lease_deletes_the_keys_that_are_attached_to_it(
         held = await store.txn().when(raftstate.where("a").lease == lease).commit()
         assert held.succeeded
     assert [pair.key for pair in await store.range()] == [b"b"]
-    assert leases_of(cluster) == 0
+    assert node.machine.lease_count == 0
 
 
-async def test_the_remaining_time_of_one_lease_and_of_all_leases_can_be_read(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_the_remaining_time_of_one_lease_and_of_all_leases_can_be_read(node, store):
     lease = await store.lease(10).grant()
     other = await store.lease(2.5, id=42).grant()
     await store.put("b", b"", lease=lease)
     await store.put("a", b"", lease=lease)
-    cluster.advance(2_000)
+    await node.advance(2_000)
     assert await lease.time_to_live() == raftstate.LeaseStatus(lease.id, 10, 8, 2)
     assert (await lease.time_to_live(keys=True)).keys == (b"a", b"b")
     assert await store.leases() == [
@@ -74,19 +65,15 @@ async def test_the_remaining_time_of_one_lease_and_of_all_leases_can_be_read(
     assert await store.leases() == [raftstate.LeaseStatus(other.id, 2.5, 0.5, 0)]
 
 
-async def test_leases_are_listed_over_several_pages(
-    cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_leases_are_listed_over_several_pages(node, store, monkeypatch):
     monkeypatch.setattr("raftstate.server.rpc.lease.LEASES_PAGE_MAX", 2)
     for number in range(5, 0, -1):
         await store.lease(10, id=number).grant()
     assert [status.id for status in await store.leases()] == [1, 2, 3, 4, 5]
-    assert len(cluster.reads) == 3
+    assert len(node.reads) == 3
 
 
-async def test_an_existing_lease_can_be_used_by_its_id(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_an_existing_lease_can_be_used_by_its_id(node, store):
     granted = await store.lease(10).grant()
     found = store.lease(id=granted.id)
     assert found.ttl_s is None
@@ -94,16 +81,14 @@ async def test_an_existing_lease_can_be_used_by_its_id(
     async with found:
         assert found.ttl_s == 10
         await store.put("k", b"", lease=found)
-    assert leases_of(cluster) == 0
+    assert node.machine.lease_count == 0
     with pytest.raises(LeaseNotFoundError):
         async with store.lease(id=granted.id):
             raise AssertionError("the revoked lease was entered")
 
 
-async def test_a_grant_whose_answer_is_lost_grants_one_lease(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
-    cluster.faults.extend([apply_and_break, apply_and_break])
+async def test_a_grant_whose_answer_is_lost_grants_one_lease(node, store):
+    node.faults.extend([apply_and_break, apply_and_break])
     lease = await store.lease(10).grant()
     assert [status.id for status in await store.leases()] == [lease.id]
 
@@ -127,39 +112,37 @@ async def test_a_lease_can_be_granted_only_once(store: raftstate.AsyncClient) ->
 # ---- kept alive
 
 
-async def test_a_lease_that_is_entered_is_renewed_when_a_third_of_it_has_passed(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
-    async with store.lease(1) as lease:
+async def test_a_lease_that_is_entered_is_renewed_when_a_third_of_it_has_passed(node, store):
+    clock = Clock()
+    async with AsyncLease(store, 1_000, 0, clock) as lease:
         for _ in range(2):
             arrived, release = asyncio.Event(), asyncio.Event()
             release.set()
-            cluster.faults.append(hold(arrived, release))
+            node.faults.append(hold(arrived, release))
+            clock.now_s += 0.34
             await arrived.wait()
         lease.check()
-        assert {command.lease_renew.id for command in cluster.commands("lease_renew")} == {lease.id}
+        assert {command.lease_renew.id for command in node.commands("lease_renew")} == {lease.id}
 
 
 @pytest.mark.gate
-async def test_renewals_continue_after_refusals_and_lost_answers(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
-    async with store.lease(1) as lease:
+async def test_renewals_continue_after_refusals_and_lost_answers(node, store):
+    clock = Clock()
+    async with AsyncLease(store, 1_000, 0, clock) as lease:
         arrived, release = asyncio.Event(), asyncio.Event()
         release.set()
-        cluster.faults.extend([NO_LEADER, apply_and_break, NO_LEADER, hold(arrived, release)])
+        node.faults.extend([NO_LEADER, apply_and_break, NO_LEADER, hold(arrived, release)])
+        clock.now_s += 0.34
         await arrived.wait()
         lease.check()
 
 
 @pytest.mark.gate
-async def test_a_renewal_is_sent_before_the_waiting_writes(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_renewal_is_sent_before_the_waiting_writes(node, store):
     lease = await store.lease(10).grant()
     releases = [asyncio.Event(), asyncio.Event()]
     arrivals = [asyncio.Event(), asyncio.Event()]
-    cluster.faults.extend(map(hold, arrivals, releases))
+    node.faults.extend(map(hold, arrivals, releases))
     writes = asyncio.create_task(store.put_many((f"k{number}", b"") for number in range(6_000)))
     await arrivals[0].wait()
     renewal = asyncio.create_task(lease.renew())
@@ -167,15 +150,13 @@ async def test_a_renewal_is_sent_before_the_waiting_writes(
     for release in releases:
         release.set()
     await asyncio.gather(renewal, writes)
-    kinds = [[command.WhichOneof("op") for command in batch.commands] for batch in cluster.batches]
+    kinds = [[command.WhichOneof("op") for command in batch.commands] for batch in node.batches]
     [place] = [number for number, batch in enumerate(kinds) if "lease_renew" in batch]
     assert kinds[place][0] == "lease_renew"
     assert place < len(kinds) - 1
 
 
-async def test_a_renewal_may_take_as_long_as_the_lease_still_lives(
-    cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_renewal_may_take_as_long_as_the_lease_still_lives(node, store, monkeypatch):
     clock = Clock()
     lease = AsyncLease(store, 9_000, 0, clock)
     await lease.grant()
@@ -192,7 +173,7 @@ async def test_a_renewal_may_take_as_long_as_the_lease_still_lives(
     lease.keep_alive()
     arrived, release = asyncio.Event(), asyncio.Event()
     release.set()
-    cluster.faults.append(hold(arrived, release))
+    node.faults.append(hold(arrived, release))
     await arrived.wait()
     await lease.revoke()
     assert given[0] == pytest.approx(6, abs=0.1)
@@ -214,14 +195,12 @@ async def test_a_lease_that_was_not_renewed_in_time_may_have_ended(store: raftst
     await lease.revoke()
 
 
-async def test_a_lease_lives_from_the_time_when_its_renewal_was_sent_and_not_answered(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_lease_lives_from_the_time_when_its_renewal_was_sent_and_not_answered(node, store):
     clock = Clock()
     lease = AsyncLease(store, 10_000, 0, clock)
     await lease.grant()
     arrived, release = asyncio.Event(), asyncio.Event()
-    cluster.faults.append(hold(arrived, release))
+    node.faults.append(hold(arrived, release))
     renewal = asyncio.create_task(lease.renew())
     await arrived.wait()
     clock.now_s += 9
@@ -235,16 +214,14 @@ async def test_a_lease_lives_from_the_time_when_its_renewal_was_sent_and_not_ans
 
 
 @pytest.mark.gate
-async def test_renewals_stop_when_the_lease_may_have_ended_and_not_before(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_renewals_stop_when_the_lease_may_have_ended_and_not_before(node, store):
     clock = Clock()
     lease = AsyncLease(store, 1_000, 0, clock)
     await lease.grant()
     clock.now_s += 0.9
     lease.keep_alive()
     arrived, release = asyncio.Event(), asyncio.Event()
-    cluster.faults.extend([NO_LEADER] * 10 + [hold(arrived, release, NO_LEADER)] + [NO_LEADER] * 10_000)
+    node.faults.extend([NO_LEADER] * 10 + [hold(arrived, release, NO_LEADER)] + [NO_LEADER] * 10_000)
     await arrived.wait()
     lease.check()
     clock.now_s += 0.1
@@ -259,14 +236,14 @@ async def test_renewals_stop_when_the_lease_may_have_ended_and_not_before(
         await lease.close()
 
 
-async def test_a_lease_that_has_ended_at_the_cluster_is_reported(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
-    lease = store.lease(1)
+async def test_a_lease_that_has_ended_at_the_cluster_is_reported(node, store):
+    clock = Clock()
+    lease = AsyncLease(store, 1_000, 0, clock)
     await lease.__aenter__()
     await store.put("k", b"", lease=lease)
-    cluster.advance(1_000)
+    await node.advance(1_000)
     lease.check()
+    clock.now_s += 0.34
     error = await lease.wait_ended()
     assert str(lease.id) in error.message
     assert await store.get("k") is None
@@ -280,12 +257,10 @@ async def test_a_lease_that_has_ended_at_the_cluster_is_reported(
     "ask",
     [lambda lease: lease.renew(), lambda lease: lease.revoke(), lambda lease: lease.time_to_live()],
 )
-async def test_any_call_shows_that_a_lease_has_ended(
-    cluster: FakeCluster, store: raftstate.AsyncClient, ask: Callable[[AsyncLease], Awaitable[object]]
-) -> None:
+async def test_any_call_shows_that_a_lease_has_ended(node, store, ask):
     lease = await store.lease(10).grant()
     lease.keep_alive()
-    cluster.advance(10_000)
+    await node.advance(10_000)
     lease.check()
     with pytest.raises(LeaseNotFoundError):
         await ask(lease)
@@ -302,34 +277,28 @@ async def test_any_call_shows_that_a_lease_has_ended(
 # ---- leaving the block of a lease
 
 
-async def test_an_error_of_the_body_is_raised_and_not_that_of_its_lease(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_an_error_of_the_body_is_raised_and_not_that_of_its_lease(node, store):
     async def fail_over_a_lease_that_ended() -> None:
         async with store.lease(10):
-            cluster.advance(10_000)
+            await node.advance(10_000)
             raise KeyError
 
     with pytest.raises(KeyError):
         await fail_over_a_lease_that_ended()
 
 
-async def test_a_lease_that_its_body_has_revoked_is_left_without_an_error(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_lease_that_its_body_has_revoked_is_left_without_an_error(node, store):
     async with store.lease(10) as lease:
         await lease.revoke()
         with pytest.raises(LeaseNotFoundError, match="was revoked"):
             lease.check()
-    assert len(cluster.commands("lease_revoke")) == 1
+    assert len(node.commands("lease_revoke")) == 1
 
 
-async def test_a_lease_whose_revoke_was_cancelled_is_not_valid_until_it_is_renewed(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_lease_whose_revoke_was_cancelled_is_not_valid_until_it_is_renewed(node, store):
     lease = await store.lease(10).grant()
     arrived, release = asyncio.Event(), asyncio.Event()
-    cluster.faults.append(hold(arrived, release, NO_LEADER))
+    node.faults.append(hold(arrived, release, NO_LEADER))
     revoking = asyncio.create_task(lease.revoke())
     await arrived.wait()
     with pytest.raises(LeaseNotFoundError, match="may have ended: a revoke was sent"):
@@ -343,18 +312,16 @@ async def test_a_lease_whose_revoke_was_cancelled_is_not_valid_until_it_is_renew
     await lease.renew()
     lease.check()
     await lease.close()
-    assert leases_of(cluster) == 0
+    assert node.machine.lease_count == 0
 
 
-async def test_a_renewal_from_before_a_revoke_does_not_make_the_lease_valid_again(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_renewal_from_before_a_revoke_does_not_make_the_lease_valid_again(node, store):
     lease = await store.lease(10).grant()
     arrived, release = asyncio.Event(), asyncio.Event()
-    cluster.faults.append(hold(arrived, release))
+    node.faults.append(hold(arrived, release))
     renewal = asyncio.create_task(lease.renew())
     await arrived.wait()
-    cluster.faults.append(NO_LEADER)
+    node.faults.append(NO_LEADER)
     revoking = asyncio.create_task(lease.revoke())
     await asyncio.sleep(0)
     revoking.cancel()
@@ -364,9 +331,7 @@ async def test_a_renewal_from_before_a_revoke_does_not_make_the_lease_valid_agai
         lease.check()
 
 
-async def test_a_cancelled_body_still_revokes_its_lease(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_cancelled_body_still_revokes_its_lease(node, store):
     entered = asyncio.Event()
 
     async def work() -> None:
@@ -376,20 +341,18 @@ async def test_a_cancelled_body_still_revokes_its_lease(
 
     task = asyncio.create_task(work())
     await entered.wait()
-    assert leases_of(cluster) == 1
+    assert node.machine.lease_count == 1
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert leases_of(cluster) == 0
+    assert node.machine.lease_count == 0
     assert not _keepers()
 
 
 @pytest.mark.gate
-async def test_a_cancelled_grant_leaves_no_task_that_renews_the_lease(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_cancelled_grant_leaves_no_task_that_renews_the_lease(node, store):
     arrived, release = asyncio.Event(), asyncio.Event()
-    cluster.faults.append(hold(arrived, release))
+    node.faults.append(hold(arrived, release))
     lease = store.lease(10)
     entering = asyncio.create_task(lease.__aenter__())
     await arrived.wait()
@@ -399,12 +362,12 @@ async def test_a_cancelled_grant_leaves_no_task_that_renews_the_lease(
     release.set()
     assert not _keepers()
     await store.put("k", b"")
-    cluster.advance(10_000)
-    assert leases_of(cluster) == 0
+    await node.advance(10_000)
+    assert node.machine.lease_count == 0
 
 
-async def test_closing_the_client_ends_renewals_and_gives_the_reason(cluster: FakeCluster) -> None:
-    store = raftstate.connect_async(cluster.url)
+async def test_closing_the_client_ends_renewals_and_gives_the_reason(node):
+    store = node.connect()
     lease = await store.lease(10).grant()
     lease.keep_alive()
     lease.keep_alive()
@@ -416,7 +379,7 @@ async def test_closing_the_client_ends_renewals_and_gives_the_reason(cluster: Fa
         lease.check()
     with pytest.raises(ClosedError):
         await store.lease(10).grant()
-    assert leases_of(cluster) == 1
+    assert node.machine.lease_count == 1
 
 
 @pytest.mark.gate
@@ -484,26 +447,26 @@ def test_the_clock_of_leases_does_not_go_back() -> None:
     assert boot_s() <= boot_s()
 
 
-async def test_a_sync_client_has_leases_too(cluster: FakeCluster) -> None:
+async def test_a_sync_client_has_leases_too(node):
     def use() -> None:
-        with raftstate.connect(cluster.url) as store:
-            with store.lease(1) as lease:
+        with raftstate.connect(node.url, timeout=60) as store:
+            with store.lease(600) as lease:
                 store.put("k", b"", lease=lease)
-                assert lease.ttl_s == 1
+                assert lease.ttl_s == 600
                 assert lease.time_to_live(keys=True).keys == (b"k",)
                 assert [status.id for status in store.leases()] == [lease.id]
                 lease.check()
             assert store.get("k") is None
             with pytest.raises(LeaseNotFoundError):
                 lease.check()
-            kept = store.lease(1)
+            kept = store.lease(600)
             kept.grant().keep_alive()
             kept.renew()
             kept.close()
             assert store.lease(10).grant().revoke() == 0
 
     await asyncio.to_thread(use)
-    assert leases_of(cluster) == 0
+    assert node.machine.lease_count == 0
 
 
 @pytest.mark.gate

@@ -1,4 +1,4 @@
-"""Locks on nodes with the real machine: holders, order, and detecting a loss."""
+"""Locks on a real node: holders, order, and detecting a loss."""
 
 from __future__ import annotations
 
@@ -12,62 +12,65 @@ import pytest
 import raftstate
 from raftstate.client.connection import connections
 from raftstate.client.coordination import lock_queue
-from raftstate.client.coordination.lease import boot_s
+from raftstate.client.coordination.lease import AsyncLease, boot_s
 from raftstate.client.coordination.lock import AsyncLock
 from raftstate.errors import (
     ClosedError,
     DeadlineError,
     FailedPreconditionError,
-    IndefiniteError,
     InvalidArgumentError,
     LockLostError,
     NoLeaderError,
 )
-from raftstate.pb.v1 import common_pb2
-from tests.client.fake_watch import refused
-from tests.client.watched_cluster import WatchedCluster, advance_clock, lose
-from tests.support.waiting import until_async
+from tests.client.coordination.test_lease import Clock
+from tests.client.real_node import RealNode
+from tests.support.waiting import until, until_async
 
 
-def leases(cluster: WatchedCluster) -> int:
-    return cluster.rig.machine.lease_count
+def lose(store: raftstate.Client, claim: raftstate.Lock | raftstate.Leadership) -> None:
+    """Delete the key of a lock or a leadership, and wait until its holder has heard of it."""
+    store.delete(claim.key)
+    until(lambda: is_lost(claim))
 
 
-async def in_line(cluster: WatchedCluster, lock: AsyncLock, place: int) -> asyncio.Task[AsyncLock]:
+def advance_clock(seconds: float) -> None:
+    """Advance the clock of this test's event loop, so that the timers within this time are due."""
+    loop = asyncio.get_running_loop()
+    now_s = loop.time
+    loop.time = lambda: now_s() + seconds  # type: ignore[method-assign]
+
+
+async def in_line(node: RealNode, lock: AsyncLock, place: int) -> asyncio.Task[AsyncLock]:
     """Begin to acquire a lock, and return when its key is at `place` in the queue."""
     task = asyncio.create_task(lock.acquire())
-    await until_async(lambda: len(cluster.keys()) == place + 1 or task.done())
+    await until_async(lambda: len(node.keys()) == place + 1 or task.done())
     return task
 
 
 # ---- holding
 
 
-async def test_a_lock_is_a_key_under_a_lease_that_ends_with_it(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_lock_is_a_key_under_a_lease_that_ends_with_it(node, store):
     async with store.lock("jobs") as lock:
         [pair] = await store.range(prefix="jobs/")
         assert pair.key == lock.key == b"jobs/%016x" % pair.lease
         assert pair.create_revision == lock.token
         assert (await store.leases())[0].ttl_s == 10
         lock.check()
-    assert cluster.keys() == []
-    assert leases(cluster) == 0
+    assert node.keys() == []
+    assert node.machine.lease_count == 0
     with pytest.raises(FailedPreconditionError, match="lock 'jobs' is not held"):
         lock.check()
 
 
 @pytest.mark.gate
-async def test_waiting_clients_get_the_lock_in_order_one_at_a_time_with_growing_tokens(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_waiting_clients_get_the_lock_in_order_one_at_a_time_with_growing_tokens(node, store):
     locks = [store.lock("l") for _ in range(5)]
-    tasks = [await in_line(cluster, lock, place) for place, lock in enumerate(locks)]
+    tasks = [await in_line(node, lock, place) for place, lock in enumerate(locks)]
     line = [pair.key for pair in await store.range(prefix="l/", sort="create")]
-    await until_async(lambda: len(cluster.watched_keys(0)) == 5)
+    await until_async(lambda: len(node.watched_keys()) == 5)
     # The first holder watches its own key.
-    assert sorted(cluster.watched_keys(0)) == sorted([line[0], *line[:4]])
+    assert sorted(node.watched_keys()) == sorted([line[0], *line[:4]])
     tokens = []
     for position, (lock, task) in enumerate(zip(locks, tasks, strict=True)):
         await task
@@ -76,21 +79,19 @@ async def test_waiting_clients_get_the_lock_in_order_one_at_a_time_with_growing_
         tokens.append(lock.token)
         await lock.release()
     assert tokens == sorted(set(tokens))
-    assert cluster.keys() == []
+    assert node.keys() == []
 
 
-async def test_a_client_that_stops_waiting_is_skipped(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_client_that_stops_waiting_is_skipped(node, store):
     first, second, third = (store.lock("l") for _ in range(3))
     await first.acquire()
-    waiting = await in_line(cluster, second, 1)
-    last = await in_line(cluster, third, 2)
+    waiting = await in_line(node, second, 1)
+    last = await in_line(node, third, 2)
     waiting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await waiting
-    assert len(cluster.keys()) == 2
-    await until_async(lambda: cluster.watched_keys(0) == [first.key] * 2)
+    assert len(node.keys()) == 2
+    await until_async(lambda: node.watched_keys() == [first.key] * 2)
     assert not last.done()
     await first.release()
     await last
@@ -104,9 +105,7 @@ async def test_names_with_the_same_beginning_are_different_locks(store: raftstat
 
 
 @pytest.mark.gate
-async def test_of_many_contenders_only_one_holds_the_lock_at_a_time(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_of_many_contenders_only_one_holds_the_lock_at_a_time(node, store):
     holders: list[int] = []
     most = 0
 
@@ -120,12 +119,10 @@ async def test_of_many_contenders_only_one_holds_the_lock_at_a_time(
 
     await asyncio.gather(*map(contend, range(30)))
     assert most == 1
-    assert cluster.keys() == []
+    assert node.keys() == []
 
 
-async def test_a_lock_object_can_be_held_only_once(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_lock_object_can_be_held_only_once(node, store):
     lock = store.lock("l")
     with pytest.raises(FailedPreconditionError, match="not held"):
         await lock.release()
@@ -133,7 +130,7 @@ async def test_a_lock_object_can_be_held_only_once(
         with pytest.raises(FailedPreconditionError, match="this object already holds"):
             await lock.acquire()
         other = store.lock("l")
-        waiting = await in_line(cluster, other, 1)
+        waiting = await in_line(node, other, 1)
         with pytest.raises(FailedPreconditionError, match="this object already holds"):
             await other.acquire()
         waiting.cancel()
@@ -145,9 +142,7 @@ async def test_a_lock_object_can_be_held_only_once(
 
 
 @pytest.mark.gate
-async def test_a_timeout_leaves_nothing_behind_and_names_the_holder(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_timeout_leaves_nothing_behind_and_names_the_holder(node, store):
     async def enter() -> None:
         async with store.lock("l", timeout=60):
             pass
@@ -156,29 +151,26 @@ async def test_a_timeout_leaves_nothing_behind_and_names_the_holder(
         holder = rf"lease \d+ holds it \(key '{first.key.decode()}', token {first.token}\)"
         message = f"lock 'l' was not free within 60 s: {holder}"
         for wait in (store.lock("l", timeout=60).acquire, enter):
+            await until_async(lambda: node.watched_keys() == [first.key])
             waiting = asyncio.ensure_future(wait())
-            await until_async(lambda: cluster.watched_keys(0) == [first.key] * 2)
+            await until_async(lambda: node.watched_keys() == [first.key] * 2)
             advance_clock(60)
             with pytest.raises(DeadlineError, match=message):
                 await waiting
-        assert cluster.keys() == [first.key]
-        assert leases(cluster) == 1
+        assert node.keys() == [first.key]
+        assert node.machine.lease_count == 1
 
 
-async def test_a_timeout_of_zero_takes_a_lock_only_if_it_is_free(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_timeout_of_zero_takes_a_lock_only_if_it_is_free(node, store):
     async with store.lock("l", timeout=0):
         with pytest.raises(DeadlineError, match=r"lock 'l' was not free: lease \d+ holds it"):
             await store.lock("l").acquire(timeout=0)
-        assert leases(cluster) == 1
-    assert cluster.keys() == []
+        assert node.machine.lease_count == 1
+    assert node.keys() == []
 
 
 @pytest.mark.gate
-async def test_a_cancellation_at_any_moment_leaves_nothing_behind(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_cancellation_at_any_moment_leaves_nothing_behind(node, store):
     rng = random.Random(1)
     async with store.lock("l"):
         for _ in range(40):
@@ -188,16 +180,14 @@ async def test_a_cancellation_at_any_moment_leaves_nothing_behind(
             waiting.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await waiting
-        await until_async(lambda: len(cluster.keys()) == 1)
-    await until_async(lambda: cluster.keys() == [])
+        await until_async(lambda: len(node.keys()) == 1)
+    await until_async(lambda: node.keys() == [])
     # A lease whose grant was cancelled on its way has no key, and ends by itself.
-    cluster.advance(60_000)
-    assert leases(cluster) == 0
+    await node.advance(60_000)
+    assert node.machine.lease_count == 0
 
 
-async def test_acquiring_a_lock_without_a_leader_is_an_error(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_acquiring_a_lock_without_a_leader_is_an_error(cluster, store):
     cluster.move_leader(None)
     with pytest.raises(NoLeaderError):
         await store.lock("l").acquire(timeout=0.2)
@@ -219,31 +209,30 @@ async def test_the_longest_name_gives_the_longest_key(store: raftstate.AsyncClie
         assert len(lock.key) == 480
 
 
-async def test_a_place_in_line_is_lost_with_its_key(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_place_in_line_is_lost_with_its_key(node, store):
     first, second = store.lock("l"), store.lock("l")
     await first.acquire()
-    waiting = await in_line(cluster, second, 1)
-    await until_async(lambda: len(cluster.watched_keys(0)) == 2)
+    waiting = await in_line(node, second, 1)
+    await until_async(lambda: len(node.watched_keys()) == 2)
     await store.delete("l/", prefix=True)
     with pytest.raises(LockLostError, match="its key was deleted"):
         await waiting
     with pytest.raises(LockLostError):
         await first.release()
-    await until_async(lambda: leases(cluster) == 0)
+    await until_async(lambda: node.machine.lease_count == 0)
 
 
 @pytest.mark.gate
-async def test_a_place_in_line_is_lost_with_its_lease(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
-    async with cluster.connect() as other, other.lock("l"):
-        waiting = await in_line(cluster, store.lock("l", ttl=1), 1)
+async def test_a_place_in_line_is_lost_with_its_lease(node, store, monkeypatch):
+    clock = Clock()
+    monkeypatch.setattr(store, "lease", lambda _ttl, **options: AsyncLease(store, 1_000, 0, clock, **options))
+    async with node.connect() as other, other.lock("l"):
+        waiting = await in_line(node, store.lock("l", ttl=1), 1)
         status = (await store.leases())[-1]
         mine = next(each for each in await store.leases() if each.ttl_s == 1)
         assert status.key_count == 1
         await other.lease(id=mine.id).revoke()
+        clock.now_s += 0.34
         with pytest.raises(LockLostError, match="lock 'l' is lost"):
             await waiting
 
@@ -275,7 +264,7 @@ async def test_the_body_is_cancelled_when_the_lease_is_known_to_have_ended(
     store: raftstate.AsyncClient,
 ) -> None:
     async def hold() -> None:
-        async with store.lock("l", ttl=1) as lock:
+        async with store.lock("l") as lock:
             lock._held().lease._end("it has ended")
             await asyncio.Event().wait()
 
@@ -354,27 +343,25 @@ async def test_a_process_that_was_stopped_for_longer_than_the_ttl_finds_the_lock
 
 
 @pytest.mark.gate
-async def test_a_transaction_of_a_former_holder_does_not_run(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_transaction_of_a_former_holder_does_not_run(node, store):
     lock = store.lock("l")
     await lock.acquire()
     stale = lock.held()
     put = raftstate.Put("k", b"1")
     assert (await store.txn().when(stale).then(put).commit()).succeeded
-    async with cluster.connect() as other:
+    async with node.connect() as other:
         await other.delete(lock.key)
         async with other.lock("l") as next_lock:
             assert next_lock.token > lock.token
             assert not (await store.txn().when(stale).then(put).commit()).succeeded
 
 
-async def test_closing_the_client_ends_waiting_and_held_locks(cluster: WatchedCluster) -> None:
-    store = cluster.connect()
+async def test_closing_the_client_ends_waiting_and_held_locks(node):
+    store = node.connect()
     holder = store.lock("l")
     await holder.acquire()
-    waiting = await in_line(cluster, store.lock("l"), 1)
-    await until_async(lambda: len(cluster.watched_keys(0)) == 2)
+    waiting = await in_line(node, store.lock("l"), 1)
+    await until_async(lambda: len(node.watched_keys()) == 2)
     await store.close()
     with pytest.raises((ClosedError, LockLostError)):
         await waiting
@@ -386,61 +373,48 @@ async def test_closing_the_client_ends_waiting_and_held_locks(cluster: WatchedCl
 
 
 @pytest.mark.gate
-async def test_waiting_continues_when_the_watch_breaks(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_waiting_continues_when_the_watch_breaks(node, store):
     first, second = store.lock("l"), store.lock("l")
     await first.acquire()
-    waiting = await in_line(cluster, second, 1)
-    await until_async(lambda: len(cluster.watched_keys(0)) == 2)
-    node = cluster.watches[0].serving
-    assert node is not None
-    node.stream.break_off()
+    waiting = await in_line(node, second, 1)
+    await until_async(lambda: len(node.watched_keys()) == 2)
+    node.watch_streams[-1].close()
     await first.release()
     await waiting
     await second.release()
 
 
 @pytest.mark.gate
-async def test_waiting_continues_when_the_awaited_deletion_was_compacted(
-    cluster: WatchedCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_waiting_continues_when_the_awaited_deletion_was_compacted(node, store):
     first, second = store.lock("l"), store.lock("l")
     await first.acquire()
-    waiting = await in_line(cluster, second, 1)
-    await until_async(lambda: len(cluster.watched_keys(0)) == 2)
-    for node in cluster.watches[0].nodes:
-        node.down = True
-    cluster.watches[0].serving.stream.break_off()
-    async with cluster.connect() as other:
+    waiting = await in_line(node, second, 1)
+    await until_async(lambda: len(node.watched_keys()) == 2)
+    node.watch_error = ClosedError
+    node.watch_streams[-1].close()
+    async with node.connect() as other:
         await other.lease(id=first._held().lease.id).revoke()
         revision = (await other.put("x", b"")).revision
         await other.compact(revision)
-    for node in cluster.watches[0].nodes:
-        node.down = False
+    node.watch_error = None
     await waiting
     await second.release()
 
 
-async def test_without_a_watch_a_waiting_client_asks_again_and_again(
-    cluster: WatchedCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_without_a_watch_a_waiting_client_asks_again_and_again(node, store, monkeypatch):
 
     monkeypatch.setattr(lock_queue, "POLL_S", 0.01)
     first, second = store.lock("l"), store.lock("l")
     await first.acquire()
-    for node in cluster.watches[0].nodes:
-        node.refusals.extend([refused(common_pb2.ERROR_CODE_RESOURCE_EXHAUSTED)] * 1_000)
-    waiting = await in_line(cluster, second, 1)
+    node.watch_error = raftstate.ResourceExhaustedError
+    waiting = await in_line(node, second, 1)
     await first.release()
     await waiting
     await second.release()
 
 
 @pytest.mark.gate
-async def test_the_locks_of_a_client_share_a_few_watches_and_still_notice_deletions(
-    cluster: WatchedCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_the_locks_of_a_client_share_a_few_watches_and_still_notice_deletions(node, store, monkeypatch):
     monkeypatch.setattr(connections, "HOLDERS_WATCHED_MAX", 2)
     monkeypatch.setattr(connections, "WAITING_WATCHES_MAX", 2)
     monkeypatch.setattr(lock_queue, "POLL_S", 0.01)
@@ -448,7 +422,7 @@ async def test_the_locks_of_a_client_share_a_few_watches_and_still_notice_deleti
     for lock in held:
         await lock.acquire()
     waiting = [asyncio.create_task(store.lock(f"l{number}").acquire()) for number in range(5)]
-    await until_async(lambda: len(cluster.keys()) == 10 and len(cluster.watched_keys(0)) == 4)
+    await until_async(lambda: len(node.keys()) == 10 and len(node.watched_keys()) == 4)
     for lock in held:
         await store.delete(lock.key)
     for task in waiting:
@@ -457,7 +431,7 @@ async def test_the_locks_of_a_client_share_a_few_watches_and_still_notice_deleti
         await until_async(lambda lock=lock: is_lost(lock))
 
 
-def is_lost(lock: AsyncLock) -> bool:
+def is_lost(lock: AsyncLock | raftstate.Lock | raftstate.Leadership) -> bool:
     try:
         lock.check()
     except LockLostError:
@@ -469,7 +443,7 @@ def is_lost(lock: AsyncLock) -> bool:
 
 
 @pytest.mark.gate
-async def test_threads_take_turns(cluster: WatchedCluster, sync_store: raftstate.Client) -> None:
+async def test_threads_take_turns(node, sync_store):
     count = 0
 
     def work() -> None:
@@ -484,7 +458,7 @@ async def test_threads_take_turns(cluster: WatchedCluster, sync_store: raftstate
     await asyncio.gather(*(asyncio.to_thread(work) for _ in range(4)))
     assert count == 20
     await asyncio.to_thread(sync_store.close)
-    assert cluster.keys() == [b"k"]
+    assert node.keys() == [b"k"]
 
 
 @pytest.mark.gate
@@ -504,20 +478,14 @@ async def test_a_thread_notices_a_lost_lock_by_check_and_at_the_end_of_the_block
             raise ZeroDivisionError
 
     await asyncio.to_thread(work)
+    await asyncio.to_thread(sync_store.close)
 
 
-async def test_a_thread_waits_no_longer_than_its_timeout(
-    cluster: WatchedCluster, sync_store: raftstate.Client
-) -> None:
-    def wait(timeout: float) -> None:
-        try:
-            sync_store.lock("l").acquire(timeout=timeout)
-        except (IndefiniteError, NoLeaderError):
-            wait(2 * timeout)  # a busy machine may be too slow to queue for the lock in this time
-
+async def test_a_thread_waits_no_longer_than_its_timeout(node, sync_store):
     def work() -> None:
         with sync_store.lock("l"), pytest.raises(DeadlineError):
-            wait(0.1)
+            sync_store.lock("l").acquire(timeout=0.1)
 
     await asyncio.to_thread(work)
-    assert cluster.keys() == []
+    assert node.keys() == []
+    await asyncio.to_thread(sync_store.close)

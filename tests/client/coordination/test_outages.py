@@ -13,11 +13,11 @@ from tests.client.fake_cluster import refuse
 from tests.support.waiting import until_async
 
 
-async def overdue_lease(cluster, store, caplog, fault=NO_LEADER, **options):
+async def overdue_lease(node, store, caplog, fault=NO_LEADER, **options):
     """Return a lease whose renewals have failed for its whole TTL. The cluster still has it."""
     clock = Clock()
     lease = await AsyncLease(store, 1_000, 0, clock, **options).grant()
-    cluster.faults.extend([fault] * 10_000)
+    node.faults.extend([fault] * 10_000)
     clock.now_s += 0.99
     lease.keep_alive()
     await asyncio.sleep(0)
@@ -26,10 +26,10 @@ async def overdue_lease(cluster, store, caplog, fault=NO_LEADER, **options):
     return lease
 
 
-async def test_a_plain_lease_is_renewed_after_an_outage(cluster, store, caplog):
-    lease = await overdue_lease(cluster, store, caplog)
+async def test_a_plain_lease_is_renewed_after_an_outage(node, store, caplog):
+    lease = await overdue_lease(node, store, caplog)
     assert repr(lease) == f"<AsyncLease {lease.id} ttl=1s may have ended>"
-    cluster.faults.clear()
+    node.faults.clear()
     await until_async(lambda: "kept alive" in repr(lease))
     lease.check()
     await lease.close()
@@ -37,8 +37,8 @@ async def test_a_plain_lease_is_renewed_after_an_outage(cluster, store, caplog):
 
 
 @pytest.mark.parametrize("told_by", ["check", "check in a thread", "wait", "close"])
-async def test_a_lease_is_never_renewed_after_its_program_was_told(cluster, store, caplog, told_by):
-    lease = await overdue_lease(cluster, store, caplog)
+async def test_a_lease_is_never_renewed_after_its_program_was_told(node, store, caplog, told_by):
+    lease = await overdue_lease(node, store, caplog)
 
     async def tell():
         if told_by == "check":
@@ -51,13 +51,13 @@ async def test_a_lease_is_never_renewed_after_its_program_was_told(cluster, stor
     with pytest.raises(LeaseNotFoundError, match="may have ended"):
         await tell()
     await until_async(lambda: not _keepers())
-    cluster.faults.clear()
+    node.faults.clear()
     with pytest.raises(LeaseNotFoundError, match="may have ended"):
         await lease.renew()
     assert sum("a lease is lost" in line for line in caplog.messages) == 1
 
 
-async def test_a_wait_that_timed_out_or_was_cancelled_tells_nothing(cluster, store):
+async def test_a_wait_that_timed_out_or_was_cancelled_tells_nothing(node, store):
     clock = Clock()
     lease = await AsyncLease(store, 1_000, 0, clock).grant()
     lease.keep_alive()
@@ -72,22 +72,22 @@ async def test_a_wait_that_timed_out_or_was_cancelled_tells_nothing(cluster, sto
 @pytest.mark.parametrize(
     "options", [{"give_up": True}, {"fault": refuse(common_pb2.ERROR_CODE_PERMISSION_DENIED)}]
 )
-async def test_renewals_stop_on_request_and_after_a_lasting_refusal(cluster, store, caplog, options):
-    lease = await overdue_lease(cluster, store, caplog, **options)
+async def test_renewals_stop_on_request_and_after_a_lasting_refusal(node, store, caplog, options):
+    lease = await overdue_lease(node, store, caplog, **options)
     await until_async(lambda: not _keepers())
     assert repr(lease).endswith("ttl=1s ended>")
     assert "a lease is lost" in caplog.messages[-1]
 
 
-async def test_a_lease_that_ended_during_an_outage_is_logged(cluster, store, caplog):
-    lease = await overdue_lease(cluster, store, caplog)
-    cluster.advance(1_000)
-    cluster.faults.clear()
+async def test_a_lease_that_ended_during_an_outage_is_logged(node, store, caplog):
+    lease = await overdue_lease(node, store, caplog)
+    await node.advance(1_000)
+    node.faults.clear()
     await until_async(lambda: not _keepers())
     assert f"a lease is lost reason=there is no lease {lease.id}" in caplog.messages[-1]
 
 
-async def test_a_lost_lock_wakes_a_waiter_and_is_logged(cluster, store, caplog):
+async def test_a_lost_lock_wakes_a_waiter_and_is_logged(node, store, caplog):
     lock = await store.lock("a", ttl=600).acquire()
     assert repr(lock) == f"<AsyncLock 'a' held token={lock.token}>"
     with pytest.raises(WaitTimeoutError):
@@ -101,7 +101,7 @@ async def test_a_lost_lock_wakes_a_waiter_and_is_logged(cluster, store, caplog):
     assert caplog.messages == ["lock 'a' is lost: its key was deleted"]
 
 
-async def test_a_release_wakes_a_waiter_and_logs_nothing(cluster, store, caplog):
+async def test_a_release_wakes_a_waiter_and_logs_nothing(node, store, caplog):
     async with store.lock("a", ttl=600) as lock, store.lease(600):
         waiting = asyncio.create_task(lock.wait_lost())
         await asyncio.sleep(0)
@@ -137,11 +137,11 @@ async def test_a_lease_whose_grant_has_waited_out_an_outage_is_not_lost_on_arriv
 
 
 @pytest.mark.parametrize("waits_first", [True, False])
-async def test_a_failed_revoke_ends_the_wait_for_a_loss(cluster, store, waits_first):
+async def test_a_failed_revoke_ends_the_wait_for_a_loss(node, store, waits_first):
     lease = await store.lease(600).__aenter__()
     waiting = asyncio.create_task(lease.wait_ended()) if waits_first else lease.wait_ended()
     await asyncio.sleep(0)
-    cluster.faults.append(refuse(common_pb2.ERROR_CODE_PERMISSION_DENIED))
+    node.faults.append(refuse(common_pb2.ERROR_CODE_PERMISSION_DENIED))
     with pytest.raises(raftstate.PermissionDeniedError):
         await lease.close()
     assert "a revoke was sent" in (await waiting).message

@@ -9,9 +9,7 @@ from raftstate.client.connection.connections import REGISTRATIONS_WATCHED_MAX
 from raftstate.client.connection.leader import LeaderTracker
 from raftstate.client.coordination import registration
 from raftstate.client.watch.watch import AsyncWatch
-from raftstate.errors import LeaseNotFoundError
-from raftstate.pb.v1 import common_pb2
-from tests.client.fake_watch import refused
+from raftstate.errors import LeaseNotFoundError, OutOfRangeError, ResourceExhaustedError
 from tests.engines.test_discovery import update_without_answer
 from tests.support.waiting import until_async
 
@@ -41,68 +39,65 @@ async def some_polls():
         await asyncio.sleep(POLL_S)
 
 
-async def test_an_idle_registration_reads_nothing(cluster, store, reads):
+async def test_an_idle_registration_reads_nothing(node, store, reads):
     async with store.register("s", b"", ttl=600):
-        assert cluster.watches[0].serving is None
-        await until_async(lambda: cluster.watched_keys(0))
+        assert node.watch_streams == []
+        await until_async(lambda: node.watched_keys())
         await some_polls()
-        assert (reads, len(cluster.watches[0].serving.stream.creates())) == ([], 1)
+        assert (reads, len(node.watch_streams[-1].creates)) == ([], 1)
         await store.delete("s")
-        await until_async(lambda: len(reads) == 2 and cluster.watched_keys(0))
+        await until_async(lambda: len(reads) == 2 and node.watched_keys())
         await some_polls()
-        assert (cluster.keys(), len(reads)) == ([b"s"], 2)
-    await until_async(lambda: not cluster.watched_keys(0))
+        assert (node.keys(), len(reads)) == ([b"s"], 2)
+    await until_async(lambda: not node.watched_keys())
 
 
-async def test_a_registration_takes_no_watch_of_an_old_node(cluster, store, reads, monkeypatch):
+async def test_a_registration_takes_no_watch_of_an_old_node(node, store, reads, monkeypatch):
     set_checksum(monkeypatch, 0)
     async with store.register("s", b"", ttl=600):
         await until_async(lambda: len(reads) > 3)
-        assert cluster.watches[0].serving is None
+        assert node.watch_streams == []
 
 
-async def test_many_registrations_share_a_few_watches_and_all_come_back(cluster, store):
+async def test_many_registrations_share_a_few_watches_and_all_come_back(node, store):
     async with AsyncExitStack() as stack:
         for number in range(12):
             await stack.enter_async_context(store.register(f"s/{number}", b"", ttl=600))
-        await until_async(lambda: len(cluster.watched_keys(0)) >= REGISTRATIONS_WATCHED_MAX)
+        await until_async(lambda: len(node.watched_keys()) >= REGISTRATIONS_WATCHED_MAX)
         await some_polls()
-        assert len(cluster.watched_keys(0)) == REGISTRATIONS_WATCHED_MAX
+        assert len(node.watched_keys()) == REGISTRATIONS_WATCHED_MAX
         await store.delete("s/", prefix=True)
-        await until_async(lambda: len(cluster.keys()) == 12)
+        await until_async(lambda: len(node.keys()) == 12)
 
 
-async def test_a_registration_whose_watch_is_refused_polls_and_does_not_insist(cluster, store, reads):
+async def test_a_registration_whose_watch_is_refused_polls_and_does_not_insist(node, store, reads):
     async with store.register("s", b"", ttl=600):
-        node = cluster.watches[0].nodes[0]
-        node.refusals.append(refused(common_pb2.ERROR_CODE_RESOURCE_EXHAUSTED))
+        node.watch_error = ResourceExhaustedError
         await store.delete("s")
-        await until_async(lambda: cluster.keys() and len(reads) > 5)
-        assert len(node.stream.creates()) == 1
+        await until_async(lambda: node.keys() and len(reads) > 5)
+        assert len(node.watch_streams[-1].creates) == 1
 
 
 @pytest.mark.parametrize("sign", ["the lease ends", "the stream breaks", "a compaction"])
-async def test_a_key_comes_back_although_its_watch_gets_no_event(cluster, store, sign):
+async def test_a_key_comes_back_although_its_watch_gets_no_event(node, store, sign):
     async with store.register("s", b"", ttl=600) as registered:
-        await until_async(lambda: cluster.watched_keys(0))
+        await until_async(lambda: node.watched_keys())
         await some_polls()
-        nodes, lease = cluster.watches[0], registered._lease
-        for node in nodes.nodes:
-            node.lagging = True
+        lease, node.drops_events = registered._lease, True
         await store.lease(id=lease.id).revoke()
-        stream = nodes.serving.stream
+        stream = node.watch_streams[-1]
         if sign == "the lease ends":
             with pytest.raises(LeaseNotFoundError):
                 await lease.renew()
         elif sign == "the stream breaks":
-            stream.break_off()
+            stream.close()
         else:
-            stream.refuse(*stream.watches, refused(common_pb2.ERROR_CODE_OUT_OF_RANGE))
-        await until_async(cluster.keys)
+            stream.cancel(stream.creates[-1].watch_id, OutOfRangeError("compacted"))
+        await until_async(node.keys)
 
 
-async def test_a_watching_registration_repeats_an_update_that_got_lost(cluster, store, monkeypatch):
+async def test_a_watching_registration_repeats_an_update_that_got_lost(node, store, monkeypatch):
     async with store.register("s", b"old", ttl=600) as registered:
-        await until_async(lambda: cluster.watched_keys(0))
+        await until_async(lambda: node.watched_keys())
         await update_without_answer(monkeypatch, registered, b"new")
-        await until_async(lambda: cluster.history[-1].kv.value == b"new")
+        await until_async(lambda: node.executed[-1] == (b"s", b"new"))

@@ -20,14 +20,14 @@ import raftstate
 from raftstate._util.threads import OwnThread
 from raftstate.engines.embedded import node as embedded_node
 from raftstate.server.storage.log.writer import LogWriter
-from tests.client.fake_cluster import FakeCluster
+from tests.client.real_node import RealNode
 
 HANG_S = 60
 
 
 @pytest.fixture(params=["embedded", "cluster"])
-def url(request: pytest.FixtureRequest, tmp_path: Path, cluster: FakeCluster) -> str:
-    return cluster.url if request.param == "cluster" else f"embedded:{tmp_path / 's'}"
+def url(request: pytest.FixtureRequest, tmp_path: Path, node: RealNode) -> str:
+    return node.url if request.param == "cluster" else f"embedded:{tmp_path / 's'}"
 
 
 async def run(script: str, url: str) -> list[str]:
@@ -255,13 +255,11 @@ async def test_an_async_client_can_be_closed_after_its_loop_has_ended(url: str) 
     await asyncio.to_thread(use)
 
 
-async def test_an_async_client_can_be_closed_from_another_loop_while_its_own_runs(
-    cluster: FakeCluster,
-) -> None:
-    client = raftstate.connect_async(cluster.url)
+async def test_an_async_client_can_be_closed_from_another_loop_while_its_own_runs(node):
+    client = node.connect()
     await client.put("k", b"v")
     await asyncio.to_thread(lambda: asyncio.run(client.close()))
-    assert cluster.sessions == []
+    assert node.machine.session_count == 0
 
 
 @pytest.mark.parametrize("stands_still", [False, True])

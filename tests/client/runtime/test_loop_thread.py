@@ -12,7 +12,7 @@ import pytest
 import raftstate
 from raftstate._util.loop_calls import Call
 from raftstate.client.runtime import loop_thread
-from tests.client.fake_cluster import FakeCluster, hold
+from tests.client.fake_cluster import hold
 from tests.support.waiting import until_async
 
 HANG_S = 60
@@ -23,9 +23,9 @@ def threads_of_clients() -> list[threading.Thread]:
 
 
 @pytest.mark.gate
-async def test_many_clients_need_few_more_threads_than_one(cluster: FakeCluster) -> None:
+async def test_many_clients_need_few_more_threads_than_one(node):
     def use() -> None:
-        clients = [raftstate.connect(cluster.url, timeout=HANG_S) for _ in range(60)]
+        clients = [raftstate.connect(node.url, timeout=HANG_S) for _ in range(60)]
         counts = []
         for client in clients:
             client.get("k", consistency="local")
@@ -34,18 +34,18 @@ async def test_many_clients_need_few_more_threads_than_one(cluster: FakeCluster)
         assert len(threads_of_clients()) == 1
         for client in clients:
             client.close()
-        assert cluster.sessions == []
+        assert node.machine.session_count == 0
 
     await asyncio.to_thread(use)
 
 
-async def test_closing_a_client_ends_its_own_calls_and_not_those_of_others(cluster: FakeCluster) -> None:
-    closed, other = (raftstate.connect(cluster.url, timeout=HANG_S) for _ in range(2))
+async def test_closing_a_client_ends_its_own_calls_and_not_those_of_others(node):
+    closed, other = (raftstate.connect(node.url, timeout=HANG_S) for _ in range(2))
     release = asyncio.Event()
     writes = []
     for client in (closed, other):
         arrived = asyncio.Event()
-        cluster.faults.append(hold(arrived, release))
+        node.faults.append(hold(arrived, release))
         writes.append(asyncio.create_task(asyncio.to_thread(client.put, "k", b"1")))
         await arrived.wait()
     await asyncio.to_thread(closed.close)
@@ -59,10 +59,10 @@ async def test_closing_a_client_ends_its_own_calls_and_not_those_of_others(clust
 
 @pytest.mark.parametrize("kind", ["embedded", "cluster"])
 async def test_closing_a_client_does_not_wait_for_an_interrupted_call_of_another(
-    kind: str, cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+    kind, node, tmp_path, monkeypatch
+):
     monkeypatch.setattr(loop_thread, "DRAIN_S", 3_600)
-    url = cluster.url if kind == "cluster" else f"embedded:{tmp_path / 's'}"
+    url = node.url if kind == "cluster" else f"embedded:{tmp_path / 's'}"
     interrupted, may_end = threading.Event(), threading.Event()
 
     async def take_back_slowly() -> None:
@@ -92,9 +92,9 @@ async def test_closing_a_client_does_not_wait_for_an_interrupted_call_of_another
 
 
 @pytest.mark.gate
-async def test_clients_can_be_opened_and_closed_on_many_threads_at_once(cluster: FakeCluster) -> None:
+async def test_clients_can_be_opened_and_closed_on_many_threads_at_once(node):
     def use(number: int) -> None:
-        with raftstate.connect(cluster.url, timeout=HANG_S) as store:
+        with raftstate.connect(node.url, timeout=HANG_S) as store:
             store.put(f"k{number}", b"")
 
     def use_all() -> None:
@@ -104,6 +104,6 @@ async def test_clients_can_be_opened_and_closed_on_many_threads_at_once(cluster:
             thread.join(HANG_S)
 
     await asyncio.to_thread(use_all)
-    assert len(cluster.executed) == 100
-    assert cluster.sessions == []
+    assert len(node.executed) == 100
+    assert node.machine.session_count == 0
     assert threads_of_clients() == []

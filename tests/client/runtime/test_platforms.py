@@ -7,8 +7,6 @@ import os
 import sys
 from pathlib import Path
 
-from tests.client.fake_cluster import FakeCluster
-
 LIKE_WINDOWS = """
 import asyncio, ctypes, importlib.abc, os, sys, time, types
 import google.protobuf.message, grpc.aio, msgspec, xxhash, zoneinfo  # they know their platforms themselves
@@ -52,10 +50,10 @@ from raftstate.models import *
 """
 
 
-async def test_a_program_on_windows_can_use_a_cluster(cluster: FakeCluster) -> None:
+async def test_a_program_on_windows_can_use_a_cluster(node):
     environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3])}
     program = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", LIKE_WINDOWS, cluster.url, env=environment, stderr=asyncio.subprocess.PIPE
+        sys.executable, "-c", LIKE_WINDOWS, node.url, env=environment, stderr=asyncio.subprocess.PIPE
     )
     _, said = await program.communicate()
     assert (program.returncode, said.decode()) == (0, "")

@@ -14,7 +14,7 @@ from raftstate.server.node.watch import hub
 
 @pytest.fixture
 def url(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """Return the URL of an embedded node, because the fake nodes serve no watches."""
+    """Return the URL of an embedded node, which has its own thread and so can serve sync tests."""
     return f"embedded:{tmp_path_factory.mktemp('mirror') / 'store'}"
 
 

@@ -6,7 +6,6 @@ import asyncio
 import gc
 import inspect
 import threading
-from collections.abc import AsyncIterator
 from typing import cast
 
 import pytest
@@ -16,14 +15,7 @@ from raftstate.client.watch import inbox
 from raftstate.client.watch.sync import Watch
 from raftstate.client.watch.watch import AsyncWatch
 from raftstate.errors import ClosedError, DeadlineError, InvalidArgumentError
-from tests.client.watched_cluster import WatchedCluster
 from tests.support.waiting import until_async
-
-
-@pytest.fixture
-async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[WatchedCluster]:
-    async with WatchedCluster(monkeypatch) as cluster:
-        yield cluster
 
 
 @pytest.mark.parametrize("name", ["watch", "lock", "election"])
@@ -34,9 +26,9 @@ def test_sync_methods_take_the_same_arguments_as_async_ones(name: str) -> None:
     assert here.parameters == there.parameters
 
 
-async def test_a_thread_iterates_over_events(cluster: WatchedCluster) -> None:
+async def test_a_thread_iterates_over_events(node):
     def use() -> None:
-        with raftstate.connect(cluster.url) as store:
+        with raftstate.connect(node.url, timeout=60) as store:
             with store.watch(prefix="k") as watch:
                 store.put("k1", b"1")
                 store.put("k2", b"2")
@@ -62,9 +54,9 @@ async def test_a_thread_iterates_over_events(cluster: WatchedCluster) -> None:
     await asyncio.to_thread(use)
 
 
-async def test_a_closed_watch_has_the_last_revision_that_was_handed_out(cluster: WatchedCluster) -> None:
+async def test_a_closed_watch_has_the_last_revision_that_was_handed_out(node):
     def use() -> None:
-        with raftstate.connect(cluster.url) as store:
+        with raftstate.connect(node.url, timeout=60) as store:
             with store.watch(prefix="k") as watch:
                 results = store.put_many((f"k{number}", b"") for number in range(5))
                 assert watch.next().revision == results[0].revision
@@ -73,7 +65,7 @@ async def test_a_closed_watch_has_the_last_revision_that_was_handed_out(cluster:
 
     arrived = threading.Event()
     using = asyncio.create_task(asyncio.to_thread(use))
-    await until_async(lambda: len(cluster.history) == 5)
+    await until_async(lambda: len(node.executed) == 5)
     arrived.set()
     await using
 
@@ -106,30 +98,28 @@ def test_a_thread_whose_events_others_take_waits_no_longer_than_its_timeout(
     assert inner.waited_s == [0, 4, 8]
 
 
-async def test_a_watch_waits_only_for_the_rest_of_its_time(cluster: WatchedCluster) -> None:
-    async with cluster.connect() as store, store.watch("k") as watch:
+async def test_a_watch_waits_only_for_the_rest_of_its_time(node):
+    async with node.connect() as store, store.watch("k") as watch:
         with pytest.raises(DeadlineError, match="no event came within 1000 s"):
             await watch.arrival(1_000, 1_000)
 
 
-async def test_closing_from_another_thread_ends_a_blocked_iteration(cluster: WatchedCluster) -> None:
-    store = raftstate.connect(cluster.url)
+async def test_closing_from_another_thread_ends_a_blocked_iteration(node):
+    store = raftstate.connect(node.url, timeout=60)
     watch = store.watch("k")
     reading = asyncio.create_task(asyncio.to_thread(list, watch))
-    await until_async(lambda: cluster.watches and cluster.watched_keys(0))
+    await until_async(lambda: node.watched_keys())
     await asyncio.to_thread(watch.close)
     assert await reading == []
     other = asyncio.create_task(asyncio.to_thread(list, store.watch("k")))
-    await until_async(lambda: cluster.watched_keys(0))
+    await until_async(lambda: node.watched_keys())
     await asyncio.to_thread(store.close)
     with pytest.raises(ClosedError):
         await other
 
 
 @pytest.mark.gate
-async def test_threads_can_share_a_watch_that_is_parked_now_and_then(
-    cluster: WatchedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_threads_can_share_a_watch_that_is_parked_now_and_then(node, monkeypatch):
     monkeypatch.setattr(inbox, "BYTES_MAX", 8 * inbox.EVENT_BYTES)
     got: list[int] = []
     done = threading.Event()
@@ -145,7 +135,7 @@ async def test_threads_can_share_a_watch_that_is_parked_now_and_then(
         got.append(watch.next().revision)
         store.put_many([(f"k{number}", b"") for number in range(599)])
 
-    with raftstate.connect(cluster.url) as store:
+    with raftstate.connect(node.url, timeout=60) as store:
         watch = store.watch(prefix="k", start_revision=1)
         await asyncio.to_thread(write, store)
         await until_async(lambda: watch._async._inbox.parked)
@@ -155,17 +145,17 @@ async def test_threads_can_share_a_watch_that_is_parked_now_and_then(
         assert watch.revision >= 600
         await asyncio.to_thread(watch.close)
         await asyncio.gather(*readers)
-        assert len(cluster.watches[0].nodes[0].streams[0].creates()) > 1
+        assert len(node.watch_streams[0].creates) > 1
 
 
-async def test_a_watch_that_is_garbage_collected_ends_at_its_node(cluster: WatchedCluster) -> None:
+async def test_a_watch_that_is_garbage_collected_ends_at_its_node(node):
     def use(store: raftstate.Client) -> None:
         store.put("k", b"")
         for _ in store.watch("k", start_revision=1):
             break
 
-    with raftstate.connect(cluster.url) as store:
+    with raftstate.connect(node.url, timeout=60) as store:
         await asyncio.to_thread(use, store)
         gc.collect()
-        await until_async(lambda: cluster.watches[0].nodes[0].streams[0].cancels() == [1])
+        await until_async(lambda: node.watch_streams[0].cancels == [1])
         await asyncio.to_thread(store.close)
