@@ -1,6 +1,7 @@
 """A real node on the test's event loop. Clients reach it through its ports, as they reach a cluster.
 
-Its lease clock stands still until a test calls `advance`, so a slow machine ends no lease.
+Its lease clock stands still until a test calls `advance`, so a slow machine ends no lease. Call and close a
+sync client on another thread, because the node can't answer while the loop is blocked.
 """
 
 import asyncio
@@ -76,6 +77,9 @@ class RealNode:
 
     def keys(self):
         return sorted(key for key, value in dict(self.executed).items() if value is not None)
+
+    def serials(self):
+        return [[command.serial for command in batch.commands] for batch in self.batches]
 
     def commands(self, kind):
         """Return the received commands of one kind, for example "lease_renew"."""

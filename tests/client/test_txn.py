@@ -140,7 +140,7 @@ async def test_a_cancelled_transaction_is_not_done_after_a_later_write(node, sto
 async def test_building_a_transaction_sends_nothing(node, store):
     store.txn().when(where("k").missing()).then(Put("k", b"1")).otherwise(Delete("k"))
     await store.put("other", b"")
-    assert [[command.serial for command in batch.commands] for batch in node.batches] == [[1]]
+    assert node.serials() == [[1]]
 
 
 async def test_a_refused_transaction_leaves_nothing_and_says_why(node, store):

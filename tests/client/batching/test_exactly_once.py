@@ -274,23 +274,21 @@ async def test_the_last_answers_of_the_nodes_are_reported_even_while_they_are_as
     await channels.close()
 
 
-async def test_a_cancelled_write_that_was_not_sent_is_never_sent(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_cancelled_write_that_was_not_sent_is_never_sent(node, store):
     unsent = asyncio.create_task(store.put("k", b"1"))
     await asyncio.sleep(0)
     unsent.cancel()
     with pytest.raises(asyncio.CancelledError):
         await unsent
     await store.put("k", b"2")
-    assert cluster.serials() == [[1]]
-    assert cluster.executed == [(b"k", b"2")]
+    assert node.serials() == [[1]]
+    assert node.executed == [(b"k", b"2")]
 
 
-async def test_a_close_reports_writes_in_flight_as_unknown(cluster: FakeCluster) -> None:
-    store = raftstate.connect_async(cluster.url)
+async def test_a_close_reports_writes_in_flight_as_unknown(node):
+    store = node.connect()
     arrived = asyncio.Event()
-    cluster.faults.append(hold(arrived, asyncio.Event()))
+    node.faults.append(hold(arrived, asyncio.Event()))
     write = asyncio.create_task(store.put("k", b"1"))
     await arrived.wait()
     await store.close()
@@ -300,8 +298,8 @@ async def test_a_close_reports_writes_in_flight_as_unknown(cluster: FakeCluster)
         await store.put("k", b"2")
 
 
-async def test_close_ends_the_session(cluster: FakeCluster) -> None:
-    async with raftstate.connect_async(cluster.url) as store:
+async def test_close_ends_the_session(node):
+    async with node.connect() as store:
         await store.put("k", b"1")
-        assert len(cluster.sessions) == 1
-    assert cluster.sessions == []
+        assert node.machine.session_count == 1
+    assert node.machine.session_count == 0

@@ -28,9 +28,9 @@ def quick_checks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.gate
-async def test_writes_of_one_turn_share_batches(cluster: FakeCluster, store: raftstate.AsyncClient) -> None:
+async def test_writes_of_one_turn_share_batches(node, store):
     results = await asyncio.gather(*(store.put(f"k{number}", b"v") for number in range(1_000)))
-    assert [len(serials) for serials in cluster.serials()] == [512, 488]
+    assert [len(serials) for serials in node.serials()] == [512, 488]
     assert [result.revision for result in results] == list(range(2, 1_002))
 
 
@@ -48,19 +48,15 @@ async def test_256_concurrent_writers_share_a_few_batches(
 
 
 @pytest.mark.gate
-async def test_put_many_returns_results_in_the_order_given(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_put_many_returns_results_in_the_order_given(node, store):
     results = await store.put_many((f"k{number:04}", b"v") for number in range(600))
     assert [result.revision for result in results] == list(range(2, 602))
-    assert [key for key, _ in cluster.executed] == [f"k{number:04}".encode() for number in range(600)]
+    assert [key for key, _ in node.executed] == [f"k{number:04}".encode() for number in range(600)]
 
 
-async def test_put_many_prefers_an_unknown_outcome_to_a_definite_error(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
-    cluster.faults.append(refuse(common_pb2.ERROR_CODE_STALE))
-    cluster.faults.append(refuse(common_pb2.ERROR_CODE_RESOURCE_EXHAUSTED))
+async def test_put_many_prefers_an_unknown_outcome_to_a_definite_error(node, store):
+    node.faults.append(refuse(common_pb2.ERROR_CODE_STALE))
+    node.faults.append(refuse(common_pb2.ERROR_CODE_RESOURCE_EXHAUSTED))
     with pytest.raises(raftstate.IndefiniteError):
         await store.put_many([(f"k{number}", b"v") for number in range(600)])
 
@@ -80,6 +76,7 @@ async def test_a_cancelled_put_many_gives_up_all_of_its_writes(
     assert cluster.batches[-1].floor == 3
 
 
+@pytest.mark.usefixtures("cluster")  # the calls get only a second to catch up, too little for a busy disk
 async def test_calls_do_not_time_out_because_their_event_loop_was_blocked(
     store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -469,9 +466,7 @@ async def test_a_write_behind_a_late_one_does_not_say_that_there_is_no_leader(
     late.cancel()
 
 
-async def test_a_bug_in_the_pipeline_is_reported_at_once(
-    cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_bug_in_the_pipeline_is_reported_at_once(node, store, monkeypatch):
     heard: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: heard.append(context["message"]))
     with monkeypatch.context() as broken:
@@ -481,14 +476,12 @@ async def test_a_bug_in_the_pipeline_is_reported_at_once(
             await store.put("k", b"1")
     await store.put("k", b"2")
     assert heard == ["raftstate: the pipeline failed; this is a bug"]
-    assert cluster.executed == [(b"k", b"2")]
+    assert node.executed == [(b"k", b"2")]
 
 
-async def test_a_client_can_write_again_after_its_task_was_cancelled_from_outside(
-    cluster: FakeCluster, store: raftstate.AsyncClient
-) -> None:
+async def test_a_client_can_write_again_after_its_task_was_cancelled_from_outside(node, store):
     arrived = asyncio.Event()
-    cluster.faults.append(hold(arrived, asyncio.Event()))
+    node.faults.append(hold(arrived, asyncio.Event()))
     write = asyncio.create_task(store.put("k", b"1"))
     await arrived.wait()
     [task] = [each for each in asyncio.all_tasks() if each.get_name() == "raftstate-pipeline"]
@@ -497,4 +490,4 @@ async def test_a_client_can_write_again_after_its_task_was_cancelled_from_outsid
         await write
     store._connected().pipeline._expire()  # the timer does this at the write's deadline
     await store.put("k", b"2")
-    assert cluster.executed == [(b"k", b"2")]
+    assert node.executed == [(b"k", b"2")]

@@ -67,6 +67,7 @@ async def test_results_have_the_age_of_the_state_which_does_not_count_in_compari
 
 
 @pytest.mark.parametrize("now", [0.0, 4e9])
+@pytest.mark.usefixtures("cluster")  # a real node in this process would get the wrong clock, too
 async def test_calls_work_while_a_test_holds_the_system_clock_still(
     store: raftstate.AsyncClient, now: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -273,8 +274,8 @@ async def test_a_node_that_stays_silent_is_a_deadline_error(
         await store.get("k", timeout=0.5)
 
 
-async def test_a_read_with_a_closed_client_is_an_error(cluster: FakeCluster) -> None:
-    store = raftstate.connect_async(cluster.url)
+async def test_a_read_with_a_closed_client_is_an_error(node):
+    store = node.connect()
     await store.close()
     with pytest.raises(raftstate.ClosedError):
         await store.get("k")

@@ -142,9 +142,9 @@ async def test_an_idle_stream_ends_and_the_next_read_has_another(
     assert await store.get("k") is None
 
 
-async def test_a_read_that_began_just_before_the_close_gets_an_error(cluster: FakeCluster) -> None:
+async def test_a_read_that_began_just_before_the_close_gets_an_error(node):
     transport = SharedReads(Channels())
-    reading = asyncio.create_task(transport.unary(cluster.url, GET, kv_pb2.GetRequest(key=b"k"), 60))
+    reading = asyncio.create_task(transport.unary(node.url, GET, kv_pb2.GetRequest(key=b"k"), 60))
     await asyncio.sleep(0)  # the read is queued, and the task that would send it has not begun
     await transport.close()
     with pytest.raises(RpcFailure, match="the stream ended"):

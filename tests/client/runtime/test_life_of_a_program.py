@@ -20,14 +20,15 @@ import raftstate
 from raftstate._util.threads import OwnThread
 from raftstate.engines.embedded import node as embedded_node
 from raftstate.server.storage.log.writer import LogWriter
-from tests.client.real_node import RealNode
 
 HANG_S = 60
 
 
 @pytest.fixture(params=["embedded", "cluster"])
-def url(request: pytest.FixtureRequest, tmp_path: Path, node: RealNode) -> str:
-    return node.url if request.param == "cluster" else f"embedded:{tmp_path / 's'}"
+def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    if request.param == "cluster":
+        return request.getfixturevalue("node").url
+    return f"embedded:{tmp_path / 's'}"
 
 
 async def run(script: str, url: str) -> list[str]:

@@ -146,6 +146,7 @@ async def test_threads_can_share_a_watch_that_is_parked_now_and_then(node, monke
         await asyncio.to_thread(watch.close)
         await asyncio.gather(*readers)
         assert len(node.watch_streams[0].creates) > 1
+        await asyncio.to_thread(store.close)
 
 
 async def test_a_watch_that_is_garbage_collected_ends_at_its_node(node):

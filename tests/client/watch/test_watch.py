@@ -25,40 +25,40 @@ from tests.support.waiting import until_async
 # ---- events
 
 
-async def test_another_watch_can_continue_a_closed_one_without_a_gap(nodes: FakeWatches) -> None:
-    async with nodes.watch(prefix="k") as watch:
+async def test_another_watch_can_continue_a_closed_one_without_a_gap(store):
+    async with store.watch(prefix="k") as watch:
         for number in range(6):
-            nodes.write((f"k{number}".encode(), b""))
+            await store.put(f"k{number}", b"")
         await until_async(lambda: len(watch._inbox.events) == 6)
         taken = await take(watch, 2)
     assert watch.revision == taken[-1][0]
-    again = nodes.watch(prefix="k", start_revision=watch.revision + 1)
+    again = store.watch(prefix="k", start_revision=watch.revision + 1)
     assert [key for _, key in taken + await take(again, 4)] == [f"k{number}" for number in range(6)]
 
 
-async def test_a_new_watch_gets_the_changes_after_its_creation(nodes: FakeWatches) -> None:
-    nodes.write((b"a", b"0"))
-    async with nodes.watch("a") as watch:
+async def test_a_new_watch_gets_the_changes_after_its_creation(store):
+    await store.put(b"a", b"0")
+    async with store.watch("a") as watch:
         assert watch.revision == 2
-        nodes.write((b"a", b"1"))
-        nodes.write((b"b", b"1"))
-        nodes.write((b"a", None))
-        assert await watch.next() == WatchEvent("put", raftstate.KeyValue(b"a", b"1", 3, 3, 1))
+        await store.put(b"a", b"1")
+        await store.put(b"b", b"1")
+        await store.delete(b"a")
+        assert await watch.next() == WatchEvent("put", raftstate.KeyValue(b"a", b"1", 2, 3, 2))
         event = await watch.next()
         assert (event.kind, event.key, event.revision) == ("delete", b"a", 5)
 
 
-async def test_a_watch_of_the_past_begins_there_even_if_it_is_not_entered(nodes: FakeWatches) -> None:
+async def test_a_watch_of_the_past_begins_there_even_if_it_is_not_entered(node, store):
     for number in range(3):
-        nodes.write((f"k{number}".encode(), b""))
+        await store.put(f"k{number}", b"")
     got = []
-    async for event in nodes.watch(prefix="k", start_revision=3):
+    async for event in store.watch(prefix="k", start_revision=3):
         got.append(event.revision)
         if len(got) == 2:
             break
     assert got == [3, 4]
     gc.collect()
-    await until_async(lambda: nodes.serving is not None and nodes.serving.stream.cancels() == [1])
+    await until_async(lambda: node.watch_streams[0].cancels == [1])
 
 
 async def test_many_watches_share_a_stream_and_each_event_is_decoded_once(nodes: FakeWatches) -> None:
@@ -180,9 +180,9 @@ async def test_next_has_a_deadline_and_loses_no_event_by_it_or_by_a_cancellation
             await watch.next(0)
 
 
-async def test_closing_a_watch_ends_its_iteration_and_the_watch_at_the_node(nodes: FakeWatches) -> None:
-    watch = nodes.watch("k")
-    await watch.begin(5)
+async def test_closing_a_watch_ends_its_iteration_and_the_watch_at_the_node(node, store):
+    watch = store.watch("k")
+    await watch.begin()
 
     got = []
 
@@ -191,7 +191,7 @@ async def test_closing_a_watch_ends_its_iteration_and_the_watch_at_the_node(node
             got.append(event)  # noqa: PERF401 - the test reads the list meanwhile
 
     waiting = asyncio.create_task(iterate())
-    nodes.write((b"k", b""))
+    await store.put(b"k", b"")
     await until_async(lambda: got)
     await watch.close()
     await watch.close()
@@ -199,7 +199,7 @@ async def test_closing_a_watch_ends_its_iteration_and_the_watch_at_the_node(node
     assert len(got) == 1
     with pytest.raises(ClosedError, match="the watch was closed"):
         await watch.next()
-    await until_async(lambda: nodes.nodes[0].stream.cancels() == [1])
+    await until_async(lambda: node.watch_streams[0].cancels == [1])
 
 
 @pytest.mark.gate
@@ -246,12 +246,12 @@ async def test_a_watch_that_was_begun_before_a_fork_is_refused(nodes: FakeWatche
         nodes.watcher = before
 
 
-async def test_several_tasks_share_the_events_of_a_watch(nodes: FakeWatches) -> None:
-    async with nodes.watch("k") as watch:
+async def test_several_tasks_share_the_events_of_a_watch(store):
+    async with store.watch("k") as watch:
         waiting = [asyncio.create_task(watch.next()) for _ in range(5)]
         await asyncio.sleep(0)
         for _ in range(5):
-            nodes.write((b"k", b""))
+            await store.put(b"k", b"")
         assert sorted([(await each).revision for each in waiting]) == [2, 3, 4, 5, 6]
 
 
