@@ -173,8 +173,10 @@ async def test_a_timeout_of_zero_takes_a_lock_only_if_it_is_free(node, store):
 async def test_a_cancellation_at_any_moment_leaves_nothing_behind(node, store):
     rng = random.Random(1)
     async with store.lock("l"):
-        for _ in range(40):
+        for requests in [0, 1, 2, 3] * 10:  # the grant, the put and the read of the queue
+            count = len(node.batches) + len(node.reads) + requests
             waiting = asyncio.create_task(store.lock("l").acquire())
+            await until_async(lambda count=count: len(node.batches) + len(node.reads) >= count)
             for _ in range(rng.randrange(60)):
                 await asyncio.sleep(0)
             waiting.cancel()
