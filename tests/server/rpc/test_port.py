@@ -7,6 +7,7 @@ import socket
 import sys
 import threading
 import time
+from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
 import grpc
@@ -16,7 +17,7 @@ from h2.connection import H2Connection
 from h2.events import ResponseReceived
 from h2.settings import SettingCodes
 
-from raftstate.pb.v1 import common_pb2, kv_pb2, kv_pb2_grpc
+from raftstate.pb.v1 import common_pb2, kv_pb2, kv_pb2_grpc, watch_pb2
 from raftstate.server.rpc.budgets.reservations import COPIES
 from raftstate.server.rpc.port import core, public, serving, turns
 from raftstate.server.rpc.port.core import Call
@@ -210,28 +211,39 @@ async def test_one_long_turn_of_the_loop_fails_no_health_check():
     assert statuses == 20 * [grpc.StatusCode.OK]
 
 
-async def test_a_watcher_of_health_that_takes_nothing_holds_up_neither_the_others_nor_a_stop(served):
+@asynccontextmanager
+async def taking_nothing(served, path, request=b""):
+    """Make a call whose client has no room for a message. Enter when the node has sent its headers."""
     connection, events = H2Connection(), []
     connection.initiate_connection()
     connection.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
-    target = {
-        ":method": "POST",
-        ":scheme": "http",
-        ":authority": "n",
-        ":path": "/grpc.health.v1.Health/Watch",
-    }
+    target = {":method": "POST", ":scheme": "http", ":authority": "n", ":path": path}
     connection.send_headers(1, [*target.items(), ("te", "trailers"), ("content-type", "application/grpc")])
-    connection.send_data(1, bytes(5), end_stream=True)
+    connection.send_data(1, len(request).to_bytes(5, "big") + request, end_stream=True)
     reader, writer = await asyncio.open_connection("127.0.0.1", served.server.port)
     try:
         while ResponseReceived not in map(type, events) and not reader.at_eof():
             writer.write(connection.data_to_send())
             events = connection.receive_data(await reader.read(65_536))
+        yield
+    finally:
+        writer.close()
+
+
+async def test_a_watcher_of_health_that_takes_nothing_holds_up_neither_the_others_nor_a_stop(served):
+    async with taking_nothing(served, "/grpc.health.v1.Health/Watch"):
         served.server.stop_serving()
         checked = await health_pb2_grpc.HealthStub(served.channel).Check(health_pb2.HealthCheckRequest())
         assert checked.status == health_pb2.HealthCheckResponse.NOT_SERVING
-    finally:
-        writer.close()
+
+
+async def test_a_stream_that_ends_with_an_error_does_not_keep_an_unread_message(served, monkeypatch):
+    monkeypatch.setattr(core, "UNREAD_S_MAX", 0.01)
+    request = watch_pb2.WatchRequest(create={"watch_id": 1, "key": b"k"}).SerializeToString()
+    async with taking_nothing(served, "/raftstate.v1.Watch/Watch", request):
+        await until_async(lambda: served.server.meter.sent_bytes)
+        served.node.streams[0].given_up.set_result("it takes nothing")
+        await until_async(lambda: not served.server.handlers._turns._open_calls)
 
 
 @pytest.mark.parametrize("has_started", [True, False])
