@@ -18,6 +18,7 @@ from h2.events import ResponseReceived
 from h2.settings import SettingCodes
 
 from raftstate.pb.v1 import common_pb2, kv_pb2, kv_pb2_grpc, watch_pb2
+from raftstate.server.rpc.budgets.memory import STREAM_BYTES
 from raftstate.server.rpc.budgets.reservations import COPIES
 from raftstate.server.rpc.port import core, public, serving, turns
 from raftstate.server.rpc.port.core import Call
@@ -213,19 +214,23 @@ async def test_one_long_turn_of_the_loop_fails_no_health_check():
 
 @asynccontextmanager
 async def taking_nothing(served, path, request=b""):
-    """Make a call whose client has no room for a message. Enter when the node has sent its headers."""
+    """Make a call whose client has no room for a message. Its requests end once the node has written one."""
     connection, events = H2Connection(), []
     connection.initiate_connection()
     connection.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
     target = {":method": "POST", ":scheme": "http", ":authority": "n", ":path": path}
     connection.send_headers(1, [*target.items(), ("te", "trailers"), ("content-type", "application/grpc")])
-    connection.send_data(1, len(request).to_bytes(5, "big") + request, end_stream=True)
+    connection.send_data(1, len(request).to_bytes(5, "big") + request)
     reader, writer = await asyncio.open_connection("127.0.0.1", served.server.port)
     try:
         while ResponseReceived not in map(type, events) and not reader.at_eof():
             writer.write(connection.data_to_send())
             events = connection.receive_data(await reader.read(65_536))
-        yield
+        await until_async(lambda: any(call._is_writing for call in served.server.handlers._open))
+        [call] = served.server.handlers._open
+        connection.end_stream(1)
+        writer.write(connection.data_to_send())
+        yield call
     finally:
         writer.close()
 
@@ -237,13 +242,21 @@ async def test_a_watcher_of_health_that_takes_nothing_holds_up_neither_the_other
         assert checked.status == health_pb2.HealthCheckResponse.NOT_SERVING
 
 
-async def test_a_stream_that_ends_with_an_error_does_not_keep_an_unread_message(served, monkeypatch):
+@pytest.mark.parametrize("start_revision", [0, 1], ids=["the watch goes on", "the message ends the watch"])
+async def test_an_unread_message_counts_until_it_is_dropped(served, monkeypatch, start_revision):
     monkeypatch.setattr(core, "UNREAD_S_MAX", 0.01)
-    request = watch_pb2.WatchRequest(create={"watch_id": 1, "key": b"k"}).SerializeToString()
-    async with taking_nothing(served, "/raftstate.v1.Watch/Watch", request):
-        await until_async(lambda: served.server.meter.sent_bytes)
+    for _ in range(2):
+        await served.kv.Put(kv_pb2.PutRequest(key=b"k"))
+    await served.kv.Compact(kv_pb2.CompactRequest(revision=3))
+    request = watch_pb2.WatchRequest(create={"watch_id": 1, "key": b"k", "start_revision": start_revision})
+    async with taking_nothing(served, "/raftstate.v1.Watch/Watch", request.SerializeToString()) as call:
+        await until_async(lambda: call.may_be_cancelled)
+        for _ in range(20):  # the handler sees that the requests have ended
+            await asyncio.sleep(0)
+        assert call.is_open
+        assert served.server.gate.memory.used_bytes > STREAM_BYTES
         served.node.streams[0].given_up.set_result("it takes nothing")
-        await until_async(lambda: not served.server.handlers._turns._open_calls)
+        await until_async(lambda: not call.is_open)
 
 
 @pytest.mark.parametrize("has_started", [True, False])
