@@ -186,7 +186,7 @@ class _WatchStream:
                 writer.add_done_callback(lambda _: watched.cancel())
                 await self._read_requests()
                 self._all_read = True
-                if not self._open:
+                if not (self._open or self._writing.locked()):  # a message must count until it has left
                     writer.cancel()
         except ExceptionGroup as group:
             # The first failure cancelled all other tasks. Usually the client has disconnected.
