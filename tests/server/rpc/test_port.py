@@ -307,6 +307,16 @@ async def test_the_end_of_an_answered_call_wakes_nobody_and_is_handled_later(ser
     await until_async(lambda: not served.server.handlers._turns._open_calls)
 
 
+async def test_the_port_goes_on_if_the_end_of_a_call_fails(served):
+    heard, port = [], served.server._server
+    port.loop.set_exception_handler(lambda _, context: heard.append(type(context["exception"])))
+    port._pending_events += 1
+    port._deferred.append(lambda: 1 / 0)
+    for _ in range(2):
+        await served.kv.Get(kv_pb2.GetRequest(key=b"k"), timeout=10)
+    assert heard == [ZeroDivisionError]
+
+
 class Port:
     """Turns over calls that are only names, with a clock that the test moves."""
 

@@ -341,10 +341,9 @@ class CoreServer:
             self._accept(call)
 
     def _watch_calls(self) -> None:
-        (began_s, began_cpu_s), self._measured_s = self._measured_s, (time.monotonic(), time.thread_time())
-        self._is_busy = (
-            self._measured_s[1] - began_cpu_s > (self._measured_s[0] - began_s) * BUSY_CPU_FRACTION
-        )
+        began_s, began_cpu_s = self._measured_s
+        ended_s, ended_cpu_s = self._measured_s = time.monotonic(), time.thread_time()
+        self._is_busy = ended_cpu_s - began_cpu_s > (ended_s - began_s) * BUSY_CPU_FRACTION
         now_s = time.time()
         for call in list(self.unwatched):
             if not (self._is_busy and 0 <= now_s - call.accepted_s < WATCH_BUSY_S):
@@ -373,8 +372,7 @@ class CoreServer:
         """Handle this event, and those in the queue. If there were any, look again soon."""
         taken, until_s = 0, time.monotonic() + TURN_S_MAX
         events = [] if event is None else [event]
-        if self._deferred:  # first, because those calls still count towards their connections' limits
-            self._run_deferred()
+        self._run_deferred()  # first, because those calls still count towards their connections' limits
         while taken < EVENTS_A_TURN and (events or self._poll(events, until_s)):
             taken += len(events)
             self._pending_events -= len(events)
@@ -406,7 +404,10 @@ class CoreServer:
     def _run_deferred(self) -> None:
         while self._deferred:
             self._pending_events -= 1
-            self._deferred.pop()()
+            try:
+                self._deferred.pop()()
+            except Exception as error:  # noqa: BLE001 - logged by the loop; the other calls must go on
+                self.loop.call_exception_handler({"message": "a call's end failed", "exception": error})
 
     def _poll(self, events: list[Any], until_s: float) -> bool:
         """Add events from the queue. Return whether there are any."""
