@@ -31,7 +31,7 @@ from raftstate.client.connection.methods import (
 from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
 from tests.client.connection.virtual import ADDRESSES, N1, N2, N3, Nodes, Stream, now_s, virtual_loop
 
-BALANCER = "balancer:2"
+BALANCER, SPARE = "balancer:2", "spare:2"
 SEEDS = 5
 NO_LEADER = not_applied(common_pb2.ERROR_CODE_NO_LEADER, "no leader")
 each_balancer = pytest.mark.parametrize("by_call", [True, False], ids=["by call", "by connection"])
@@ -98,6 +98,30 @@ class Balancer:
         pass
 
 
+class TwoBalancers(Balancer):
+    """The one at the address `frozen` passes nothing on."""
+
+    frozen = last_address = None
+
+    def reconnect(self, address):
+        super().reconnect(BALANCER if address == SPARE else address)
+
+    async def unary(self, address, *call):
+        hidden = N1 if address == self.frozen else address
+        return await super().unary(BALANCER if hidden == SPARE else hidden, *call)
+
+    def stream(self, address, method):
+        stream, self.last_address = super().stream(address, method), address
+        read = stream.read
+
+        async def read_unless_frozen():
+            reply = await read()
+            return await asyncio.Future() if address == self.frozen else reply
+
+        stream.read = read_unless_frozen
+        return stream
+
+
 class Batches(Stream):
     async def read(self):
         batch = await self.requests.get()
@@ -131,10 +155,10 @@ class Writes(Batches):
 
 @pytest.fixture
 def run(monkeypatch, by_call):
-    def run(scenario, seed=0):
+    def run(scenario, seed=0, addresses=(BALANCER,)):
         async def main():
-            balancer = Balancer(by_call, seed)
-            async with AsyncClient((BALANCER,), transport=lambda: SharedReads(balancer)) as store:
+            balancer = (TwoBalancers if SPARE in addresses else Balancer)(by_call, seed)
+            async with AsyncClient(addresses, transport=lambda: SharedReads(balancer)) as store:
                 return await scenario(balancer, store)
 
         monkeypatch.setattr(backoff, "random", random.Random(seed))
@@ -224,6 +248,46 @@ def test_a_short_lease_outlives_its_bad_node_and_the_copies_end(run, fault):
             assert balancer.connections == connections < 40
 
     for seed in range(10 * SEEDS):
+        run(scenario, seed)
+
+
+@each_balancer
+def test_a_short_lease_outlives_one_of_two_balancers_and_leaves_it(run):
+    async def scenario(balancer, store):
+        balancer.nodes.delay_s = dict.fromkeys(ADDRESSES, 0.04)
+        async with AsyncLease(store, 2_000, 0, now_s, give_up=True) as lease:
+            await asyncio.sleep(3)
+            balancer.frozen = balancer.last_address
+            await asyncio.sleep(5)
+            connections = balancer.connections
+            await asyncio.sleep(10)
+            lease.check()
+            assert (balancer.connections, balancer.last_address == balancer.frozen) == (connections, False)
+
+    for seed in range(4 * SEEDS):
+        run(scenario, seed, (BALANCER, SPARE))
+
+
+@each_balancer
+@pytest.mark.parametrize("pause_s", [0, 0.013], ids=["together", "spread"])
+@pytest.mark.parametrize("fault", ["silent", "no leader"])
+def test_the_copies_of_many_leases_share_their_connections(run, fault, pause_s):
+    async def scenario(balancer, store):
+        leases = [AsyncLease(store, 2_000, 0, now_s, give_up=True) for _ in range(50)]
+        for lease in leases:
+            (await lease.grant()).keep_alive()
+            await asyncio.sleep(pause_s)
+        await asyncio.sleep(1)
+        if fault == "silent":
+            break_node(balancer.nodes, balancer.last_stream, fault)
+        else:
+            balancer.nodes.leader = None
+        await asyncio.sleep(4)
+        assert balancer.connections < 40
+        for lease in leases if fault == "silent" else ():
+            lease.check()
+
+    for seed in range(SEEDS):
         run(scenario, seed)
 
 

@@ -242,6 +242,20 @@ def test_reads_that_time_out_at_a_slow_leader_make_no_copies_of_writes(timeout_s
     run(scenario)
 
 
+def test_a_slow_leader_gets_no_copy_under_its_other_name():
+    async def scenario(nodes, _store):
+        alias = "n1:2"
+        nodes.delay_s[alias], nodes.cluster_ids[alias] = 0.002, 1
+        nodes.applied_index[alias] = nodes.birth[alias] = 1
+        async with AsyncClient((alias,), transport=lambda: nodes) as store:
+            await store.put("k", b"")
+            nodes.write_s = 3
+            await store.put("k", b"")
+        assert nodes.streams == [alias]
+
+    run(scenario)
+
+
 @pytest.mark.parametrize("has_read", [True, False])
 def test_read_from_knows_the_nodes_of_an_early_status(has_read):
     async def scenario(nodes, _store):

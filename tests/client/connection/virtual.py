@@ -76,6 +76,7 @@ class Nodes:
         if self.are_down or address in self.down:
             raise RpcFailure(address, StatusCode.UNAVAILABLE, "connection refused", None)
         is_stuck = method in (GET, RENEW) and address in self.behind | self.joining | self.cut_off
+        is_stuck |= method is RENEW and self.leader is None
         delay_s = math.inf if is_stuck else self.delay_s[address]
         await asyncio.sleep(min(timeout_s, delay_s))
         if timeout_s < delay_s:
@@ -91,9 +92,10 @@ class Nodes:
         for _ in range(getattr(request, "wait_for_leader_ms", 0) // 10):
             if not self.leader_id(address):
                 await asyncio.sleep(0.01)
+        leads = f"{address[:2]}:1" == self.leader  # another port is another name of the same node
         return cluster_pb2.StatusResponse(
             header=self.header(address),
-            role=cluster_pb2.ROLE_LEADER if address == self.leader else cluster_pb2.ROLE_FOLLOWER,
+            role=cluster_pb2.ROLE_LEADER if leads else cluster_pb2.ROLE_FOLLOWER,
             leader_id=self.leader_id(address),
             members=[
                 {"id": int(each[1]), "client_address": each}
