@@ -2,7 +2,7 @@
 
 A balancer can choose the same frozen node several times in a row, and a lease of a few seconds has no time to
 try one connection after the other. So the copies overlap, each on a new connection, and the first answer
-counts. They need no session, because a renewal may run twice.
+counts. A client's leases share those connections. Copies need no session, because a renewal may run twice.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from raftstate.client.batching.ledger import Write
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.leader import LeaderTracker
 from raftstate.client.connection.methods import RENEW
-from raftstate.client.connection.transport import Transport, reconnect
+from raftstate.client.connection.transport import Transport
 from raftstate.errors import RaftstateError
 from raftstate.pb.v1 import lease_pb2
 from raftstate.protocol.operations import Granted
@@ -35,7 +35,6 @@ async def hedge(transport: Transport, tracker: LeaderTracker, write: Write, leas
     async def send(address: str) -> bool:
         with suppress(RpcFailure, RaftstateError):  # the write itself reports a lasting problem
             began_s, seen_index = loop.time(), tracker.applied_index
-            reconnect(transport, address)
             reply = await transport.unary(address, RENEW, request, write.deadline - began_s)
             tracker.observe(address, reply.header, seen_index=seen_index)
             tracker.latency.note(began_s, loop.time())
@@ -45,12 +44,14 @@ async def hedge(transport: Transport, tracker: LeaderTracker, write: Write, leas
         return False
 
     async with asyncio.TaskGroup() as group:
-        copies, fraction = [], FIRST_FRACTION
+        copies, fraction, tried_at = [], FIRST_FRACTION, loop.time()
         while not write.future.done():
             wait_s = tracker.latency.extend(fraction * write.timeout_s)
             done, _ = await asyncio.wait([write.future], timeout=wait_s)
             address, fraction = tracker.choice.node or tracker.choice.home, PAUSE_FRACTION
             if not done and loop.time() < write.deadline and tracker.balancers.may_be_balancer(address):
+                tracker.balancers.refresh(address, tried_at)
+                tried_at = loop.time()
                 copies.append(group.create_task(send(address)))
         for copy in copies:
             copy.cancel()

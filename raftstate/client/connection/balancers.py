@@ -47,6 +47,7 @@ class Balancers:
         """The ids of the nodes that have answered at each address."""
         self._passed_bytes: dict[str, int] = {}
         self._left_at: dict[str, float] = {}
+        self._refreshed_at: dict[str, float] = {}
         self._paused_until: dict[str, float] = {}
         self._first_left_at = math.inf
         self._trouble_since = 0.0
@@ -105,6 +106,14 @@ class Balancers:
             reconnect(self._transport, address)
         self._on_leave(address)
         return True
+
+    def refresh(self, address: str, tried_at: float) -> None:
+        """Give later calls a connection that is newer than `tried_at`, of the loop's clock. So callers that
+        are in trouble together share one.
+        """
+        if self._refreshed_at.get(address, -math.inf) <= tried_at:
+            self._refreshed_at[address] = asyncio.get_running_loop().time()
+            reconnect(self._transport, address)
 
     def should_skip_turn(self, address: str) -> bool:
         """Return whether to make one more call, after a failure and a search that has found this address.
