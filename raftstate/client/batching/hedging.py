@@ -3,6 +3,8 @@
 A balancer can choose the same frozen node several times in a row, and a lease of a few seconds has no time to
 try one connection after the other. So the copies overlap, each on a new connection, and the first answer
 counts. A client's leases share those connections. Copies need no session, because a renewal may run twice.
+
+The balancer itself may be frozen, so the copies take the client's addresses in turns.
 """
 
 from __future__ import annotations
@@ -27,12 +29,12 @@ there are ten at most. After slow answers, the waits are longer.
 """
 
 
-async def hedge(transport: Transport, tracker: LeaderTracker, write: Write, lease_id: int) -> bool:
-    """Send copies until the write has its outcome. Return whether a copy has given it its result."""
+async def hedge(transport: Transport, tracker: LeaderTracker, write: Write, lease_id: int) -> str | None:
+    """Send copies until the write has its outcome. If one has given it its result, return its address."""
     loop = asyncio.get_running_loop()
     request = lease_pb2.LeaseRenewRequest(id=lease_id, context={"cluster_id": tracker.cluster_id})
 
-    async def send(address: str) -> bool:
+    async def send(address: str) -> str | None:
         with suppress(RpcFailure, RaftstateError):  # the write itself reports a lasting problem
             began_s, seen_index = loop.time(), tracker.applied_index
             reply = await transport.unary(address, RENEW, request, write.deadline - began_s)
@@ -40,19 +42,21 @@ async def hedge(transport: Transport, tracker: LeaderTracker, write: Write, leas
             tracker.latency.note(began_s, loop.time())
             if not write.future.done():
                 write.resolve(Granted(reply.id, reply.ttl_ms))
-                return True
-        return False
+                return address
+        return None
 
     async with asyncio.TaskGroup() as group:
-        copies, fraction, tried_at = [], FIRST_FRACTION, loop.time()
+        copies, fraction, tried_at = list[asyncio.Task[str | None]](), FIRST_FRACTION, loop.time()
         while not write.future.done():
             wait_s = tracker.latency.extend(fraction * write.timeout_s)
             done, _ = await asyncio.wait([write.future], timeout=wait_s)
             address, fraction = tracker.choice.node or tracker.choice.home, PAUSE_FRACTION
             if not done and loop.time() < write.deadline and tracker.balancers.may_be_balancer(address):
+                addresses = address, *tracker.choice.after(address, tracker.endpoints)
+                address = addresses[len(copies) % len(addresses)]
                 tracker.balancers.refresh(address, tried_at)
                 tried_at = loop.time()
                 copies.append(group.create_task(send(address)))
         for copy in copies:
             copy.cancel()
-    return any(not copy.cancelled() and copy.result() for copy in copies)
+    return next(filter(None, (copy.result() for copy in copies if not copy.cancelled())), None)

@@ -26,7 +26,7 @@ from raftstate.client.batching.hedging import hedge
 from raftstate.client.batching.ledger import BATCHES_EAGER, LESS_AT_ONCE, LINGER_S, Advice, Ledger, Write
 from raftstate.client.connection.backoff import SLOW_FACTOR, backoff_s, jitter
 from raftstate.client.connection.balancers import SILENT_S
-from raftstate.client.connection.choice import AT_LEADER, News
+from raftstate.client.connection.choice import AT_FOLLOWER, AT_LEADER, News
 from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.errors import (
     SIZE_ADVICE,
@@ -185,9 +185,11 @@ class Pipeline:
         return write
 
     async def _hedge(self, write: Write, lease_id: int) -> None:
-        if await hedge(self._transport, self._tracker, write, lease_id):
+        if address := await hedge(self._transport, self._tracker, write, lease_id):
             self.give_up(write)
             if not self._ledger.batches_in_flight:  # otherwise large writes may have held the renewal up
+                if self._tracker.choice.node not in (None, address):
+                    self._tracker.choice.move(AT_FOLLOWER, address)
                 self._draining = True
                 self._changed.set()
 
