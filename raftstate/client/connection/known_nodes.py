@@ -132,6 +132,10 @@ class KnownNodes(ABC):
         self.choice.home = address
         return True
 
+    def is_same_node(self, address: str, other: str | None) -> bool:
+        """Return whether the same node has last answered at two addresses."""
+        return address in self._node_ids and self._node_ids[address] == self._node_ids.get(other or "")
+
     def observe(self, address: str, header: common_pb2.ResponseHeader, *, seen_index: int = 0) -> None:
         """Learn from a reply. Raises `RpcFailure` if it comes from another cluster.
 

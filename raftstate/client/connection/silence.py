@@ -97,14 +97,18 @@ async def _wait_until_leader_is_lost(tracker: LeaderTracker, address: str, term:
                     term = tracker.term
                     if probing.done():
                         probing = _begin_probes(tracker, address)
-                elif tracker.term != term or probing.done() or tracker.choice.state is AT_LEADER:
+                elif tracker.term != term or probing.done() or _leads_elsewhere(tracker, address):
                     return
-                else:  # there is no other leader, and the other nodes only offer to forward
+                else:  # there is no other leader, only a node that forwards, or another name of this one
                     tracker.choice.move(AT_LEADER, address)
             await asyncio.wait([probing], timeout=jitter(pause_s))
             pause_s = min(SLOW_S_MAX, 2 * pause_s)
     finally:
         probing.cancel()
+
+
+def _leads_elsewhere(tracker: LeaderTracker, address: str) -> bool:
+    return tracker.choice.state is AT_LEADER and not tracker.is_same_node(address, tracker.choice.node)
 
 
 def _begin_probes(tracker: LeaderTracker, address: str) -> asyncio.Task[None]:
