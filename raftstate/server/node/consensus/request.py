@@ -59,7 +59,8 @@ class Request(msgspec.Struct, eq=False):
     answer_bytes: int = 0
     """The expected size of the pairs in its answer; 0: it can return none. It may be `UNKNOWN_BYTES`."""
     work_ahead: int = 0
-    """The work that was under way when its turn came."""
+    bytes_ahead: int = 0
+    """The work and the bytes that were under way when its turn came."""
     only_renews: bool = False
     """Whether it does nothing but renew leases. It then goes ahead of all others."""
 

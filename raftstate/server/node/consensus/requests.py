@@ -348,7 +348,7 @@ class Requests:
             if reason is not None:
                 break
             taken.append(self.held.pop())
-            request.work_ahead = work
+            request.work_ahead, request.bytes_ahead = work, size_bytes
             work += 0 if request.only_renews else request.work
             commands += request.commands
             size_bytes += more_bytes

@@ -182,6 +182,22 @@ def test_the_next_upload_waits_for_a_late_renewal_but_not_for_a_gap(timeout_s, o
     assert [type(outcome) for outcome in last] == [Executed]
 
 
+def test_an_upload_does_not_wait_for_a_renewal_that_is_late_behind_small_writes():
+    cluster = SimCluster(3, 19)
+    leader = cluster.elect()
+    cluster.run_for(0.2)
+    for node in cluster.nodes.values():
+        node.log_throttle.set(0.15)
+    submit(leader, "small", puts(200))
+    cluster.run_for(0.01)
+    renewed = submit(leader, "holder", renewal(), 1.3)
+    cluster.run_for(0.2)
+    submit(leader, "large", upload(1 << 20))
+    cluster.run_for(0.01)
+    assert not renewed
+    assert not leader.driver.requests.held
+
+
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_a_renewal_goes_at_once_also_if_it_is_the_first_to_find_no_room(role):
     _, node = crowded(role)

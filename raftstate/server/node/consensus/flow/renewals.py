@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from raftstate.server.machine.commands.checks import parse_batch
 from raftstate.server.machine.types import Batch, Fault, Item, Register, plain
 from raftstate.server.node.consensus.flow.admission import PAUSE_NS_MIN
-from raftstate.server.node.consensus.request import COMMAND_BYTES, Request
+from raftstate.server.node.consensus.request import Request
 from raftstate.server.node.environment import Timer
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ def is_late_behind_upload(request: Request, now_ns: int) -> bool:
     take as long as two or three uploads. Later renewals have no upload ahead, so they can't starve it.
     """
     is_late = now_ns - request.arrived_ns > (request.deadline_ns - request.arrived_ns) * LATE_FRACTION
-    return request.only_renews and is_late and request.work_ahead * COMMAND_BYTES >= UPLOAD_BYTES_MIN
+    return request.only_renews and is_late and request.bytes_ahead >= UPLOAD_BYTES_MIN
 
 
 def renewed_leases(item: Item) -> list[int] | None:
