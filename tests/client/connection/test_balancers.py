@@ -252,17 +252,22 @@ def test_a_short_lease_outlives_its_bad_node_and_the_copies_end(run, fault):
 
 
 @each_balancer
-def test_a_short_lease_outlives_one_of_two_balancers_and_leaves_it(run):
+@pytest.mark.parametrize("count", [1, 10])
+def test_short_leases_outlive_one_of_two_balancers_and_leave_it(run, count):
     async def scenario(balancer, store):
         balancer.nodes.delay_s = dict.fromkeys(ADDRESSES, 0.04)
-        async with AsyncLease(store, 2_000, 0, now_s, give_up=True) as lease:
-            await asyncio.sleep(3)
-            balancer.frozen = balancer.last_address
-            await asyncio.sleep(5)
-            connections = balancer.connections
-            await asyncio.sleep(10)
+        leases = [AsyncLease(store, 2_000, 0, now_s, give_up=True) for _ in range(count)]
+        for lease in leases:
+            (await lease.grant()).keep_alive()
+            await asyncio.sleep(0.02)
+        await asyncio.sleep(3)
+        balancer.frozen = balancer.last_address
+        await asyncio.sleep(5)
+        connections = balancer.connections
+        await asyncio.sleep(10)
+        for lease in leases:
             lease.check()
-            assert (balancer.connections, balancer.last_address == balancer.frozen) == (connections, False)
+        assert (balancer.connections, balancer.last_address == balancer.frozen) == (connections, False)
 
     for seed in range(4 * SEEDS):
         run(scenario, seed, (BALANCER, SPARE))
