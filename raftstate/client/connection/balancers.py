@@ -4,7 +4,7 @@ A balancer chooses a node for each connection, or for each call. So a status may
 the one that serves a stream, and only a new connection with new streams is sure to get a new choice.
 
 Each answer names its node. An address is a balancer once two members have answered there. Before that, it may
-be one, unless it is a member's own, or the client has reached every member somewhere.
+be one, unless it is a member's own, or the client has reached every member without a balancer.
 
 A new connection costs a node far more than a call. So they get rarer while the trouble lasts.
 """
@@ -85,7 +85,8 @@ class Balancers:
         if not self._members:
             return len(self._addresses) == 1
         unreached = set(self._members).difference(*self._answered.values())
-        return self.is_balancer(address) or (address not in self._members.values() and bool(unreached))
+        is_likely = bool(unreached) or self.are_known
+        return self.is_balancer(address) or (address not in self._members.values() and is_likely)
 
     def leave(self, address: str, began_at: float = math.inf) -> bool:
         """Give later calls the chance of another node. Return False if that is useless, or not due.
