@@ -329,8 +329,9 @@ def test_a_client_goes_on_while_its_node_s_disk_hangs(role: str, monkeypatch: py
 
     async def act(sim: Simulation, client: AsyncClient) -> None:
         ill = next(node for node in await client.status() if node.role == role)
-        client.read_from(ill.endpoint)
-        async with client.watch("news") as watch:
+        watcher = connect(sim, tuple(client.endpoints))  # a writer would notice the trouble by itself
+        watcher.read_from(ill.endpoint)
+        async with watcher, watcher.watch("news") as watch:
             sim.cluster.nodes[ill.node_id].log_throttle.set(HUNG)
             told = asyncio.create_task(watch.next(timeout=60))
             await client.put("news", b"")
