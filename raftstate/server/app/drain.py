@@ -23,6 +23,8 @@ PAUSE_S_MIN, PAUSE_FRACTION = 0.005, 0.1
 """The pause after each stream: this fraction of the time that the last write took. So a busy cluster gets
 fewer newcomers.
 """
+HEAD_START_S = 0.1
+"""The first streams end without a pause, so that a node with few clients stops at once."""
 END_S_MAX = 0.5
 """How long the last streams get to end."""
 CHECK_S = 0.1
@@ -62,7 +64,7 @@ def _streams(rpc: RpcServer) -> list[Caller]:
 
 async def _end_streams(service: LocalService, rpc: RpcServer) -> None:
     loop = asyncio.get_running_loop()
-    due_s, callers = loop.time(), _streams(rpc)
+    due_s, callers = loop.time() - HEAD_START_S, _streams(rpc)
     end_s = due_s + DRAIN_S_MAX
     while callers:
         caller = callers.pop()
