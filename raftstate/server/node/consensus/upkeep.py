@@ -41,9 +41,11 @@ with a leader count, because nobody can renew during a stall or an outage.
 """
 LATE_FRACTION, LATE_RENEWALS, TROUBLE_NS = 0.6, 8, 30_000_000_000
 """Clients renew after a third of the TTL. If so many renewals come after this fraction, within half of
-`Upkeep.late_grace_ms`, others are still on their way. Then leases get that grace. Holders that die together
-send nothing, and get none. This holds only so long after an election or a stall: some programs always renew
-late.
+`GRACE_MS_MAX`, others are still on their way. Then leases get that grace. Holders that die together send
+nothing, and get none. This holds only so long after an election or a stall: some programs always renew late.
+
+A raised `Upkeep.late_grace_ms` holds for all that time. It is for nodes that are too busy to accept the
+clients that have moved, so it can't wait for their renewals.
 """
 CHECK_NS = 250_000_000
 """The minimum time between two checks for the other proposals. Leases are checked with every heartbeat."""
@@ -173,13 +175,17 @@ class Upkeep:
 
     def note_renewal(self, lease_id: int, now_ns: int) -> bool:
         """Take note of a client's renewal. Return whether trouble in the cluster may have made it late."""
-        if now_ns >= max(self._leads_since_ns, self._lease_clock.stalled_ns, self._peer_lost_ns) + TROUBLE_NS:
+        if not self._follows_trouble(now_ns):
             return False
         lease = self._machine.lease(lease_id)
         if lease is None or self._lease_clock.step(now_ns) - lease.renewed_ms <= LATE_FRACTION * lease.ttl_ms:
             return False
         self._late_ns.append(now_ns)
         return True
+
+    def _follows_trouble(self, now_ns: int) -> bool:
+        trouble_ns = max(self._leads_since_ns, self._lease_clock.stalled_ns, self._peer_lost_ns)
+        return now_ns < trouble_ns + TROUBLE_NS
 
     def check(self, now_ns: int, applied_index: int) -> None:
         """Propose what is due. Called with every heartbeat."""
@@ -217,8 +223,11 @@ class Upkeep:
         # An expiry would overtake the requests in the backlog, and a timely renewal may be among them.
         waited_ms = self._longest_wait_ns(now_ns) // 1_000_000
         clock_ms = max(0, clock_ms - waited_ms)
-        window_ns = self.late_grace_ms * 1_000_000 // 2
-        are_late = len(self._late_ns) == LATE_RENEWALS and now_ns < self._late_ns[0] + window_ns
+        if self.late_grace_ms > GRACE_MS_MAX:
+            are_late = self._follows_trouble(now_ns)
+        else:
+            window_ns = GRACE_MS_MAX * 1_000_000 // 2
+            are_late = len(self._late_ns) == LATE_RENEWALS and now_ns < self._late_ns[0] + window_ns
         late_grace_ms = self.late_grace_ms if are_late and self._other_members() else 0
         return max(0, min(clock_ms - late_grace_ms, self._after_grace_ms(clock_ms, waited_ms, now_ns)))
 

@@ -469,13 +469,14 @@ def test_time_without_a_leader_does_not_count(survivor: str) -> None:
     [
         ("election", 5, GRACE_MS_MAX, 4),
         ("election", 5, 9_000, 9),
-        ("election", 1, 9_000, 0),
+        ("election", 1, GRACE_MS_MAX, 0),
+        ("election", 1, 9_000, 9),
         ("none", 5, 9_000, 0),
         ("lost follower", 5, GRACE_MS_MAX, 0),
         ("lost follower", 5, 9_000, 9),
     ],
 )
-def test_leases_wait_while_many_renewals_arrive_late_after_trouble(
+def test_leases_wait_after_trouble_if_many_renewals_arrive_late_or_the_setting_is_raised(
     trouble: str, renewals_a_second: int, setting_ms: int, grace_s: float
 ) -> None:
     cluster = SimCluster(3, 3)
