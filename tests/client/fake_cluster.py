@@ -399,6 +399,7 @@ class _Cluster(_Service, cluster_pb2_grpc.ClusterServicer):
         cluster = self.cluster
         leads = cluster.leader == self.node.number
         return cluster_pb2.StatusResponse(
+            confirmation_ms=0,
             header=cluster.header(self.node.number),
             name=f"n{self.node.number + 1}",
             role=cluster_pb2.ROLE_LEADER if leads else cluster_pb2.ROLE_FOLLOWER,

@@ -340,7 +340,8 @@ class KnownNodes(ABC):
         self.observe(address, reply.header)
         self._reached.add(address)
         self._down_since = math.inf
-        self.choice.is_far = reply.confirmation_ms > 0
+        # Nodes before 0.7.0 don't tell their distance, so they may be far apart.
+        self.choice.is_far = reply.confirmation_ms > 0 or not reply.HasField("confirmation_ms")
         self._node_ids[address] = reply.header.node_id
         if self.choice.home in self._foreign:
             self.choice.home = address
