@@ -7,7 +7,8 @@ coroutine counts as a call. The calls of all threads count, and the client's don
 Each case gets a new cluster, whose heartbeats and polls are stopped (`bench.calls_node`). A window has one
 operation, and lasts until all nodes are quiet. So it includes the work that was put off, such as a follower's
 applying. A node's figure is the fourth lowest of nine windows, which leaves out checkpoints and the client's
-own upkeep. The case `idle` stops nothing, and counts everything in a second without clients.
+own upkeep. The case `idle` stops nothing, and counts everything in a second without clients. The
+case `batch` has 200 puts that are issued together.
 
 For a lone unary call, `in_port` is the part of the called node's calls that is in `PORT_MODULES`.
 """
@@ -54,6 +55,7 @@ _CAPTION = (
     " `in the port`: the called follower's calls in the port's code and in libraries."
 )
 WINDOWS = 9
+BATCH_PUTS = 200
 QUIET_S = 0.1
 """A window ends when no node has made a call for this long."""
 SETTLE_S = 1.5
@@ -84,7 +86,7 @@ class _Steps(NamedTuple):
 class Case(NamedTuple):
     """What is counted."""
 
-    operation: Literal["put", "get", "idle"]
+    operation: Literal["put", "get", "idle", "batch"]
     is_watched: bool = False
     """Whether each node has a watch of the key, by the same API."""
     nodes: int = 3
@@ -98,6 +100,7 @@ CASES = {
     "put": Case("put"),
     "get": Case("get"),
     "idle": Case("idle"),
+    "batch": Case("batch"),
     "watched-put": Case("put", is_watched=True),
     "single-put": Case("put", nodes=1),
     "single-watched-put": Case("put", is_watched=True, nodes=1),
@@ -213,7 +216,11 @@ async def _call(case: Case, cluster: LocalCluster, nodes: Sequence[NodeProcess])
             for watch in watches:
                 await anext(watch)
 
-        yield _Steps(put if case.operation == "put" else partial(client.get, _KEY), asks)
+        async def batch() -> None:
+            await asyncio.gather(*(client.put(b"%b%d" % (_KEY, at), _VALUE) for at in range(BATCH_PUTS)))
+
+        operations: dict[str, Operation] = {"put": put, "get": partial(client.get, _KEY), "batch": batch}
+        yield _Steps(operations[case.operation], asks)
 
 
 async def _watch_briefly(client: AsyncClient) -> None:

@@ -41,6 +41,9 @@ class MemoryTables:
     def get(self, table: Table, key: bytes) -> bytes | None:
         return self._rows[table].get(key)
 
+    def get_many(self, table: Table, keys: Sequence[bytes]) -> list[bytes | None]:
+        return [self.get(table, key) for key in keys]
+
     def scan(
         self, table: Table, start: bytes = b"", end: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:

@@ -27,6 +27,7 @@ from raftstate.server.machine.rows.layout import (
     CHANGE_HEADER,
     CHECKSUM,
     DELETION_HEADER,
+    INDEX_BODY,
     MILESTONE_BODY,
     MILESTONE_VERSIONS,
     REVISION,
@@ -37,13 +38,13 @@ from raftstate.server.machine.rows.layout import (
     change_key,
     change_row,
     checksum,
-    index_row,
     milestone_key,
     milestone_row,
     name_key,
     read_change,
     read_index,
     read_index_links,
+    read_indexes,
     read_live_change,
     seal_many,
 )
@@ -147,7 +148,7 @@ class Keyspace:
 
         Returns a fault, with nothing done, if the lease does not exist or can't take another key.
         """
-        # Nearly all commands come through here, so it inlines code instead of sharing it.
+        # Most transactions come through here, so it inlines code instead of sharing it.
         if key in self.live:
             live = self.live[key] or NEVER
         elif key in self._stored:
@@ -183,6 +184,36 @@ class Keyspace:
         if lease != old_lease:
             self.leases.move(key, old_lease, lease)
         return previous
+
+    def put_all(self, pairs: Sequence[tuple[bytes, bytes]]) -> None:
+        """Do the same as `put` for each pair, without a lease. Most of a busy node's time goes here."""
+        written, changes, sums, checksums = self.live, self.changes, self.sums, self.checksums
+        unknown = sorted({key for key, _ in pairs if key not in written})
+        written.update(read_indexes(unknown, self.tables.get_many(_INDEX, unknown)))
+        pack_head, pack_checksum, revision = CHANGE_HEADER.pack, CHECKSUM.pack, self.revision
+        for key, value in pairs:
+            previous_revision, previous_sub, create, version, lease, previous_checksum = written[key] or NEVER
+            revision += 1
+            version += 1
+            create = create or revision
+            row_key = change_key(revision, 0)
+            body = (
+                pack_head(_PUT, len(key), create, version, 0, previous_revision, previous_sub) + key + value
+            )
+            row_checksum = checksum(body, checksum(row_key))
+            changes[row_key] = pack_checksum(row_checksum) + body
+            written[key] = (revision, 0, create, version, 0, row_checksum)
+            checksums.append(row_checksum)
+            bucket = checksum(key) & BUCKET_MASK
+            sums[bucket] = (sums[bucket] + row_checksum - previous_checksum) & SUM_MASK
+            if self.sum_changes is not None:
+                self.sum_changes.append((key, row_checksum - previous_checksum))
+            if not version % MILESTONE_VERSIONS:
+                row_key = milestone_key(key, revision)
+                self.milestones.append((row_key, milestone_row(row_key, 0, _PUT, version)))
+            if lease:
+                self.leases.move(key, lease, 0)
+        self.revision = revision
 
     def delete_keys(self, found: Sequence[tuple[bytes, IndexRow]], first_sub: int) -> None:
         """Delete keys, given with their current index rows.
@@ -311,7 +342,12 @@ class Keyspace:
     def flush(self) -> None:
         """Write the gathered rows to the tables."""
         written, keys = self.live, sorted(self.live)
-        rows = [(key, index_row(key, live)) for key in keys if (live := written[key]) is not None]
+        pack, pack_checksum = INDEX_BODY.pack, CHECKSUM.pack
+        rows = [
+            (key, pack_checksum(checksum(body := pack(*live), checksum(key))) + body)
+            for key in keys
+            if (live := written[key]) is not None
+        ]
         deleted = [key for key in keys if written[key] is None] if len(rows) < len(keys) else []
         if deleted:
             self.tables.delete_many(Table.INDEX, deleted)

@@ -413,18 +413,25 @@ class Machine(Items):
         self.applied_index = entry.index
         self.applied_term = entry.term
         self.revision = keyspace.revision
+        changes = keyspace.take_checksums()
         head = digest_head(
             self.digest,
             index=entry.index,
             term=entry.term,
             machine_version=self.machine_version,
             clocks_ms=(self.lease_clock_ms, self.wall_clock_ms),
-            changes=keyspace.take_checksums(),
+            changes=changes,
             facts=facts,
         )
         self.digest = self._digest_of(entry.index, head, results)
         return EntryResult(
-            entry.index, entry.term, self.revision, results.kept, self.digest, results.made_bytes
+            entry.index,
+            entry.term,
+            self.revision,
+            results.kept,
+            self.digest,
+            results.made_bytes,
+            len(changes),
         )
 
     def _digest_of(self, index: int, head: bytes, results: _Results) -> int:

@@ -384,6 +384,8 @@ class EntryResult(msgspec.Struct, frozen=True):
     items: list[ItemResult]
     digest: int
     made_bytes: int = 0
+    changes: int = 0
+    """How many puts and deletions of keys it has made."""
 
 
 class LongApply(Exception):  # noqa: N818 - not an error: the caller asked to be told

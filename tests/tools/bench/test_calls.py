@@ -14,6 +14,7 @@ BUDGETS = {
     "put": 1_425,
     "get": 375,
     "idle": 7_250,
+    "batch": 1_630,
     "watched-put": 1_910,
     "single-put": 555,
     "single-watched-put": 680,

@@ -129,6 +129,9 @@ class _Tables:
     def get(self, table: Table, key: bytes) -> bytes | None:
         return self.rows[table].get(key)
 
+    def get_many(self, table: Table, keys: Sequence[bytes]) -> list[bytes | None]:
+        return list(map(self.rows[table].get, keys))
+
     def scan(
         self, table: Table, start: bytes = b"", end: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:

@@ -154,9 +154,8 @@ def run_batch(
 
 
 def _put_all(keyspace: Keyspace, checked: BatchCheck) -> tuple[BatchResult, StoredAnswers]:
-    serials, first, put = checked.serials, keyspace.revision + 1, keyspace.put
-    for key, value in checked.pairs:
-        put(key, value, False, 0)
+    serials, first = checked.serials, keyspace.revision + 1
+    keyspace.put_all(checked.pairs)
     revisions = list(range(first, keyspace.revision + 1))
     return BatchResult(serials, revisions, []), StoredAnswers(serials, revisions, [])
 

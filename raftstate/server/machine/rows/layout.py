@@ -15,11 +15,11 @@ of a change within its revision, from 0.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import IntEnum
 from operator import add
 from struct import Struct
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
@@ -188,10 +188,11 @@ def read_change(row_key: bytes, row: bytes) -> KeyChange:
     )
 
 
-def read_change_key(row_key: bytes) -> tuple[int, int]:
-    """Return (revision, sub) of the row of CHANGES under `row_key`."""
-    return _CHANGE_KEY.unpack(row_key)
+read_change_key: Callable[[bytes], tuple[int, int]] = _CHANGE_KEY.unpack
+"""Key of a row of CHANGES -> (revision, sub)."""
 
+read_key_bytes: Callable[[bytes], tuple[int]] = Struct("<9xH").unpack_from
+"""Row of CHANGES -> (the length of its key,). This verifies nothing."""
 
 ChangeHead = tuple[int, int, int, int, int, int, int, int]
 """checksum, kind, bytes of the key, create revision, version, lease, previous revision, previous sub."""
@@ -261,6 +262,20 @@ def read_index(key: bytes, row: bytes) -> IndexRow:
         if row_checksum == checksum(row[CHECKSUM_BYTES:], checksum(key)):
             return revision, sub, create, version, lease, change
     return INDEX_BODY.unpack(unseal(_INDEX, key, row))
+
+
+def read_indexes(keys: Sequence[bytes], rows: Sequence[bytes | None]) -> dict[bytes, IndexRow | None]:
+    """Do the same as `read_index` for each key; None: it has no row. Faster than one by one."""
+    unpack, size = _INDEX_ROW.unpack, _INDEX_ROW.size
+    found: dict[bytes, Any] = {}
+    for key, row in zip(keys, rows, strict=True):
+        if row is None:
+            found[key] = None
+        elif len(row) == size and (fields := unpack(row))[0] == checksum(row[CHECKSUM_BYTES:], checksum(key)):
+            found[key] = fields[1:]
+        else:
+            raise _damage_error(_INDEX, key, row)
+    return found
 
 
 def read_index_links(key: bytes, row: bytes, hashed: int) -> tuple[bytes, int, int]:

@@ -74,6 +74,9 @@ class CommittedTables(TwoWayTables, Protocol):
 class WriteTables(ReadTables, Protocol):
     """A transaction that can write. Reads see its own writes."""
 
+    def get_many(self, table: Table, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Do the same as `get` for each key. Only for tables with small rows."""
+
     def put(self, table: Table, key: bytes, value: bytes) -> None:
         """Insert or replace one row."""
 

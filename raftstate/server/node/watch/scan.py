@@ -19,6 +19,7 @@ from raftstate.server.machine.rows.layout import (
     CHANGE_KEY_AT,
     ChangeKind,
     KeyChange,
+    change_key,
     read_change,
     read_change_key,
     read_head,
@@ -134,8 +135,13 @@ def read_slice(
         result.at_end = True
         return result
     changes = size_bytes = matches = 0
+    rows = (
+        meta.wanted_rows(change_key(*start), find)
+        if isinstance(meta, Recent)
+        else change_rows(tables, *start)
+    )
     try:
-        for row_key, row in change_rows(tables, *start):
+        for row_key, row in rows:
             _, key = read_head(row_key, row)
             position = revision, sub = read_change_key(row_key)
             if position >= end:

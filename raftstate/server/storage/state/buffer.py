@@ -23,8 +23,8 @@ import heapq
 from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import chain, filterfalse
-from operator import itemgetter, lt
+from itertools import chain, filterfalse, repeat
+from operator import is_not, itemgetter, lt
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -32,7 +32,7 @@ import msgspec
 from raftstate.errors import InvariantError
 from raftstate.server.machine.rows.tables import ReadTables, Table, TwoWayTables, WriteTables
 
-ROWS_MAX = 4_096
+ROWS_MAX = 2_048
 """The most rows in one table's buffer. Flushing this many holds the event loop for some milliseconds."""
 BYTES_MAX = 256 << 10
 """The same limit for their size."""
@@ -244,6 +244,14 @@ class BufferedWrites(BufferedReads[Writable]):
         row = self._stored.get(table, key)
         is_stored[key] = row is not None
         return row
+
+    def get_many(self, table: Table, keys: Sequence[bytes]) -> list[bytes | None]:
+        """See `WriteTables.get_many`."""
+        (rows, _), buffered = self._open.get(table, _NO_ROWS), self._buffers.get(table, _EMPTY).rows
+        others = [key for key in keys if key not in rows and key not in buffered]
+        stored = dict(zip(others, self._stored.get_many(table, others), strict=True))
+        self._is_stored[table].update(zip(others, map(is_not, stored.values(), repeat(None)), strict=True))
+        return [stored[key] if key in stored else rows[key] if key in rows else buffered[key] for key in keys]
 
     def scan(
         self, table: Table, start: bytes = b"", end: bytes | None = None

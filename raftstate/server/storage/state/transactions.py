@@ -12,7 +12,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from itertools import chain
+from itertools import chain, repeat
 from math import inf
 from pathlib import Path
 from time import monotonic
@@ -305,6 +305,18 @@ class WritableRows(Rows):
         super().__init__(transaction, handles, path, budget, value_offset)
         self._rows_touched = [0] * _TABLE_SLOTS
         self._bytes_put = [0] * _TABLE_SLOTS
+
+    def get_many(self, table: Table, keys: Sequence[bytes]) -> list[bytes | None]:
+        """See `WriteTables.get_many`. Raises as `get`."""
+        rows: list[bytes | None] = []
+        defaults, handles = repeat(None), repeat(self._handles[table])
+        try:
+            while len(rows) < len(keys):
+                rows += map(self._get, keys[len(rows) : len(rows) + self._skip + 1], defaults, handles)
+                self._skip = self._look()
+        except lmdb.Error as error:
+            raise lmdb_failure("reading rows", self._path, error) from error
+        return rows
 
     def put(self, table: Table, key: bytes, value: bytes) -> None:
         """Insert or replace one row.
