@@ -45,9 +45,10 @@ from raftstate.server.storage.waits import ColdError, WaitBudget
 
 log = get_logger("raftstate.node.files.applier")
 
-LONG_NS, YIELDED_TURNS, YIELDED_NS_MAX = 1_000_000, 8, 3_000_000
-"""After a long transaction, the next one waits for some turns of the event loop. A request needs several
-turns, and would otherwise wait for a transaction in each of them."""
+LONG_NS, YIELDED_TURNS, YIELDED_NS = 1_000_000, 8, 3_000_000
+"""After a long transaction, the next one waits for some turns of the event loop. A read needs several turns,
+and would otherwise wait for a transaction in each of them. The wait takes at most as long as the transaction
+did, or `YIELDED_NS` if that is more. A checkpoint's beginning waits in the same way, and counts as one."""
 KEYS_ON_LOOP_MAX = 2_000
 """The most keys that ranges and revoked leases may cover in a transaction on the event loop. Four operations
 of client transactions count as one key. This takes about 20 ms. A longer transaction runs on a thread."""
@@ -310,7 +311,7 @@ class StateApplier:
         took_ns = now_ns - began_ns
         self.apply_seconds.observe(took_ns / 1e9)
         if took_ns >= LONG_NS:
-            self._yield_until_ns = now_ns + YIELDED_NS_MAX
+            self._yield_until_ns = now_ns + max(took_ns, YIELDED_NS)
         commands, made_bytes = measure(result)
         if made_bytes >= self.answers_bytes_max:
             self._waiting[:0] = transaction.cut(result[-1].index)
@@ -331,6 +332,9 @@ class StateApplier:
         self._notify()
         self._sweep.applied()
         self.checkpoints.applied(commands)
+        if self.checkpoints.is_due() and not self._is_yielding:
+            self._yield_until_ns = now_ns + max(took_ns, YIELDED_NS)
+            self._yield(YIELDED_TURNS)
 
     def _yield(self, turns: int) -> None:
         """Leave the event loop to others, and then apply: see `YIELDED_TURNS`."""
@@ -339,7 +343,17 @@ class StateApplier:
             self._clock.call_soon(lambda: self._yield(turns - 1))
         else:
             self._yield_until_ns = 0
-            self._apply_in_turn()
+            self._queue.put(self._go_on)
+
+    def _go_on(self) -> None:
+        """Do what has waited for the turns of others."""
+        if self.checkpoints.is_due():
+            began_ns = self._clock.monotonic_ns()
+            self.checkpoints.take()
+            now_ns = self._clock.monotonic_ns()
+            if now_ns - began_ns >= LONG_NS:
+                self._yield_until_ns = now_ns + max(now_ns - began_ns, YIELDED_NS)
+        self._apply_in_turn()  # as a job of its own, because the checkpoint may have begun on the thread
 
     def _let_answers_leave(self, turns: int, until_ns: int) -> None:
         """Hold the next transaction back: see `COUNTING_TURNS` and `ROOM_WAIT_NS`."""

@@ -112,21 +112,25 @@ class Checkpoints:
         """Take note that this many more commands were applied."""
         self._commands += commands
         self._applied_ns = self.clock.monotonic_ns()
-        self.take_if_due()
 
     def take_if_due(self) -> None:
-        """Begin a checkpoint if one is due. If not, look again later, even if nothing more is applied."""
+        """Begin a checkpoint if `is_due`."""
+        if self.is_due():
+            self.take()
+
+    def is_due(self) -> bool:
+        """Return whether a checkpoint should begin. If not, look again later, even if nothing is applied."""
         dirtied_bytes = self.state.dirtied_bytes
         if self.is_under_way or self._is_postponed or not dirtied_bytes:
-            return
-        if (
+            return False
+        is_due = (
             self.clock.monotonic_ns() - self._began_ns >= CHECKPOINT_NS
             or self._commands >= CHECKPOINT_COMMANDS
             or dirtied_bytes >= CHECKPOINT_BYTES
-        ):
-            self.take()
-        else:
+        )
+        if not is_due:
             self._check_later()
+        return is_due
 
     def _check_later(self) -> None:
         def check() -> None:

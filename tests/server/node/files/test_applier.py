@@ -20,6 +20,7 @@ from raftstate.server.machine.rows.tables import ReadTables
 from raftstate.server.machine.types import BatchResult, CompactTo, EntryResult
 from raftstate.server.node.files import applier as applier_module
 from raftstate.server.node.files import checkpoints, log_compaction
+from raftstate.server.node.files import checkpoints as checkpoints_module
 from raftstate.server.node.files.applier import KEYS_ON_LOOP_MAX
 from raftstate.server.storage.files import durable_write
 from raftstate.server.storage.state import buffer
@@ -46,7 +47,7 @@ async def test_waiting_batches_share_a_transaction_and_each_gets_its_own_results
 
 async def test_after_a_long_transaction_others_get_some_turns_of_the_loop(rig: Rig, monkeypatch) -> None:
     monkeypatch.setattr(applier_module, "LONG_NS", 0)
-    monkeypatch.setattr(applier_module, "YIELDED_NS_MAX", 10**12)
+    monkeypatch.setattr(applier_module, "YIELDED_NS", 10**12)
     results, turns = [], 0
     for key in "ab":
         rig.applier.apply([rig.entry(rig.puts([key], b"v"))], {}, results.append)
@@ -54,6 +55,20 @@ async def test_after_a_long_transaction_others_get_some_turns_of_the_loop(rig: R
         turns += 1
         await asyncio.sleep(0)
     assert turns == applier_module.YIELDED_TURNS
+
+
+async def test_reads_that_a_transaction_has_released_go_before_a_checkpoint(rig: Rig, monkeypatch) -> None:
+    monkeypatch.setattr(checkpoints_module, "CHECKPOINT_COMMANDS", 1)
+    monkeypatch.setattr(applier_module, "YIELDED_NS", 10**12)
+    order, loop = [], asyncio.get_running_loop()
+    monkeypatch.setattr(rig.applier.checkpoints, "take", lambda: order.append("checkpoint"))
+
+    def release(_results: object) -> None:
+        loop.call_soon(loop.call_soon, order.append, "read")  # it takes two turns
+
+    rig.applier.apply([rig.entry(rig.puts(["a"], b"v"))], {}, release)
+    await until_async(lambda: len(order) >= 2)
+    assert order[:2] == ["read", "checkpoint"]
 
 
 @pytest.mark.gate

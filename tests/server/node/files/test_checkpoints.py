@@ -67,6 +67,10 @@ class CheckpointRig:
         self.dirtied_bytes = 0
         self.finished += 1
 
+    def applied(self, commands: int) -> None:
+        self.checkpoints.applied(commands)
+        self.checkpoints.take_if_due()
+
 
 @pytest.mark.parametrize(
     ("elapsed_ns", "commands", "dirtied_bytes", "due"),
@@ -84,34 +88,34 @@ def test_checkpoint_is_due_by_time_commands_or_bytes_and_never_when_nothing_chan
     rig = CheckpointRig()
     rig.time.now_ns += elapsed_ns
     rig.dirtied_bytes = dirtied_bytes
-    rig.checkpoints.applied(commands)
+    rig.applied(commands)
     assert rig.checkpoints.is_under_way == due
 
 
 def test_the_limits_count_from_the_beginning_of_the_last_checkpoint() -> None:
     rig = CheckpointRig()
     rig.dirtied_bytes = CHECKPOINT_BYTES
-    rig.checkpoints.applied(500)
+    rig.applied(500)
     rig.time.now_ns += CHECKPOINT_NS - 1
-    rig.checkpoints.applied(CHECKPOINT_COMMANDS - 1)
+    rig.applied(CHECKPOINT_COMMANDS - 1)
     assert len(rig.disk.held) == 1, "only one checkpoint at a time"
     rig.disk.finish()
     rig.dirtied_bytes = 1
-    rig.checkpoints.applied(0)
+    rig.applied(0)
     assert not rig.checkpoints.is_under_way
-    rig.checkpoints.applied(1)
+    rig.applied(1)
     assert rig.checkpoints.is_under_way
     rig.disk.finish()
     rig.dirtied_bytes = 1
     rig.time.now_ns += CHECKPOINT_NS
-    rig.checkpoints.applied(0)
+    rig.applied(0)
     assert rig.checkpoints.is_under_way
 
 
 def test_a_checkpoint_follows_although_nothing_more_is_applied() -> None:
     rig = CheckpointRig()
     rig.dirtied_bytes = 1
-    rig.checkpoints.applied(1)
+    rig.applied(1)
     rig.time.step()
     assert rig.checkpoints.state_sync.since_ns == rig.time.now_ns
     rig.apply_thread.finish()  # the disk may hang, so the event loop writes nothing
