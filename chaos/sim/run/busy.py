@@ -1,6 +1,7 @@
 """Busy runs: many clients renew leases, and now and then bulk writers meet a shortage of CPU.
 
-Only these runs reach the leader's pause for contention, because applying on the loop takes no time in others.
+Only in these runs does the leader wait for a follower's lag, because applying on the loop takes no time in
+others.
 """
 
 from __future__ import annotations

@@ -25,6 +25,7 @@ from raftstate.server.machine.types import (
     Registered,
     SessionId,
 )
+from raftstate.server.node.consensus.flow.lag_limit import LARGE_CHANGES
 from raftstate.server.node.peers.messages import Executed, Outcome, Rejected
 
 if TYPE_CHECKING:
@@ -47,7 +48,8 @@ def write_burst(sim: Simulation, node: ObservedNode, count: int, every_s: float,
         node: the node.
         count: number of writes.
         every_s: time between two writes.
-        operations: how many more operations each write counts for, as if it were a large batch.
+        operations: how many more operations each write counts for, as if it were a large batch. It then
+            also puts enough other keys for followers to report it.
     """
 
     def write() -> None:
@@ -61,7 +63,11 @@ def write_burst(sim: Simulation, node: ObservedNode, count: int, every_s: float,
             sim.ended(Event(BURST_PROCESS, "write", command.put.key, value, invoke_ns, end_ns, ended))
 
         if node.running:
-            item = Batch(CommandBatch(commands=[command]).SerializeToString())
+            others = range(2, LARGE_CHANGES + 1 if operations else 0)
+            more = [
+                Command(serial=serial, put={"key": b"bulk", "value": sim.new_value()}) for serial in others
+            ]
+            item = Batch(CommandBatch(commands=[command, *more]).SerializeToString())
             node.call(
                 node.epoch, lambda: node.driver.submit(item, 1, 5_000_000_000, answer, None, operations)
             )

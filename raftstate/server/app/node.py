@@ -208,7 +208,7 @@ class Node(DriverPart):
         retention_ns = settings.cluster.history_retention_s * 1_000_000_000
         self.driver = Driver(raw, machine, world, timing, history_retention_ns=retention_ns)
         self.driver.upkeep.late_grace_ms = settings.lease_grace_ms
-        self.driver.requests.admission.pauses_for_contention = settings.contention_pause
+        self.driver.lag_limit.is_on = settings.contention_pause
         self._directory_watch = DirectoryWatch(self.driver, self._stores.directory)
         LeaderLogging(self.driver)
         self.driver.lag.on_peak = self._throttle.note_lag

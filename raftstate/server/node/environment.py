@@ -172,6 +172,8 @@ class SnapshotDisk(Protocol):
         """Let readers and writers use a state that has become current: see `Applier.replace`."""
 
 
+HARMLESS_LAG_NS = 20_000_000
+"""A lag up to this one slows neither writes nor background work. Followers should stay under 50 ms."""
 LAZY_S = 0.040
 """How long a follower lets entries wait for more, if no read, write or watch waits for them. A transaction
 costs more than a put in it. This is half the default heartbeat, which such a follower may have waited for."""

@@ -13,10 +13,9 @@ from collections import deque
 from collections.abc import Callable
 from statistics import median_low
 
+from raftstate.server.node.environment import HARMLESS_LAG_NS
 from raftstate.server.storage.state.whole_state import Work
 
-HARMLESS_LAG_NS = 20_000_000
-"""A lag up to this one never slows the work. Followers should stay under 50 ms, and ticks miss some peaks."""
 USUAL_TICKS = 50
 """The usual lag is the median of this many ticks in which the work was idle, or at its slowest."""
 TOLERANCE = 2

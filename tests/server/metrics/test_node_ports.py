@@ -223,4 +223,4 @@ async def test_a_setting_switches_the_pause_for_contention_off(
     tmp_path: Path, given: dict[str, bool], pauses: bool
 ) -> None:
     async with running(settings_in(tmp_path, "off").model_copy(update=given)) as node:
-        assert node.driver.requests.admission.pauses_for_contention is pauses
+        assert node.driver.lag_limit.is_on is pauses

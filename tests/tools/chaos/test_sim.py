@@ -113,10 +113,10 @@ def test_without_faults_everything_is_acknowledged() -> None:
 
 @pytest.mark.gate
 @pytest.mark.parametrize("pauses", [True, False])
-def test_a_busy_run_gathers_renewals_and_pauses_for_contention(pauses: bool) -> None:
+def test_a_busy_run_gathers_renewals_and_waits_for_followers(pauses: bool) -> None:
     simulation = Simulation(BUSY_EVERY - 1, 10.0, [])
     for node in simulation.cluster.nodes.values():
-        node.driver.requests.admission.pauses_for_contention = pauses
+        node.driver.lag_limit.is_on = pauses
     assert simulation.go().violation == ""
     held_s = simulation.cluster.elect().driver.requests.holds.totals_s()
     assert (held_s[Hold.GATHERING] > 0, held_s[Hold.CONTENTION] > 0) == (True, pauses)

@@ -25,6 +25,7 @@ from raftstate.server.node.applied import AppliedState
 from raftstate.server.node.clock import LeaseClock
 from raftstate.server.node.consensus.disk_meter import DiskMeter
 from raftstate.server.node.consensus.driver_part import DriverPart, Parts
+from raftstate.server.node.consensus.flow.lag_limit import LagLimit
 from raftstate.server.node.consensus.inbox import Inbox
 from raftstate.server.node.consensus.lag import LagMeter
 from raftstate.server.node.consensus.leadership import Leadership
@@ -94,6 +95,8 @@ class Driver:
         self.parts = Parts()
         self.parts.add(self.lag)
         self.parts.add(self.meters)
+        self.lag_limit = LagLimit(self)
+        self.parts.add(self.lag_limit)
         self.health = Health(self._health_changed)
         """The problems that keep this node from leading or from serving its data."""
         self.disk = DiskMeter(self)

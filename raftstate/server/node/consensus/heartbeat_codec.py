@@ -3,7 +3,7 @@
 They use fields of `Message` that the core ignores in these two types. So they cost no messages, and releases
 that don't know a measurement ignore it and send 0. The choice of fields is part of the peer protocol.
 
-`round_trips`, `lag` and `stalls` take the measurements. Safety never depends on them.
+`round_trips`, `lag`, `stalls` and `flow.lag_limit` take the measurements. Safety never depends on them.
 """
 
 from __future__ import annotations
@@ -53,6 +53,10 @@ class HeartbeatAnswer(msgspec.Struct, gc=False):
     """The longest of its last log writes, at least `TIME_UNIT_NS`; 0: no report."""
     may_lead: bool = True
     """False if the follower would decline leadership because of its health."""
+    is_unasked: bool = False
+    """Whether it follows a large entry, and no heartbeat (`flow.lag_limit`). It travels as a `late_ns`
+    without an echo, so older releases take it for a usual answer.
+    """
 
     @classmethod
     def read(cls, message: Message) -> HeartbeatAnswer:
@@ -64,12 +68,13 @@ class HeartbeatAnswer(msgspec.Struct, gc=False):
             message.reject_hint * TIME_UNIT_NS,
             message.vote * TIME_UNIT_NS,
             not message.reject,
+            bool(message.log_term) and not message.index,
         )
 
     def write(self, message: Message) -> None:
         """Put the measurements into a message."""
         message.index = self.echo_ns // TIME_UNIT_NS
-        message.log_term = self.late_ns // TIME_UNIT_NS
+        message.log_term = self.late_ns // TIME_UNIT_NS or int(self.is_unasked)
         message.commit = self.applied_index
         message.reject_hint = self.applying_ns // TIME_UNIT_NS
         message.vote = self.log_write_ns // TIME_UNIT_NS

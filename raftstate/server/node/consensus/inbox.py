@@ -83,6 +83,8 @@ class Inbox:
             driver.failed(error)
         if kind is MessageType.APP_RESP and message.term == self._raw.raft.term:
             driver.lag.take_acknowledgement(sender)
+            if sender in driver.lag_limit.followers:
+                driver.lag_limit.take_acknowledgement(sender)
         elif kind is MessageType.HEARTBEAT or kind is MessageType.HEARTBEAT_RESP:
             driver.meters.received(message)
         if sender == self._raw.raft.lead:

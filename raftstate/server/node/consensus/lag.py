@@ -12,7 +12,8 @@ on the high side.
 
 A follower reports its applied index and its time for applying when it answers heartbeats (`heartbeat_codec`).
 
-The lag shows in status and metrics, and paces background work (`throttle`). No guarantee depends on it.
+The lag shows in status and metrics, and paces background work (`throttle`) and large batches
+(`flow.lag_limit`). No guarantee depends on it.
 """
 
 from __future__ import annotations
@@ -152,7 +153,7 @@ class LagMeter(DriverPart):
             follower = self._followers[peer]
             before, follower.match_index = follower.match_index, progress.match
             if before < self._driver.applied_index:  # else the entries arrived before their answers left
-                follower.note_delivery(self._age_ns(self._now_ns(), before))
+                follower.note_delivery(self.age_ns(self._now_ns(), before))
 
     def take_answer(self, peer: int, report: HeartbeatAnswer) -> None:
         """Learn from an answer to a heartbeat of the present term."""
@@ -161,7 +162,7 @@ class LagMeter(DriverPart):
         follower, now_ns = self._followers[peer], self._now_ns()
         was_behind = self._elected_index <= follower.applied_index < self._driver.applied_index
         if was_behind and report.echo_ns:
-            age_ns = self._age_ns(now_ns, follower.applied_index)
+            age_ns = self.age_ns(now_ns, follower.applied_index)
             follower.note_delivery(min(age_ns, now_ns - report.echo_ns))
         if was_behind or follower.delivery_ns:
             lag_ns = self._lag_ns(peer, now_ns, report.applying_ns)
@@ -177,15 +178,15 @@ class LagMeter(DriverPart):
     def _lag_ns(self, peer: int, now_ns: int, applying_ns: int) -> int:
         """Return the lag so far of the writes that a follower had not applied at its last report."""
         follower, round_trip_ns = self._followers[peer], self._driver.round_trips.to_ns(peer)
-        undelivered_ns = self._age_ns(now_ns, max(follower.match_index, follower.applied_index))
+        undelivered_ns = self.age_ns(now_ns, max(follower.match_index, follower.applied_index))
         # The leader's times include the way back.
         delivery_ns = max(follower.delivery_ns, undelivered_ns, round_trip_ns) - round_trip_ns // 2
         # Lost heartbeats or a damaged log delay a write outside of both parts. A healthy follower needs one
         # heartbeat to hear of the commit, and one to report.
         excused_ns = 2 * (self._driver.timing.heartbeat_ms * 1_000_000 + round_trip_ns) + _LAZY_NS
-        return max(delivery_ns + applying_ns, self._age_ns(now_ns, follower.applied_index) - excused_ns)
+        return max(delivery_ns + applying_ns, self.age_ns(now_ns, follower.applied_index) - excused_ns)
 
-    def _age_ns(self, now_ns: int, index: int) -> int:
+    def age_ns(self, now_ns: int, index: int) -> int:
         """Return how long ago this leader acknowledged the entry after `index`; 0: it has not."""
         if self._elected_index <= index < self._driver.applied_index:
             return self._acknowledged.behind_ns(now_ns, index)

@@ -75,4 +75,6 @@ class Meters(DriverPart):
         if is_current:
             driver.round_trips.take_answer(peer, answer)
             driver.lag.take_answer(peer, answer)
+            if answer.is_unasked or peer in driver.lag_limit.followers:
+                driver.lag_limit.take_answer(peer, answer)
         driver.stalls.take_answer(peer, answer)

@@ -113,7 +113,9 @@ class Requests:
         self.holds = HoldMeter(self._now_ns)
         self._gathering = Gathering(driver)
         self.proposed_commands_max = PROPOSED_COMMANDS_MAX
-        self.admission = Admission(driver.world.clock, lambda: len(driver.applied.members) > 1, driver.turn)
+        self.admission = Admission(
+            driver.world.clock, lambda: len(driver.applied.members) > 1, driver.turn, driver.lag_limit.wait_ns
+        )
         self.batch_operations = 0
         """The size of the batches that the leader wants; 0: unknown."""
         self._proposed: dict[int, tuple[int, list[Request]]] = {}
@@ -482,7 +484,7 @@ class Requests:
                     renewals += request.work if request.only_renews else 0
         # A fleet's renewals are each a batch of their own, so they would overstate the cost of an operation.
         if 2 * renewals < work:
-            self.admission.note_apply(applying, work, now_ns)
+            self.admission.note_apply(applying, work)
         self.batch_operations = self.admission.batch_operations
 
     def replied(self, sender: int, reply: ForwardReply) -> None:

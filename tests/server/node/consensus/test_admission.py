@@ -25,7 +25,9 @@ class Bulk:
     leader takes `cost_us` for each of those.
     """
 
-    def __init__(self, cost_us, *, is_read=True, one_way_ms=0, at_follower=False):
+    item = PUT
+
+    def __init__(self, cost_us, *, is_read=True, one_way_ms=0, at_follower=False, writers=48, settle_s=2):
         self.cluster = cluster = SimCluster(3, 19)
         cluster.distance_s = lambda _sender, _to: one_way_ms / 1e3
         self.leader = leader = cluster.elect()
@@ -35,9 +37,9 @@ class Bulk:
         self.cost_us, self.done = cost_us, 0
         self.followers[1].driver.is_followed = lambda: is_read
         self._slow_down_applying()
-        for _ in range(48):
+        for _ in range(writers):
             self._send()
-        cluster.run_for(2)
+        cluster.run_for(settle_s)
 
     def _slow_down_applying(self):
         leader, apply, work = self.leader, self.leader.machine.apply, 0
@@ -57,7 +59,7 @@ class Bulk:
 
     def _send(self):
         size = self.node.driver.requests.batch_operations or 100
-        self.node.driver.submit(PUT, 1, 60_000 * MS, partial(self._answered, size), "bulk", size - 1)
+        self.node.driver.submit(self.item, 1, 60_000 * MS, partial(self._answered, size), "bulk", size - 1)
 
     def _answered(self, size, outcome):
         assert isinstance(outcome, Executed)
@@ -150,7 +152,7 @@ def test_a_handover_refuses_no_write_that_waits_for_admission(at_follower):
 
 
 def new_admission():
-    return Admission(ManualClock(), lambda: True, lambda: None)
+    return Admission(ManualClock(), lambda: True, lambda: None, lambda _: 0)
 
 
 def test_neither_a_stall_nor_a_queue_opens_the_log():
@@ -168,27 +170,9 @@ def test_a_leader_that_waits_for_the_cpu_takes_one_batch_at_a_time(waited_ms, ad
     admission = new_admission()
     for _ in range(20):
         admission.note_commit(12 * MS, 0, 0)
-        admission.note_apply(ApplyTime(6 * MS, waited_ms * MS), 200, 0)
+        admission.note_apply(ApplyTime(6 * MS, waited_ms * MS), 200)
     assert admission.hold(200, 0, 100 * MS) is None
     assert admission.hold(200, 200, 100 * MS) is (None if admits else Hold.LOG_BUSY)
-
-
-@pytest.mark.parametrize(
-    ("waited_ms", "last_waited_ms", "pause_ms"), [(0, 0, 0), (0.5, 0, 0), (2, 2, 3.6), (2, 0, 8.3), (4, 4, 0)]
-)
-def test_a_leader_that_shares_its_cpus_leaves_time_to_the_followers(waited_ms, last_waited_ms, pause_ms):
-    clock, resumed = ManualClock(), []
-    admission = Admission(clock, lambda: True, lambda: resumed.append(True))
-    for each_ms in [waited_ms] * 100 + [last_waited_ms]:
-        admission.note_apply(ApplyTime(6 * MS, int(each_ms * MS)), 200, 0)
-    assert admission.hold(1, 0, 0) is None, "a small write never waits for the pause"
-    if pause_ms:
-        assert admission.hold(200, 0, 0) is Hold.CONTENTION
-        clock.advance((pause_ms - 0.5) / 1e3)
-        assert not resumed
-        clock.advance(0.001)
-        assert resumed
-    assert admission.hold(200, 0, pause_ms * MS) is None
 
 
 @pytest.mark.parametrize(("waited_ms", "admits"), [(2, True), (3, False)])
@@ -196,32 +180,17 @@ def test_a_small_write_follows_a_batch_at_once_unless_cpus_are_very_short(waited
     admission = new_admission()
     for _ in range(100):
         admission.note_commit(4 * MS, 0, 0)
-        admission.note_apply(ApplyTime(6 * MS, waited_ms * MS), 200, 0)
+        admission.note_apply(ApplyTime(6 * MS, waited_ms * MS), 200)
     assert admission.hold(200, 0, 100 * MS) is None
     assert admission.hold(200, 200, 100 * MS) is Hold.LOG_BUSY
     assert admission.hold(1, 200, 100 * MS) is (None if admits else Hold.LOG_BUSY)
-
-
-@pytest.mark.parametrize("work", [40, 100])
-def test_small_writes_and_renewals_do_not_prolong_a_pause(work):
-    admission = new_admission()
-    applying = ApplyTime(work * 60_000, work * 15_000)
-    for _ in range(200):
-        admission.note_apply(applying, work, 0)
-    admitted = []
-    for count in range(3):
-        now_ns = count * 2 * applying.took_ns  # applying blocks the event loop for half of the time
-        admission.note_apply(applying, work, now_ns)
-        assert admission.hold(1, 0, now_ns) is None
-        admitted.append(admission.hold(200, 1, now_ns) is None)
-    assert admitted == [False, True, False]
 
 
 def test_a_sole_client_keeps_the_disks_busy_although_cpus_are_short():
     admission = new_admission()
     for second in range(20):
         admission.note_client("bulk", second * 1_000 * MS)
-        admission.note_apply(ApplyTime(6 * MS, 3 * MS), 200, 0)
+        admission.note_apply(ApplyTime(6 * MS, 3 * MS), 200)
     assert admission.hold(512, 0, 0) is None
     assert admission.hold(512, 512, 0) is None
 
@@ -230,9 +199,9 @@ def test_lone_writes_leave_the_batch_as_it_is_and_a_stall_leaves_a_minimum():
     admission = new_admission()
     batch = admission.batch_operations
     for _ in range(100):
-        admission.note_apply(ApplyTime(MS, 0), 1, 0)
+        admission.note_apply(ApplyTime(MS, 0), 1)
     assert admission.batch_operations == batch
-    admission.note_apply(ApplyTime(60_000 * MS, 0), batch, 0)
+    admission.note_apply(ApplyTime(60_000 * MS, 0), batch)
     assert admission.batch_operations == OPERATIONS_MIN
 
 

@@ -12,15 +12,14 @@ measurements say how much the log may have:
   pace at which it is applied, so that it doesn't reach the nodes all at once.
 - The **contention**: the share of the cost in which this node did not run. If CPUs are short, entries are
   slow for that reason, and more of them would only wait longer. So the log gets less, down to one batch.
-  The next large batch also waits for a moment. A follower with readers has more work than its leader, and
-  falls behind if it only gets an equal share of busy CPUs.
 
 The transit time must not include waiting behind other work, or a long queue would allow a longer one. So only
 entries with little work before them can raise it. A log that is always full has no such entries. It is
 *drained* now and then to get a sample: it takes no requests until it is nearly empty. The congestion control
 BBR does the same.
 
-Only the quorum counts, so one slow or dead follower slows nobody. Safety never depends on these figures.
+These figures concern the leader and its quorum. A large batch may also wait for a follower: see `lag_limit`.
+Safety never depends on any of this.
 """
 
 from __future__ import annotations
@@ -60,10 +59,6 @@ CONTENTION_HIGH = 0.3
 """Below this contention, a small request keeps the full limit, and needn't wait until the batch before it is
 applied. Above it, an entry of its own would slow everybody.
 """
-CPU_SHARE, CONTENTION_FULL = 0.42, 0.1
-"""If CPUs are short, the leader pauses after a batch, so that applying takes about this share of a CPU. Its
-own wait for the CPU counts towards the pause. Below `CONTENTION_FULL`, the pause shrinks with the contention.
-"""
 OPERATIONS_MIN = 64
 """The smallest batch. Below it, the fixed cost of an entry is most of its time."""
 OPERATIONS_ALONE = 2_048
@@ -85,15 +80,20 @@ PAUSE_NS_MIN = 1_000_000
 class Admission:
     """A leader's measurements, and the limits that follow from them. Work is counted as in `Request.work`.
 
-    `resume`: called after a pause that has held a request back.
+    `resume`: called after a pause that has held a request back. `lag_wait_ns`: see `LagLimit.wait_ns`.
     """
 
-    def __init__(self, clock: Clock, has_followers: Callable[[], bool], resume: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        clock: Clock,
+        has_followers: Callable[[], bool],
+        resume: Callable[[], None],
+        lag_wait_ns: Callable[[int], float],
+    ) -> None:
         self._clock = clock
         self._has_followers = has_followers
         self._resume = resume
-        self.pauses_for_contention = True
-        """See `CPU_SHARE`."""
+        self._lag_wait_ns = lag_wait_ns
         self.has_readers = False
         """Set this whenever a node asks for a read index."""
         self._last_client: Hashable = object()
@@ -108,12 +108,6 @@ class Admission:
         self._is_draining = self._is_pausing = False
         self._busy_until_ns = 0
         """When all admitted work would be applied, if it had no transit."""
-        self._pause_until_ns = 0
-        """Only small requests enter before this time: see `CPU_SHARE`."""
-        self._is_batch_waiting = False
-        """Whether the pause holds a large request back. The pause is not extended then. Otherwise a steady
-        flow of small writes and renewals would starve that request.
-        """
 
     @property
     def batch_operations(self) -> int:
@@ -132,10 +126,6 @@ class Admission:
         if not self._has_followers():
             return None if ahead < OPERATIONS_ALONE else Hold.LOG_BUSY
         work_ns, ahead_ns = self.apply_ns(work), self.apply_ns(ahead)
-        if now_ns < self._pause_until_ns and work_ns >= LITTLE_NS:
-            self._is_batch_waiting = True
-            self._pause(self._pause_until_ns - now_ns)
-            return Hold.CONTENTION
         busy_ns = min(max(0, self._busy_until_ns - now_ns), ahead_ns)
         if ahead_ns < LITTLE_NS:
             # The log is nearly empty, so this request gives a sample of the transit time.
@@ -148,8 +138,9 @@ class Admission:
             # The log has room, but work must not enter faster than it can be applied.
             self._pause(busy_ns - LOG_BATCHES * self._batch_ns)
             return Hold.APPLY_RATE
-        if work_ns >= LITTLE_NS:
-            self._is_batch_waiting = False
+        if work_ns >= LITTLE_NS and (wait_ns := self._lag_wait_ns(now_ns)):
+            self._pause(wait_ns)  # in case that no report comes
+            return Hold.CONTENTION
         self._busy_until_ns = now_ns + int(busy_ns + work_ns)
         return None
 
@@ -186,7 +177,7 @@ class Admission:
         if self._drain_at_ns is None:
             self._drain_at_ns = now_ns + max(DRAIN_NS_MIN, DRAIN_EVERY * self._transit_ns())
 
-    def note_apply(self, time: ApplyTime, work: int, now_ns: int) -> None:
+    def note_apply(self, time: ApplyTime, work: int) -> None:
         """Note how long a transaction took. A small one shows only the fixed cost, and is left out."""
         if work < OPERATIONS_MIN // 2:
             return
@@ -196,7 +187,3 @@ class Admission:
         self._waited_ns = self._waited_ns * kept + time.waited_ns
         self._work = self._work * kept + work
         self._cost_ns = min(self._spent_ns / self._work, BATCH_NS / OPERATIONS_MIN)
-        if self._is_batch_waiting or not self.pauses_for_contention:
-            return
-        pause_ns = min(time.took_ns - time.waited_ns, BATCH_NS) / CPU_SHARE - time.took_ns
-        self._pause_until_ns = now_ns + int(pause_ns * min(1.0, self._contention() / CONTENTION_FULL))

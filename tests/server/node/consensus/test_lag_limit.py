@@ -1,0 +1,174 @@
+"""A leader takes no more bulk writes than a follower with readers shows in time. All times are simulated."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftstate.server.machine.types import Batch, LongApply
+from raftstate.server.node.consensus.flow.holds import Hold
+from raftstate.server.node.consensus.flow.lag_limit import LARGE_CHANGES, RECENT_NS
+from raftstate.server.node.consensus.heartbeat_codec import HeartbeatAnswer
+from raftstate.server.node.peers.messages import Executed
+from raftstate.server.raft.types import Message, MessageType
+from tests.server.node.consensus.test_admission import MS, Bulk
+from tests.server.node.consensus.test_backlog import puts, renewal, submit
+
+BATCH_MS = 9
+FULL_SHARE = 0.8
+"""The leader applies for about 0.86 of the time if nothing holds it back."""
+
+
+class Read(Bulk):
+    """The follower with readers takes `batch_ms` for each batch. The leader takes `BATCH_MS`."""
+
+    item = Batch(puts(LARGE_CHANGES).SerializeToString())
+
+    def __init__(self, batch_ms, writers=48):
+        self.acknowledged_ns, self.lags_ms, self.batch_ms = {}, [], 1
+        super().__init__(50, writers=writers, settle_s=0)
+        self.follower = follower = self.followers[1]
+        apply, batches = follower.machine.apply, 0
+
+        def on_thread(tables, entries, conf_states, **options):
+            nonlocal batches
+            if options["keys_at_once_max"] is None:
+                now_ns = self.cluster.time.now_ns
+                self.lags_ms += [
+                    (now_ns - self.acknowledged_ns.get(each.index, now_ns)) / MS for each in entries
+                ]
+                return apply(tables, entries, conf_states)
+            batches = sum(len(entry.data) // len(self.item.raw) for entry in entries)
+            raise LongApply
+
+        def run(job, done):
+            self.cluster.time.call_later(batches * self.batch_ms / 1e3, lambda: done(job()))
+
+        follower.machine.apply, follower.driver.world.applier._threads[0].run = on_thread, run
+        follower.driver.is_followed = lambda: follower.driver.ask_for_commits() or True
+        self.cluster.run_for(0.5)  # until the batches have the advised size
+        self.batch_ms = batch_ms
+        self.cluster.run_for(0.5)
+
+    def _answered(self, size, outcome):
+        self.acknowledged_ns[outcome.index] = self.cluster.time.now_ns
+        super()._answered(size, outcome)
+
+    def held_s(self):
+        return self.leader.driver.requests.holds.totals_s()[Hold.CONTENTION]
+
+
+@pytest.mark.parametrize("is_on", [True, False])
+def test_a_follower_that_needs_a_little_longer_than_its_leader_keeps_up(is_on):
+    bulk = Read(1.25 * BATCH_MS)
+    bulk.leader.driver.lag_limit.is_on = is_on
+    bulk.cluster.run_for(0.5)
+    bulk.lags_ms.clear()
+    share = bulk.busy_share()
+    assert (max(bulk.lags_ms) < 50) == is_on
+    assert share > 0.65
+
+
+def test_nothing_waits_while_the_lag_is_harmless():
+    bulk = Read(BATCH_MS)
+    assert bulk.busy_share() > FULL_SHARE
+    assert bulk.held_s() == 0
+
+
+def _slow(bulk):
+    bulk.batch_ms = 10 * BATCH_MS
+
+
+def _half_as_fast(bulk):
+    bulk.batch_ms = 2 * BATCH_MS
+
+
+def _slow_disk(bulk):
+    bulk.follower.disk_delay_ms = 40
+
+
+def _somewhat_slow_disk(bulk):
+    bulk.follower.disk_delay_ms = 15
+
+
+def _far(bulk):
+    bulk.cluster.distance_s = lambda *ends: 0.04 * (bulk.follower.id in ends)
+
+
+def _dead(bulk):
+    bulk.cluster.crash(bulk.follower.id)
+
+
+def _frozen(bulk):
+    bulk.cluster.distance_s = lambda *ends: 60 * (bulk.follower.id in ends)
+
+
+def _without_readers(bulk):
+    bulk.follower.driver.is_followed = lambda: False
+
+
+def _older_release(bulk):
+    bulk.follower.driver.lag_limit._report = lambda: None
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(
+    "become",
+    [
+        _slow,
+        _half_as_fast,
+        _slow_disk,
+        _somewhat_slow_disk,
+        _far,
+        _dead,
+        _frozen,
+        _without_readers,
+        _older_release,
+    ],
+)
+def test_one_follower_does_not_hold_the_cluster_back(become):
+    bulk = Read(1.25 * BATCH_MS)
+    assert bulk.held_s() > 0
+    bulk.batch_ms = BATCH_MS / 2
+    become(bulk)
+    bulk.cluster.run_for(RECENT_NS / 1e9 if become is _somewhat_slow_disk else 1.5)
+    assert min(bulk.busy_share(), bulk.busy_share()) > FULL_SHARE
+
+
+@pytest.mark.gate
+def test_a_follower_counts_again_when_it_has_caught_up():
+    bulk = Read(10 * BATCH_MS)
+    assert not bulk.leader.driver.lag_limit.followers
+    bulk.batch_ms = BATCH_MS / 10
+    bulk.cluster.run_for(6)
+    bulk.batch_ms = 1.25 * BATCH_MS
+    bulk.lags_ms.clear()
+    bulk.cluster.run_for(1)
+    assert max(bulk.lags_ms) < 50
+
+
+@pytest.mark.parametrize(
+    ("batch", "held_s"), [(renewal(), 0.3), (puts(1), 0.03)], ids=["renewal", "small write"]
+)
+def test_only_large_batches_wait_for_a_follower(batch, held_s):
+    bulk = Read(BATCH_MS, writers=2)
+    bulk.leader.driver.requests.admission._lag_wait_ns = lambda _: 50 * MS
+    bulk.cluster.run_for(held_s)
+    done, outcomes = bulk.done, submit(bulk.leader, "other", batch)
+    bulk.cluster.run_for(0.02)
+    assert (bulk.done, [type(each) for each in outcomes]) == (done, [Executed])
+
+
+@pytest.mark.parametrize(("changes", "reports"), [(LARGE_CHANGES - 1, 0), (LARGE_CHANGES, 1)])
+def test_only_a_follower_with_readers_reports_and_only_large_entries(changes, reports):
+    bulk, seen = Bulk(50, writers=0), []
+    bulk.leader.driver.lag_limit.take_answer = lambda peer, answer: seen.append((peer, answer.is_unasked))
+    submit(bulk.leader, "bulk", puts(changes))
+    bulk.cluster.run_for(0.5)
+    assert seen == [(bulk.followers[1].id, True)] * reports
+
+
+def test_an_answer_with_an_echo_is_no_report():
+    for answer in HeartbeatAnswer(5_000, 7_000), HeartbeatAnswer(5_000), HeartbeatAnswer(is_unasked=True):
+        message = Message(MessageType.HEARTBEAT_RESP)
+        answer.write(message)
+        assert HeartbeatAnswer.read(message).is_unasked == answer.is_unasked
