@@ -9,6 +9,9 @@ take turns, and the times of all runs are pooled. `spread` has the lowest and th
     etcd           with a call for each put, at shares of its own highest load, in one run
     release        an earlier release of raftstate, at the same rates, in one run
 
+An overloaded leader may answer so late that its follower shows a write first. That counts as a lag of 0, and
+can hold for a whole run of etcd. The time from the sending is not flattered by that.
+
 A share rises with every gain in speed. `--rates` gives all systems the same fixed rates instead. `--against`
 adds a commit with the loads of raftstate, and compares each of its runs with raftstate's of the same number.
 """
@@ -42,6 +45,7 @@ HIGHEST = "highest"
 SHARES = {"idle": 0.0, "load50": 0.5, "load80": 0.8, "overload": 1.5, HIGHEST: None}
 STOLEN_PERCENT_MAX = 2
 REACHED_SHARE_MIN = 0.95
+_CAUSES = "cpu_wait_ms_per_s", "shown_first_percent", "disk_mb_per_s"
 _PAIRED = {
     "after_acknowledgement_p99_ms": "lag p99",
     "watch_p99_ms": "watch p99",
@@ -152,11 +156,14 @@ def pooled(runs: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Return the figures of some runs under one load together."""
     total = {name: sum(run[name] for run in runs) for name in runs[0] if name != "times_ms"}
     times_ms = {kind: [ms for run in runs for ms in run["times_ms"][kind]] for kind in runs[0]["times_ms"]}
+    lags_ms = times_ms["after_acknowledgement_ms"]
     return {
         "load_per_s": round(total["acknowledged"] / total["load_s"]),
         "unwritten": total["unwritten"],
         "disk_mb_per_s": round(total["disk_bytes"] / total["seconds"] / 1e6, 2),
         "stolen_percent": round(100 * total["stolen_s"] / total["seconds"], 1),
+        "cpu_wait_ms_per_s": round(1_000 * total["cpu_wait_s"] / total["seconds"]),
+        "shown_first_percent": round(100 * lags_ms.count(0) / len(lags_ms)),
         "writes": len(times_ms["propagation_ms"]),
         **{kind: summary(times) for kind, times in times_ms.items() if times},
     }
@@ -182,26 +189,36 @@ def _of_each(runs: Sequence[dict[str, Any]]) -> list[dict[str, float]]:
     ]
 
 
+def _table(columns: Sequence[str], caption: str) -> Table:
+    table = Table("system", "load", box=SIMPLE_HEAD, pad_edge=False, collapse_padding=True, caption=caption)
+    for column in columns:
+        table.add_column(column, justify="right", overflow="fold")
+    return table
+
+
 def print_figures(console: Console, args: argparse.Namespace, figures: dict[str, Any]) -> None:
     """Print the figures for people."""
-    table = Table(
-        box=SIMPLE_HEAD,
-        pad_edge=False,
-        collapse_padding=True,
-        caption="p50 and p99 of the lag: ms from a write's acknowledgement until reads at a follower show it."
+    times = _table(
+        ("writes/s", "p50", "p99", "range", "watch", "sent", "bound"),
+        "p50 and p99 of the lag: ms from a write's acknowledgement until reads at a follower show it."
         " Range: of the runs' p99. Further p99s: the lag by a watch; from the sending; the age that reads"
-        " promised. MB/s: written to all disks of the machine",
+        " promised",
     )
-    for column in ("system", "load", "writes/s", "p50", "p99", "range", "watch", "sent", "bound", "MB/s"):
-        table.add_column(column, justify="left" if column in ("system", "load") else "right", overflow="fold")
+    causes = _table(
+        ("CPU wait, ms/s", "shown first, %", "disks, MB/s"),
+        "CPU wait: how long the threads of one node were ready, but got no CPU. Shown first: writes that the"
+        " follower showed before their acknowledgement, which counts as a lag of 0",
+    )
     for name, loads in figures["systems"].items():
         for load, row in loads.items():
             lag = row["after_acknowledgement_ms"]
             others = (row.get(f"{kind}_ms", {}).get("p99") for kind in ("watch", "propagation", "bound"))
-            further = ("" if cell is None else f"{cell:.1f}" for cell in (*others, row["disk_mb_per_s"]))
+            further = ("" if cell is None else f"{cell:.1f}" for cell in others)
             lags = f"{lag['p50']:.1f}", f"{lag['p99']:.1f}", "{:.0f}-{:.0f}".format(*row["spread"]["p99_ms"])
-            table.add_row(name, load, f"{row['load_per_s']:,}", *lags, *further)
-    console.print(table)
+            times.add_row(name, load, f"{row['load_per_s']:,}", *lags, *further)
+            causes.add_row(name, load, *(f"{row[each]:,}" for each in _CAUSES))
+    console.print(times)
+    console.print(causes)
     for load, compared in figures.get("pairs", {}).items():
         against.print_pairs(console, f"{load}: {OURS}/{args.against}, and their ratio", compared, _PAIRED)
     for name, loads in figures["systems"].items():

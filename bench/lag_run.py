@@ -18,7 +18,7 @@ from typing import Any
 from bench.folder import RELEASE, unpack_release
 from bench.load import without_garbage_collection
 from bench.load_client import BackgroundLoad, background_load
-from bench.processes import disk_bytes_written, stolen_seconds
+from bench.processes import cpu_wait_seconds, disk_bytes_written, stolen_seconds
 from bench.systems import OURS, Followed, UnavailableError, etcd, raftstate
 from raftstate.admin.lag_probe import Reader, probe
 from raftstate.supervisor import SERVE_COMMAND
@@ -72,10 +72,12 @@ async def _under_load(
         try:
             await asyncio.sleep(WARM_UP_S)
             began, written, stolen_s = time.perf_counter(), disk_bytes_written(), stolen_seconds()
+            waited_s = cpu_wait_seconds(store.pids)
             measured = {
                 "times_ms": await time_writes(store, seconds),
                 "disk_bytes": disk_bytes_written() - written,
                 "stolen_s": stolen_seconds() - stolen_s,
+                "cpu_wait_s": max(0, cpu_wait_seconds(store.pids) - waited_s) / len(store.pids),
                 "seconds": time.perf_counter() - began,
             }
             acknowledged, unwritten, load_s = await loading

@@ -75,6 +75,7 @@ def _bars(axes: Any, rows: list[dict[str, Any]]) -> None:
 def draw_lag(results: dict[str, Any], image: Path) -> None:
     """Draw the lag over the rate that each system has reached, with the range of the runs as a band."""
     from matplotlib.figure import Figure
+    from matplotlib.patches import Patch
     from matplotlib.ticker import LogLocator, NullLocator
 
     figure = Figure(figsize=(10, 3.8), layout="constrained")
@@ -98,7 +99,9 @@ def draw_lag(results: dict[str, Any], image: Path) -> None:
     panels[0].yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
     panels[0].yaxis.set_minor_locator(NullLocator())
     panels[0].yaxis.set_major_formatter("{x:,.0f}")
-    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=3, frameon=False)
+    handles, _ = panels[0].get_legend_handles_labels()
+    band = Patch(color="#64748b", alpha=0.15, linewidth=0, label="lowest to highest p99 of a run")
+    figure.legend(handles=[*handles, band], loc="outside lower center", ncols=4, frameon=False)
     figure.savefig(image, dpi=110, metadata={"Description": digest(results)})
 
 

@@ -142,6 +142,15 @@ def stolen_seconds() -> float:
     return ticks / os.sysconf("SC_CLK_TCK") / (os.cpu_count() or 1)
 
 
+def cpu_wait_seconds(pids: Iterable[int]) -> float:
+    """Return how long the threads of these processes have been ready to run, and have waited for a CPU."""
+    waited_ns = 0
+    for file in (file for pid in pids for file in Path(f"/proc/{pid}/task").glob("*/schedstat")):
+        with suppress(FileNotFoundError, ProcessLookupError):  # the thread has just ended
+            waited_ns += int(file.read_text().split()[1])
+    return waited_ns / 1e9
+
+
 @contextmanager
 def on_cores(count: int | None) -> Iterator[int]:
     """Keep the processes that this thread starts on so many cores (None: on all), and yield their number.

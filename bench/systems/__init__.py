@@ -60,6 +60,11 @@ class Followed(Protocol):
     """What the system's `writer` connects to."""
 
     @property
+    def pids(self) -> list[int]:
+        """See `Store.pids`."""
+        ...
+
+    @property
     def errors(self) -> type[Exception]:
         """What its calls raise if the system refuses them, or does not answer."""
         ...

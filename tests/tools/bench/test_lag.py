@@ -8,6 +8,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,7 @@ from bench.against import pairs, versions
 from bench.lag import spread
 from bench.lag_run import time_writes
 from bench.load import without_garbage_collection
-from bench.processes import on_cores
+from bench.processes import cpu_wait_seconds, on_cores
 from bench.systems import UnavailableError, etcd
 from raftstate import connect_async
 from tests.tools.bench.test_agents import skip_if
@@ -43,7 +44,7 @@ def test_against_refuses_a_commit_that_is_unknown_or_named_like_a_system(commit:
 def test_the_range_is_that_of_single_runs() -> None:
     def run(lag_ms: float, acknowledged: int) -> dict:
         times = {"propagation_ms": [1.0], "after_acknowledgement_ms": [lag_ms]}
-        totals = {"load_s": 2, "seconds": 2, "unwritten": 0, "disk_bytes": 0, "stolen_s": 0}
+        totals = {"load_s": 2, "seconds": 2, "unwritten": 0, "disk_bytes": 0, "stolen_s": 0, "cpu_wait_s": 0}
         return {"times_ms": times, "acknowledged": acknowledged, **totals}
 
     assert spread([run(7, 40), run(3, 20), run(5, 60)]) == {"p99_ms": [3, 7], "load_per_s": [10, 30]}
@@ -57,6 +58,18 @@ def test_children_get_only_the_chosen_number_of_cores() -> None:
     assert os.sched_getaffinity(0) == before
     with pytest.raises(UnavailableError, match=f"may use only {len(before)}"), on_cores(len(before) + 1):
         pass
+
+
+@pytest.mark.skipif(not Path("/proc/self/schedstat").exists(), reason="needs Linux's scheduler statistics")
+def test_processes_that_share_a_core_wait_for_it() -> None:
+    with on_cores(1), subprocess.Popen([sys.executable, "-c", "while True: pass"]) as other:
+        try:
+            before_s, until_s = cpu_wait_seconds([other.pid]), time.thread_time() + 0.2
+            while time.thread_time() < until_s:
+                pass
+            assert cpu_wait_seconds([other.pid]) - before_s > 0.1
+        finally:
+            other.kill()
 
 
 async def test_a_refused_write_is_sent_again_and_measured() -> None:
@@ -120,6 +133,8 @@ def test_lag_returns_the_delays_of_each_system_under_each_load() -> None:
         assert 0 <= row["after_acknowledgement_ms"]["max"] < lag["max"]
         assert 0 <= row["watch_ms"]["p50"] <= row["watch_ms"]["max"]
         assert 0 <= row["stolen_percent"] < 100
+        assert 0 <= row["shown_first_percent"] <= 100
+    assert ours["highest"]["cpu_wait_ms_per_s"] > 0
     assert ours["idle"]["bound_ms"]["p50"] > 0
     assert ours["idle"]["load_per_s"] == 0 < ours["load50"]["load_per_s"]
 
