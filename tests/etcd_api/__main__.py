@@ -24,6 +24,7 @@ from tests.etcd_api.verdict import COLUMNS, Result, Verdict
 BY_DEFAULT = (
     "go",
     "kubernetes",
+    "outages",
     "patroni",
     "guarantees",
     "aetcd",

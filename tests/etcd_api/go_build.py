@@ -34,8 +34,6 @@ def build() -> None:
     if not all((_DEBIAN / _ETCD / folder).is_dir() for folder in SUITES.values()):
         sys.exit("The source of etcd 3.4 is missing; install Debian 12's golang-etcd-server-dev")
     print("building etcd's Go tests", flush=True)
-    # Our folder comes first, so its package `integration` hides etcd's.
-    environment = os.environ | {"GOPATH": f"{_GOPATH}:{_DEBIAN}", "GO111MODULE": "off", "CGO_ENABLED": "0"}
     for suite, folder in SUITES.items():
         # A folder `clientv3` would hide etcd's client, too.
         target = _GOPATH / _ETCD / folder.replace("/", "_")
@@ -43,7 +41,18 @@ def build() -> None:
         for name, text in _sources(suite).items():
             (target / name).write_text(text)
         command = ["go", "test", "-c", "-vet=off", "-o", binary(suite)]
-        subprocess.run(command, cwd=target, env=environment, check=True)
+        subprocess.run(command, cwd=target, env=_environment(), check=True)
+
+
+def build_program(source: Path, target: Path) -> None:
+    """Build a program of ours with etcd's client."""
+    target.parent.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["go", "build", "-o", target, source], env=_environment(), check=True)
+
+
+def _environment() -> dict[str, str]:
+    # Our folder comes first, so its package `integration` hides etcd's.
+    return os.environ | {"GOPATH": f"{_GOPATH}:{_DEBIAN}", "GO111MODULE": "off", "CGO_ENABLED": "0"}
 
 
 def _sources(suite: str) -> dict[str, str]:

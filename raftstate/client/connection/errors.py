@@ -85,6 +85,7 @@ _CLASS_OF_STATUS: dict[StatusCode, type[RaftstateError]] = {
     StatusCode.DATA_LOSS: DataLossError,
     StatusCode.DEADLINE_EXCEEDED: DeadlineError,
     StatusCode.PERMISSION_DENIED: PermissionDeniedError,
+    StatusCode.UNAUTHENTICATED: UnauthenticatedError,
     StatusCode.CANCELLED: NoLeaderError,
 }
 

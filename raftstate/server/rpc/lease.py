@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
 from raftstate.errors import InvalidArgumentError, LeaseNotFoundError, PermissionDeniedError
-from raftstate.pb.v1 import lease_pb2, pipeline_pb2
+from raftstate.pb.v1 import common_pb2, lease_pb2, pipeline_pb2
 from raftstate.server.machine.limits import KEY_BYTES_MAX
 from raftstate.server.machine.reader import LeaseStatus
 from raftstate.server.machine.users import READ, WRITE, Rights
@@ -70,32 +70,9 @@ class LeaseHandlers:
         """Return the time left of a lease, and its keys if requested."""
         if request.id == 0:
             raise InvalidArgumentError("id must be that of a lease, 1 or more, got 0", field="id")
-        return await current_caller.get().answer.retrying(partial(self._time_to_live, request), timeout_s)
-
-    async def _time_to_live(
-        self, request: lease_pb2.LeaseTimeToLiveRequest, timeout_s: float
-    ) -> lease_pb2.LeaseTimeToLiveResponse:
-        async with open_reader(self._service, request, timeout_s) as reader:
-            found = await reader.lease(request.id, keys_bytes_max=0)
-            if found is not None and request.keys:
-                current_caller.get().answer.require(min(found[0].key_count * KEY_BYTES_MAX, KEYS_ROOM_BYTES))
-                found = await reader.lease(request.id, keys_bytes_max=KEYS_BYTES_MAX)
-            rights = await current_caller.get().rights()
-            lease, keys = found or (None, [])
-            if lease is not None and not await _may_see(rights, lease, reader):
-                lease = None
-            head = read_header(self._service, reader)
-        if lease is None:
-            raise LeaseNotFoundError(
-                f"there is no lease {request.id}: it was never granted, was revoked, or has expired",
-                field="id",
-            )
-        if rights is not None and not _may_access_all(READ, rights, keys):
-            # A role has changed since these keys were attached, or another user attached them.
-            raise PermissionDeniedError(
-                f"user {rights.user} may not read all keys of lease {lease.id}; ask without `keys`",
-                field="keys",
-            )
+        answer = current_caller.get().answer
+        read = partial(read_lease, self._service, request, KEYS_BYTES_MAX, answer.require)
+        head, lease, keys = await answer.retrying(read, timeout_s)
         return lease_pb2.LeaseTimeToLiveResponse(header=head, keys=keys, **_fields(lease))
 
     async def list(
@@ -116,6 +93,36 @@ class LeaseHandlers:
             leases, more = await reader.leases(above=request.above, limit=limit, owner=owner)
             head = read_header(self._service, reader)
         return lease_pb2.LeaseListResponse(header=head, more=more, leases=map(_fields, leases))
+
+
+async def read_lease(
+    service: LocalService,
+    request: lease_pb2.LeaseTimeToLiveRequest,
+    keys_bytes_max: int,
+    reserve: Callable[[int], None],
+    timeout_s: float,
+) -> tuple[common_pb2.ResponseHeader, LeaseStatus, list[bytes]]:
+    """Return a lease, and its first keys if requested. `reserve` gets the memory that those may take."""
+    async with open_reader(service, request, timeout_s) as reader:
+        found = await reader.lease(request.id, keys_bytes_max=0)
+        if found is not None and request.keys:
+            reserve(min(found[0].key_count * KEY_BYTES_MAX, KEYS_ROOM_BYTES))
+            found = await reader.lease(request.id, keys_bytes_max=keys_bytes_max)
+        rights = await current_caller.get().rights()
+        lease, keys = found or (None, [])
+        if lease is not None and not await _may_see(rights, lease, reader):
+            lease = None
+        head = read_header(service, reader)
+    if lease is None:
+        raise LeaseNotFoundError(
+            f"there is no lease {request.id}: it was never granted, was revoked, or has expired", field="id"
+        )
+    if rights is not None and not _may_access_all(READ, rights, keys):
+        # A role has changed since these keys were attached, or another user attached them.
+        raise PermissionDeniedError(
+            f"user {rights.user} may not read all keys of lease {lease.id}; ask without `keys`", field="keys"
+        )
+    return head, lease, keys
 
 
 def list_bytes(count: int) -> int:

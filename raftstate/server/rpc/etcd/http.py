@@ -28,6 +28,7 @@ LINGER_S = 1.0
 """Closing a socket with unread data can drop the answer. So a refused request is read for this long."""
 PROBE_S, PROBE_AGAIN_S = 30, 5
 """After this much silence, TCP asks whether the client is still there."""
+JSON = "application/json"
 _READ_BYTES = 64 << 10
 
 
@@ -102,9 +103,9 @@ class HttpConnection:
             raise InvalidArgumentError(f"the request is not valid HTTP/1.1: {error}") from error
         return event
 
-    async def respond(self, status: int, body: bytes) -> None:
+    async def respond(self, status: int, body: bytes, content_type: str = JSON) -> None:
         """Send a whole response."""
-        head = self._head(status, ("Content-Length", str(len(body))))
+        head = self._head(status, content_type, ("Content-Length", str(len(body))))
         data = self._http.send(h11.Data(body)) if self._wants_body else b""
         await self._write(head + data + self._http.send(h11.EndOfMessage()))
 
@@ -156,8 +157,8 @@ class HttpConnection:
     def _has_read_all(self) -> bool:
         return self._http.their_state not in (h11.IDLE, h11.SEND_BODY, h11.ERROR)
 
-    def _head(self, status: int, *headers: tuple[str, str]) -> bytes:
-        fields = [("Content-Type", "application/json"), *headers]
+    def _head(self, status: int, content_type: str = JSON, *headers: tuple[str, str]) -> bytes:
+        fields = [("Content-Type", content_type), *headers]
         if not self._has_read_all():
             fields.append(("Connection", "close"))
         return self._http.send(

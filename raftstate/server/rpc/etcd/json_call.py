@@ -31,6 +31,7 @@ STEP_BYTES = 256 << 10
 """An answer is converted in steps of at most about this size."""
 _PARSE_BYTES = 16
 """Parsing this much JSON may take as long as converting a pair."""
+NOT_ALLOWED = Status(StatusCode.UNIMPLEMENTED, "Method Not Allowed")
 _HTTP_STATUS = {
     StatusCode.INVALID_ARGUMENT: HTTPStatus.BAD_REQUEST,
     StatusCode.OUT_OF_RANGE: HTTPStatus.BAD_REQUEST,
@@ -52,6 +53,8 @@ def compact_json(content: object) -> bytes:
 async def send_error(http: HttpConnection, status: Status, *, is_stream: bool = False) -> None:
     """Send an error in the form of etcd's gateway."""
     code, http_status = status.code.value[0], _HTTP_STATUS.get(status.code, HTTPStatus.INTERNAL_SERVER_ERROR)
+    if status == NOT_ALLOWED:
+        http_status = HTTPStatus.METHOD_NOT_ALLOWED
     if is_stream:
         error = {"grpc_code": code, "http_code": http_status, "message": status.text}
         body = compact_json({"error": error | {"http_status": http_status.phrase}}) + b"\n"

@@ -12,11 +12,13 @@ from weakref import WeakValueDictionary
 from google.protobuf.message import Message
 from grpc import StatusCode
 
+from raftstate.errors import ClosedError, DeadlineError, RaftstateError
 from raftstate.pb.etcd import rpc_pb2 as pb
+from raftstate.server.machine.types import Code
 from raftstate.server.node.eager import need_task
 from raftstate.server.rpc.access import Caller
 from raftstate.server.rpc.etcd.cluster import use_https
-from raftstate.server.rpc.etcd.errors import NO_LEADER, TIMED_OUT, TOO_LARGE, translate
+from raftstate.server.rpc.etcd.errors import NO_LEADER, TIMED_OUT, TOO_LARGE, code_of, translate
 from raftstate.server.rpc.etcd.methods import Form, Method, methods_of, refused_methods
 from raftstate.server.rpc.etcd.node import RETRY_S, Node
 from raftstate.server.rpc.etcd.stream import EtcdStream, parse_request
@@ -75,7 +77,7 @@ class EtcdHandlers:
 
     async def _log_in(self, method: Method, call: PortCall, caller: Caller) -> Message | bytes | None:
         if _REQUIRES_LEADER in call.metadata:
-            await self._require_leader(waits_for_election=False)
+            await self._require_leader(waits_for_election=True)  # a stream may be about to resume
         return await self._answer(method, call, caller, await self._login_request(call))
 
     def _answer(self, method: Method, call: PortCall, _caller: Caller, raw: bytes) -> Work:
@@ -119,7 +121,7 @@ class EtcdHandlers:
                 async with asyncio.timeout(LOGIN_S_MAX), line, self._login_reads:
                     raw = await read(call) or b""
             except TimeoutError:
-                raise TIMED_OUT.error() from None
+                raise DeadlineError("the login has not arrived in time") from None
         self._meter.received_bytes += len(raw)
         if len(raw) > LOGIN_BYTES_MAX:
             raise TOO_LARGE.error()
@@ -127,10 +129,16 @@ class EtcdHandlers:
 
     async def _stream(self, method: Method, call: PortCall, caller: Caller) -> None:
         await self._admit_stream(call, caller)
-        with caller.streaming():
-            # Some clients wait for them before they send. Go's opens a stream for a single renewal.
-            call.send_headers(at_once=method.response is not pb.LeaseResponse)
-            await method.handler(EtcdStream(CallStream(call, self._meter, caller.memory), caller))
+        try:
+            with caller.streaming():
+                # Some clients wait for them before they send. Go's opens a stream for a single renewal.
+                call.send_headers(at_once=method.response is not pb.LeaseResponse)
+                await method.handler(EtcdStream(CallStream(call, self._meter, caller.memory), caller))
+        except RaftstateError as error:
+            if code_of(error) != Code.UNAUTHENTICATED:
+                raise
+            # The client may have a password that it didn't need so far. If not, its next stream is refused.
+            raise ClosedError("the users have changed; log in again") from error
 
     async def _admit_stream(self, call: PortCall, caller: Caller) -> None:
         requires_leader = _REQUIRES_LEADER in call.metadata
@@ -176,8 +184,7 @@ def _break(call: PortCall) -> None:
 
 
 def _refuse(method: Method, call: PortCall, refusal: Refusal) -> StatusCode:
-    status = translate(
-        refusal, is_stream=method.form is Form.STREAM, has_token=bool(_token_in(call.metadata))
-    )
+    is_resumed = method.form in (Form.STREAM, Form.LOGIN)
+    status = translate(refusal, is_resumed=is_resumed, has_token=bool(_token_in(call.metadata)))
     call.finish(*status)
     return status.code

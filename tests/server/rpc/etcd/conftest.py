@@ -2,7 +2,7 @@ import pytest
 import pytest_asyncio
 
 from raftstate.server.rpc.budgets import reservations
-from raftstate.server.rpc.etcd import gateway, http, node, serving
+from raftstate.server.rpc.etcd import http, node, probes, serving
 from tests.server.rpc.etcd.doors import TIMEOUT_S, running
 
 
@@ -10,7 +10,7 @@ from tests.server.rpc.etcd.doors import TIMEOUT_S, running
 def long_time_limits(monkeypatch):
     """A busy machine may stall for seconds. A test of one of these limits sets its own."""
     monkeypatch.setattr(reservations, "TRANSFER_S_MAX", TIMEOUT_S)
-    monkeypatch.setattr(gateway, "HEALTH_S", TIMEOUT_S)
+    monkeypatch.setattr(probes, "CONFIRM_S", TIMEOUT_S)
     monkeypatch.setattr(http, "LINGER_S", TIMEOUT_S)
     monkeypatch.setattr(http, "SILENT_S", TIMEOUT_S)
     monkeypatch.setattr(node, "TIMEOUT_S_MAX", TIMEOUT_S)

@@ -8,6 +8,7 @@ import grpc
 import httpx
 import pytest
 
+from raftstate.errors import NoLeaderError
 from raftstate.server.rpc.etcd import http
 from tests.server.rpc.etcd.doors import running
 from tests.support.waiting import until_async
@@ -53,11 +54,50 @@ async def test_the_forms_that_clients_send_are_understood(rig):
     assert ports[0] - ports[1] == rig.http.base_url.port - rig.server.port
 
 
+async def test_a_method_takes_only_posts(rig):
+    for verb in "GET", "PUT":
+        assert (await rig.http.request(verb, "/v3/kv/range")).status_code == 405
+    assert (await rig.http.post("/v3/auth/enable")).status_code == 501
+
+
+PROBES = (
+    *("/livez", "/health?serializable=true&exclude=NOSPACE&exclude=CORRUPT", "/health?serializable=true"),
+    *("/health?exclude=NOSPACE", "/health", "/readyz?exclude=linearizable_read", "/readyz"),
+)
+
+
+@pytest.mark.parametrize(
+    ("trouble", "passing"),
+    [("", "+++++++"), ("no leader", "+++--+-"), ("no space", "++-+-++"), ("damage", "++-----")],
+)
+async def test_each_probe_fails_only_for_its_own_troubles(rig, monkeypatch, trouble, passing):
+    async def fail(_timeout_s):
+        raise NoLeaderError("none")
+
+    await rig.add_users()
+    if trouble == "no leader":
+        monkeypatch.setattr(rig.server._gateway._node, "confirm", fail)
+    elif trouble == "no space":
+        monkeypatch.setattr(type(rig.service.driver.requests.gate), "is_short_of_space", True)
+    elif trouble == "damage":
+        rig.service.driver.health.limit("test", "damaged", may_read=False)
+    statuses = [(await rig.http.get(path)).status_code for path in PROBES]
+    assert statuses == [200 if each == "+" else 503 for each in passing]
+
+
+async def test_a_probe_names_its_checks(rig):
+    assert (await rig.http.get("/livez")).text == "ok\n"
+    assert (await rig.http.get("/readyz/non_learner?verbose")).text == "[+]non_learner ok\nok\n"
+    assert (await rig.http.get("/livez/non_learner")).status_code == 404
+    rig.service.driver.health.limit("test", "damaged", may_read=False)
+    assert "[-]data_corruption failed" in (await rig.http.get("/readyz")).text
+
+
 async def test_a_web_page_cant_write(rig):
     for origin in "http://127.0.0.1:1", "null", str(rig.http.base_url):
         response = await rig.http.post("/v3/kv/put", content='{"key": "aw=="}', headers={"Origin": origin})
         assert response.status_code == 403
-    assert (await rig.http.request("GET", "/v3/kv/put", content='{"key": "aw=="}')).status_code == 501
+    assert (await rig.http.request("GET", "/v3/kv/put", content='{"key": "aw=="}')).status_code == 405
     assert rig.service.revision == 1
 
 
@@ -153,7 +193,7 @@ async def test_the_members_urls_keep_a_client_on_tls_while_that_is_optional(tmp_
 async def test_requests_for_another_protocol_get_plain_answers(rig):
     async with rig.socket() as (reader, writer):
         writer.write(b"CONNECT /version HTTP/1.1\r\nHost: h\r\n\r\n")
-        assert (await reader.readline()).startswith(b"HTTP/1.1 501 ")
+        assert (await reader.readline()).startswith(b"HTTP/1.1 405 ")
     # Java's HttpClient offers this with each request.
     response = await rig.http.get("/version", headers={"Connection": "Upgrade", "Upgrade": "h2c"})
     assert (response.status_code, response.headers.get("Connection")) == (200, None)

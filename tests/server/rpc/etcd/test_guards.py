@@ -85,10 +85,12 @@ async def test_the_node_admits_only_the_clients_and_streams_that_it_has_room_for
         patch.setattr(rig.server.gate.files, "clients_max", 0)
         with pytest.raises(Refused, match=r"^RESOURCE_EXHAUSTED.*open files"):
             await door.put(b"k")
+        with refused(door, "^RESOURCE_EXHAUSTED.*open files", "^UNAVAILABLE.*open files"):
+            await anext(door.watch(key=b"k"))
     rig.server.gate.memory.limit_bytes = 64 << 10
     others = [rig.own.watch(key=b"k") for _ in range(2)]
     await asyncio.gather(*map(anext, others))
-    with pytest.raises(Refused, match=r"^RESOURCE_EXHAUSTED.*client_memory_bytes"):
+    with refused(door, "^RESOURCE_EXHAUSTED.*client_memory_bytes", "^UNAVAILABLE.*client_memory_bytes"):
         await anext(door.watch(key=b"k"))
     assert (await door.put(b"k")).header.revision == 2
 

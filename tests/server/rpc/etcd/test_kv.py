@@ -267,3 +267,17 @@ async def test_the_manuals_limits_are_those_of_the_code(rig):
     page = (ROOT / "docs/keys/etcd-api.md").read_text()
     assert f"version {(await rig.grpc.call('Status')).version}." in page
     assert f"| answers | have at most {rig.large_answers.bytes_max >> 20} MiB" in page
+
+
+async def test_a_leases_keys_are_a_large_answer_like_any_other(rig, etcd, monkeypatch):
+    monkeypatch.setattr("raftstate.server.rpc.lease.KEYS_BYTES_MAX", 1_000)
+    monkeypatch.setattr("raftstate.server.rpc.etcd.lease.PAIRS_A_TURN", 7)
+    await rig.add_users()
+    etcd.token = "app"
+    lease, keys = (await etcd.call("LeaseGrant", TTL=600, ID=-5)).ID, [b"a/%098d" % at for at in range(30)]
+    await etcd.call("Txn", success=[{"request_put": {"key": key, "lease": lease}} for key in keys])
+    answer = await etcd.call("LeaseTimeToLive", ID=lease, keys=True)
+    assert (answer.ID, answer.grantedTTL, answer.keys) == (-5, 600, keys)
+    rig.large_answers.bytes_max = 2_000
+    with pytest.raises(Refused, match=r"^RESOURCE_EXHAUSTED.*2,000 bytes"):
+        await etcd.call("LeaseTimeToLive", ID=lease, keys=True)

@@ -125,6 +125,19 @@ async def test_a_watch_ends_alone_and_its_id_is_free_again(rig):
     assert revisions_in(await stream.read()) == {3: 1}
 
 
+async def test_the_cancel_of_a_compacted_watch_is_answered_once(rig):
+    await rig.grpc.put(b"k")
+    await rig.grpc.compact(2)
+    stream = rig.grpc.open("Watch")
+    await stream.write({"create_request": {"key": b"k", "start_revision": 1, "watch_id": 7}})
+    assert ((await stream.read()).created, (await stream.read()).compact_revision) == (True, 2)
+    for request in *[{"cancel_request": {"watch_id": 7}}] * 2, {"create_request": {"key": b"k"}}:
+        await stream.write(request)
+    answer = await stream.read()
+    assert (answer.watch_id, answer.canceled, answer.compact_revision) == (7, True, 0)
+    assert (await stream.read()).created
+
+
 async def test_only_a_stream_that_requires_a_leader_hears_that_there_is_none(rig, monkeypatch):
     monkeypatch.setattr(type(rig.service), "leader_silent_ms", 1_990)
     strict, patient = rig.grpc.open("Watch", ("hasleader", "true")), rig.grpc.open("Watch")
