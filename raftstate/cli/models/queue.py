@@ -349,6 +349,9 @@ def retry(
             )
 
 
+_UNDOES_NOTHING = "a plain cancel undoes nothing; with --tidy, a job can undo its steps"
+
+
 @app.command()
 def cancel(
     options: ClusterOptions,
@@ -366,10 +369,13 @@ def cancel(
         status: Cancel all jobs with this status. "waiting" includes the delayed ones.
         owner: With --status, only this owner's.
         label: With --status, only jobs with this label. Repeat it for jobs that have several.
-        tidy: Let their functions undo their work.
+        tidy: Let their functions undo their work. Without it, nothing is undone.
     """
     if bool(status) == bool(ids) or (ids and (owner or label)):
         raise typer.BadParameter("give the ids of jobs, or --status")
+    if not options.json:
+        note = "a job that has begun ends once a worker has undone its work" if tidy else _UNDOES_NOTHING
+        typer.echo(f"raftstate: {note}", err=True)
     with options.client() as client:
         queue = client.queue(name)
         if status is None:
@@ -379,8 +385,6 @@ def cancel(
             _require_in_use(queue)
             count = queue.cancel_all(status=status, owner=owner, labels=labels_argument(label), tidy=tidy)
             options.report({"count": count}, f"cancelled {counted(count, 'job')}")
-    if tidy and not options.json:
-        typer.echo("raftstate: a job that has begun ends once a worker has undone its work", err=True)
 
 
 @app.command()

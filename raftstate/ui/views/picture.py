@@ -41,7 +41,8 @@ class Bar(msgspec.Struct, frozen=True):
     """A stretch of time in a track: a try, an attempt of a step, a wait, or the life of a child.
 
     `ended_at`: null while it lasts. `number`: that of a try or a failed attempt. `worker`: that of a try.
-    `arguments`: what a failed attempt was called with, if its job shows that.
+    `arguments`: what a failed attempt was called with, if its job shows that. `try_number`: the try of a
+    job in which an attempt has failed.
     """
 
     status: str
@@ -52,6 +53,7 @@ class Bar(msgspec.Struct, frozen=True):
     error: str | None = None
     traceback: str | None = None
     arguments: str | None = None
+    try_number: int | None = None
 
     @property
     def is_bad(self) -> bool:
@@ -132,11 +134,12 @@ async def of_job(visitor: Visitor, job: AsyncJob, round: int, rows: int) -> Pict
     events, maps, left_out = await round_overview(job, round, rows)
     children = await asyncio.gather(*(_child_bar(visitor, each) for each in events if each.kind == "child"))
     bars, steps = iter(children), AgentSteps()
+    tries = [replace(_bar(each), worker=each.name) for each in events if each.kind == "try"]
     calls = _without_joins(
         Track(
             "map" if each.id in maps else ("step" if each.kind == "attempt" else each.kind),
             each.name,
-            [next(bars) if each.kind == "child" else _bar(each)],
+            [next(bars) if each.kind == "child" else _with_try(_bar(each), tries)],
             each.result,
             wait=each.wait,
             child=each.child,
@@ -154,7 +157,6 @@ async def of_job(visitor: Visitor, job: AsyncJob, round: int, rows: int) -> Pict
     for at, track in enumerate(calls):
         text = steps.read(track.name, track.result) if track.kind == "step" else None
         calls[at] = replace(track, call=steps.call_of(track.kind, track.name), text=text)
-    tries = [replace(_bar(each), worker=each.name) for each in events if each.kind == "try"]
     has_failed = round == job.round and job.status in ("dead", "waiting") and not job.waiting_for
     return _picture(Track("tries", "", tries), calls, left_out, job.error if has_failed else None)
 
@@ -179,6 +181,14 @@ def _bar(event: JobEvent) -> Bar:
     ended_at = event.ended_at or (None if event.status in ("running", "waiting") else event.started_at)
     bar = Bar(event.status, event.started_at, ended_at, event.number)
     return replace(bar, error=event.error, traceback=event.traceback, arguments=event.arguments)
+
+
+def _with_try(bar: Bar, tries: list[Bar]) -> Bar:
+    """Add the try to a failed attempt. Each try counts a step's attempts from 1."""
+    if bar.number is None or len(tries) < 2:
+        return bar
+    began = [each.number for each in tries if each.started_at <= (bar.ended_at or bar.started_at)]
+    return replace(bar, try_number=began[-1] if began else None)
 
 
 async def _child_bar(visitor: Visitor, event: JobEvent) -> Bar:

@@ -69,7 +69,11 @@ def test_queues_and_jobs_are_shown(run: Run) -> None:
 def test_jobs_are_retried_and_cancelled(run: Run) -> None:
     assert lines(run, "retry", "send", "--dead") == [{"retried": ["bad"]}]
     refused = run("queue", "cancel", "send", "later", "good")
-    assert refused == (1, b"cancelled 1 job\n", "raftstate: job 'good' was not cancelled: it is done\n")
+    assert refused[:2] == (1, b"cancelled 1 job\n")
+    assert refused.err.splitlines() == [
+        "raftstate: a plain cancel undoes nothing; with --tidy, a job can undo its steps",
+        "raftstate: job 'good' was not cancelled: it is done",
+    ]
     assert [job["id"] for job in lines(run, "show", "send", "--status", "waiting")] == ["bad"]
 
 

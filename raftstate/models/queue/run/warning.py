@@ -6,6 +6,7 @@ steps that it has not replayed:
     the step                                         it is named
     has finished                                     if the function has got an error or a cancel
     was recorded as running                          always
+    has only failed, perhaps by a timeout            if the function has got a cancel, and not that error
     may have begun in a lost try, without a record   see `_unrecorded_steps`
 
 Any run may also have *doubts*: events that may have kept a handler from its work, such as a cancel that
@@ -58,6 +59,7 @@ async def warn(run: JobRun, is_last_run: bool, has_failed: bool) -> str:
     findings = [*_doubted_steps(run, history, doubts)]
     if is_last_run:
         findings[:0] = *_recorded_steps(run, history, running, has_failed), *_unrecorded_steps(run, history)
+        findings += _failed_steps(run, history)
     text = _format([(names, reason) for names, reason in findings if names != []])
     if text and text != calls.last_warning.text:
         log_warning(claim.what, text, is_cancelled=calls.cancels.is_told)
@@ -117,6 +119,15 @@ def _recorded_steps(
     if has_failed or run.calls.cancels.is_told:  # then unchanged code may end before such a step
         running = [step for step in running if not has_timed_out(run.claim.record, step)]
     yield _interrupted(list({step.name: None for step in running if not _is_replayed(run, history, step)}))
+
+
+def _failed_steps(run: JobRun, history: History) -> Iterator[_Finding]:
+    """Yield the steps whose retries a cancel has ended. An attempt may have worked although it has failed."""
+    if run.calls.cancels.is_told:
+        known = {each.call.name for _, each in run.calls.errors.raised if not is_cancel(each.error)}
+        failed = (call for call in history.in_order() if call.last("attempt") and not call.last("step"))
+        names = [call.name for call in failed if call.name not in known]
+        yield names, f"{format_names(names)} had only failed before the cancel, but may have had an effect"
 
 
 def _is_replayed(run: JobRun, history: History, step: RunningStep) -> bool:

@@ -272,3 +272,39 @@ def test_a_step_that_was_running_at_a_crash_is_named(tmp_path, status, victim):
         (warning,) = [event.error for event in added.timeline() if event.kind == "warning"]
         assert "a worker was interrupted in 'charge'" in warning
         assert (added.status, added._async._record.warning) == (status, warning)
+
+
+@pytest.mark.parametrize("scope", ["call", "job"])
+@pytest.mark.parametrize(
+    ("retried_by", "is_told"),
+    [("step", True), ("job", True), ("nobody", False), ("step, with success", False)],
+)
+async def test_a_cancel_names_a_step_that_has_only_failed_unless_the_function_knows(
+    store, caplog, scope, retried_by, is_told
+):
+    calls = []
+
+    async def charge():
+        calls.append(1)
+        if len(calls) == 1 or retried_by != "step, with success":
+            raise TimeoutError("the bank has not answered")
+
+    @raftstate.job(cancel_scope=scope, retries=1, wait=3_600)
+    async def order(job: AsyncJobContext) -> None:
+        wait = 3_600 if retried_by == "step" else 0
+        with suppress(*[TimeoutError] * (retried_by == "nobody")):
+            options = job.with_options(retries=int("step" in retried_by), wait=wait, suspend_after=1)
+            await options.step("charge", charge)
+        await job.receive(A)
+
+    added = await store.queue(order).add()
+    async with store.worker(order):
+
+        async def is_waiting():
+            await added.refresh()
+            return calls and added.status == "waiting"
+
+        await until_async(is_waiting)
+    await added.cancel(tidy=True)
+
+    await assert_told(store, added, order, caplog, is_told)
