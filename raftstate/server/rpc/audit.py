@@ -19,7 +19,8 @@ log = get_logger("raftstate.rpc.audit")
 
 MANAGING = frozenset(
     {
-        *("KV/Compact", "KV/Erase", "Users/Change", "Cluster/TransferLeader", "Cluster/Defragment"),
+        *("KV/Compact", "KV/Erase", "Cluster/TransferLeader", "Cluster/Defragment"),
+        *("Users/Change", "Users/Export"),  # an export has the hashes of all tokens
         *("Cluster/MemberAdd", "Cluster/MemberPromote", "Cluster/MemberRemove", "Cluster/MemberReplace"),
     }
 )

@@ -125,6 +125,15 @@ async def test_the_log_does_not_name_a_key_that_a_user_may_not_erase(
     assert "patient" not in "".join(caplog.messages)
 
 
+async def test_reading_the_users_for_a_backup_is_logged(
+    guarded: Guarded, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "raftstate")
+    assert await guarded.ask("Users/Export", users_pb2.UserExportRequest(), "root's") is None
+    [told] = [message for message in caplog.messages if "administration" in message]
+    assert all(each in told for each in ("user=root", "Users/Export", "done"))
+
+
 async def test_the_log_names_a_user_who_replaces_his_own_token(
     guarded: Guarded, caplog: pytest.LogCaptureFixture
 ) -> None:
