@@ -36,8 +36,3 @@ def highest_lag_ms(nodes: Sequence[NodeStatus]) -> float | None:
 def lag_text(lag_ms: float | None) -> str:
     """Return a lag with its unit, or "unknown"."""
     return "unknown" if lag_ms is None else f"{lag_ms:,.1f} ms"
-
-
-def heard_by(leader: NodeStatus) -> set[int]:
-    """Return the ids of the peers that a leader hears. `recently_active` won't do: quorum checks reset it."""
-    return {peer.id for peer in leader.progress if peer.visibility_lag_ms is not None}

@@ -297,7 +297,8 @@ class PeerProgress(msgspec.Struct, frozen=True):
     0: unknown.
 
     `visibility_lag_ms` is its lag: the time from a write's acknowledgement until the member shows it. It is
-    the highest of the last 5 s; None: unknown.
+    the highest of the last 5 s; None: unknown. `heard`: it has answered the leader within the last election
+    timeout.
     """
 
     id: int
@@ -309,6 +310,7 @@ class PeerProgress(msgspec.Struct, frozen=True):
     lag_ms: int = 0
     round_trip_ms: float = 0.0
     visibility_lag_ms: float | None = None
+    heard: bool = False
 
 
 class MemberList(msgspec.Struct, frozen=True):
@@ -374,6 +376,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     behind a load balancer. `heartbeat_ms` and `election_timeout_ms` are its settings. `begins_alone`: it
     would begin a new cluster if it lost its disk. `short_of_space`: its disk or its quota is nearly full.
 
+    `alarm_kinds` says for each of the `alarms` what it means for clients: "halted", "wrong_cluster" (the node
+    refuses all clients), "no_reads", "no_space" (as the leader, it refuses writes), "little_space" (only puts
+    and new leases) or "other".
+
     `restricted`: your user may not see the details, so most numbers are 0. `user` and `rights`: who you are
     to this node, and what you may do. Both are empty while the cluster is open.
     """
@@ -407,6 +413,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     members: tuple[MemberStatus, ...] = ()
     progress: tuple[PeerProgress, ...] = ()
     alarms: tuple[str, ...] = ()
+    alarm_kinds: tuple[str, ...] = ()
     incarnation: int = 0
     metrics_address: str = ""
     stream_port: int = 0

@@ -255,7 +255,7 @@ class FakeClient:
     def members(self) -> MemberList:
         self._fail()
         progress = (
-            PeerProgress(2, 90, 91, "replicate", recently_active=True),
+            PeerProgress(2, 90, 91, "replicate", recently_active=True, heard=True),
             PeerProgress(3, 0, 1, "snapshot", recently_active=True),
         )
         return MemberList(self.member_records, leader_id=1, commit_index=100, progress=progress)

@@ -12,8 +12,8 @@ from typing import NamedTuple
 from raftstate._connect import connect
 from raftstate.admin.doctor import access, clients, clocks, jobs, postgres, progress, sqlite
 from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed, note, ok, warning
-from raftstate.admin.follower_lag import heard_by
 from raftstate.admin.looking import allow_making, missing_store
+from raftstate.admin.summary import heard_by, summary
 from raftstate.client import AsyncClient, Client, KeyValue, NodeStatus
 from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.methods import GET
@@ -33,6 +33,8 @@ from raftstate.protocol.limits import FILES_FIELD
 
 CHECKPOINT_AGE_MS_MAX = 60_000
 MAP_PART_MAX = 0.8
+SERVICE = "service"
+"""The name of the check that says whether the cluster serves."""
 
 
 class Look(NamedTuple):
@@ -81,6 +83,7 @@ def diagnose(
             answers = ask(client, lambda: time.time_ns() // 1_000_000)
         except NoLeaderError as error:
             if must_run:
+                yield judge_service([])
                 yield failed("cluster", error.message, "start its nodes, or name their client ports")
             else:
                 yield note("cluster", "no node answers", "start them, or give --url")
@@ -173,8 +176,7 @@ def judge_backup(pair: KeyValue | None, notes: Sequence[KeyValue], cluster_ids: 
         return note(
             "backup",
             "none yet",
-            "take one (raftstate backup), and have a service repeat it. If one runs, check its URL:"
-            " no alert fires before the first backup",
+            "take one (raftstate backup), and have a service repeat it. If one runs, check its URL",
         )
     if last.cluster_id not in cluster_ids:
         return warning(
@@ -206,6 +208,7 @@ def without_guesses(nodes: list[NodeStatus]) -> list[NodeStatus]:
 def judge(answers: Look) -> Iterator[Finding]:
     """Evaluate the nodes' answers."""
     nodes_up = [node for node in answers.nodes if not node.error]
+    yield judge_service(answers.nodes)
     yield from _judge_members(answers.nodes, nodes_up)
     yield _judge_leader(nodes_up)
     yield _judge_versions(nodes_up)
@@ -222,6 +225,12 @@ def judge(answers: Look) -> Iterator[Finding]:
     with_limits = [node for node in nodes_up if node.clients_max]
     if with_limits:
         yield clients.judge_clients(with_limits)
+
+
+def judge_service(nodes: Sequence[NodeStatus]) -> Finding:
+    """Say whether the cluster serves, in the words of `status`. The other findings say what to do."""
+    serves, sentence = summary(nodes)
+    return Finding(SERVICE, {True: Verdict.OK, None: Verdict.NOTE, False: Verdict.FAILED}[serves], sentence)
 
 
 def _names(nodes: Sequence[NodeStatus]) -> str:

@@ -31,6 +31,7 @@ from raftstate.errors import InvalidArgumentError, StorageError
 _LISTENERS = ("listen_client", "listen_peer", "listen_metrics", "listen_streams")
 _NODE_SPECIFIC = ("name", "join", "advertise", "advertise_peer")
 """Settings that a new node doesn't share with others."""
+_STATES: dict[object, str] = {"replicate": "ok", "probe": "catching up", "snapshot": "gets a snapshot"}
 
 app = group(
     "member",
@@ -65,7 +66,11 @@ _PEER_PORT_HELP = f"the host of --address, and its port + {PEER_PORT_OFFSET}"
 
 @app.command("list")
 def list_members(options: ClusterOptions) -> None:
-    """Show the members: id, name, role, addresses, and how many log entries each is behind."""
+    """Show the members: id, name, role, addresses, and how many log entries each is behind.
+
+    The last column says how the leader sees a member: "ok", "no answer", "catching up", or "gets a snapshot".
+    With --json, `heard` says whether the leader hears it, and `state` is that of its replication.
+    """
     with options.reader() as client:
         members = client.members()
     rows = [_row(members, member) for member in members]
@@ -73,8 +78,9 @@ def list_members(options: ClusterOptions) -> None:
     table = new_table(*headings, right=("id", "incarnation", "behind"))
     for row in rows:
         role = "[bold green]leader" if row["role"] == "leader" else str(row["role"])
-        shown = ("incarnation", "client_address", "peer_address", "lag", "state")
-        table.add_row(str(row["id"]), str(row["name"]), role, *(_cell(row[key]) for key in shown))
+        shown = ("incarnation", "client_address", "peer_address", "lag")
+        state = "[bold red]no answer" if row["heard"] is False else _STATES.get(row["state"], "")
+        table.add_row(str(row["id"]), str(row["name"]), role, *(_cell(row[key]) for key in shown), state)
     fields = {
         "cluster_id": f"{members.cluster_id:016x}",
         "leader_id": members.leader_id,
@@ -337,6 +343,7 @@ def _row(members: MemberList, member: MemberStatus) -> dict[str, object]:
         "match_index": match_index,
         "lag": None if match_index is None else max(0, members.commit_index - match_index),
         "state": progress.state if progress else None,
+        "heard": progress.heard if progress else None,
     }
 
 

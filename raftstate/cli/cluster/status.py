@@ -21,6 +21,7 @@ from raftstate.admin.doctor.cluster import without_guesses
 from raftstate.admin.doctor.progress import disk_text
 from raftstate.admin.follower_lag import follower_lags_ms, lag_text
 from raftstate.admin.looking import missing_store
+from raftstate.admin.summary import Summary, summary
 from raftstate.cli._shared.common import (
     console,
     interrupted_once,
@@ -31,7 +32,6 @@ from raftstate.cli._shared.common import (
     reader_has_gone,
 )
 from raftstate.cli._shared.remote import ClusterOptions
-from raftstate.cli.cluster.summary import summary
 from raftstate.client import Client, NodeStatus
 from raftstate.client.connection.engine import POSTGRES, engine_of
 from raftstate.errors import NoLeaderError
@@ -41,7 +41,6 @@ Part = Text | Table | Constrain
 
 _WIDTH = 80
 _ELECTION_POLL_S = 0.02
-_NO_ANSWER = "The store does not serve from here: nothing answers."
 _HEX_FIELDS = ("cluster_id", "birth", "digest")
 """Not all JSON readers keep 64-bit numbers exact."""
 
@@ -65,9 +64,10 @@ def status(
     still read or watch from, and "watches" counts the watches that the node serves. The third table compares
     the followers' logs with the leader's.
 
-    With --json, the lag is `visibility_lag_ms`: null if it is unknown, and for the leader. `lag` counts the
-    committed entries that a node has not applied yet. `lag_entries` and `lag_ms` compare logs. `disk` is
-    "ok", "slow" or "hung", and `disk_wait_ms` has its time. A silent node has only `endpoint` and `error`.
+    With --json, `summary` is the first sentence, and `serves` is true, false, or null if that is uncertain.
+    The lag is `visibility_lag_ms`: null if it is unknown, and for the leader. `lag` counts the committed
+    entries that a node has not applied yet. `lag_entries` and `lag_ms` compare logs. `disk` is "ok", "slow"
+    or "hung", and `disk_wait_ms` has its time. A silent node has only `endpoint` and `error`.
 
     Args:
         watch: Refresh until SIGINT or SIGTERM. With --json, print a line each time.
@@ -86,7 +86,7 @@ def status(
             nodes = _read(client, options)
     except NoLeaderError:
         if not options.json:
-            _print([Text(_NO_ANSWER, style="bold")])
+            _print([_headline([])])
         raise
     if options.json:
         print_json(_fields(nodes))
@@ -134,7 +134,7 @@ def _refreshed_parts(client: Client, options: ClusterOptions, everything: bool) 
     try:
         nodes = _read(client, options)
     except NoLeaderError as error:
-        return [Text(_NO_ANSWER, style="bold"), Text(error.message, style="bold red")]
+        return [_headline([]), Text(error.message, style="bold red")]
     return [_headline(nodes), *_parts(nodes, everything)]
 
 
@@ -148,7 +148,9 @@ def _print(parts: list[Part]) -> None:
 
 def _fields(nodes: list[NodeStatus]) -> dict[str, object]:
     commit, lags_ms = max(node.commit_index for node in nodes), follower_lags_ms(nodes)
-    return {"nodes": [_node_fields(node, commit, lags_ms.get(node.node_id)) for node in nodes]}
+    serves, sentence = _summary(nodes)
+    fields = [_node_fields(node, commit, lags_ms.get(node.node_id)) for node in nodes]
+    return {"serves": serves, "summary": sentence, "nodes": fields}
 
 
 def _node_fields(node: NodeStatus, commit: int, lag_ms: float | None) -> dict[str, object]:
@@ -165,9 +167,13 @@ def _node_fields(node: NodeStatus, commit: int, lag_ms: float | None) -> dict[st
 
 
 def _headline(nodes: list[NodeStatus]) -> Text:
-    if _is_database(nodes):
-        return Text("The store serves: its database answers (no write was tried).", style="bold")
-    return Text(summary(nodes), style="bold")
+    return Text(_summary(nodes).sentence, style="bold")
+
+
+def _summary(nodes: list[NodeStatus]) -> Summary:
+    if nodes and _is_database(nodes):
+        return Summary(True, "The store serves: its database answers (no write was tried).")
+    return summary(nodes)
 
 
 def _parts(nodes: list[NodeStatus], everything: bool) -> list[Part]:
@@ -270,12 +276,12 @@ def _followers_tables(nodes: list[NodeStatus]) -> list[Table]:
     leader = max(leaders, key=lambda node: node.term)
     names = {member.id: member.name for member in leader.members}
     numbers = ("match", "entries behind", "ms behind", "round trip ms")
-    table = new_table("follower", "replication", "active", *numbers, right=numbers)
+    table = new_table("follower", "replication", "heard", *numbers, right=numbers)
     for peer in leader.progress:
         table.add_row(
             names.get(peer.id, str(peer.id)),
             peer.state,
-            "yes" if peer.recently_active else "[bold red]no",
+            "yes" if peer.heard else "[bold red]no",
             str(peer.match_index),
             str(peer.lag_entries),
             f"{peer.lag_ms:,}",

@@ -51,7 +51,7 @@ class Member(_message.Message):
     def __init__(self, id: _Optional[int] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., peer_address: _Optional[str] = ..., client_address: _Optional[str] = ..., learner: _Optional[bool] = ..., promote: _Optional[bool] = ...) -> None: ...
 
 class PeerProgress(_message.Message):
-    __slots__ = ("id", "match_index", "next_index", "state", "recently_active", "lag_entries", "lag_ms", "round_trip_ms", "visibility_lag_ms")
+    __slots__ = ("id", "match_index", "next_index", "state", "recently_active", "lag_entries", "lag_ms", "round_trip_ms", "visibility_lag_ms", "heard")
     ID_FIELD_NUMBER: _ClassVar[int]
     MATCH_INDEX_FIELD_NUMBER: _ClassVar[int]
     NEXT_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -61,6 +61,7 @@ class PeerProgress(_message.Message):
     LAG_MS_FIELD_NUMBER: _ClassVar[int]
     ROUND_TRIP_MS_FIELD_NUMBER: _ClassVar[int]
     VISIBILITY_LAG_MS_FIELD_NUMBER: _ClassVar[int]
+    HEARD_FIELD_NUMBER: _ClassVar[int]
     id: int
     match_index: int
     next_index: int
@@ -70,10 +71,11 @@ class PeerProgress(_message.Message):
     lag_ms: int
     round_trip_ms: float
     visibility_lag_ms: float
-    def __init__(self, id: _Optional[int] = ..., match_index: _Optional[int] = ..., next_index: _Optional[int] = ..., state: _Optional[str] = ..., recently_active: _Optional[bool] = ..., lag_entries: _Optional[int] = ..., lag_ms: _Optional[int] = ..., round_trip_ms: _Optional[float] = ..., visibility_lag_ms: _Optional[float] = ...) -> None: ...
+    heard: bool
+    def __init__(self, id: _Optional[int] = ..., match_index: _Optional[int] = ..., next_index: _Optional[int] = ..., state: _Optional[str] = ..., recently_active: _Optional[bool] = ..., lag_entries: _Optional[int] = ..., lag_ms: _Optional[int] = ..., round_trip_ms: _Optional[float] = ..., visibility_lag_ms: _Optional[float] = ..., heard: _Optional[bool] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("header", "name", "version", "role", "leader_id", "commit_index", "last_log_index", "first_log_index", "durable_applied_index", "digest", "machine_version", "log_bytes", "state_bytes", "sessions", "members", "progress", "alarms", "leader_silent_ms", "keys", "compacted_revision", "leases", "watches", "incarnation", "metrics_address", "checkpoint_age_ms", "disk_free_bytes", "log_map_bytes", "state_map_bytes", "wall_clock_ms", "disk", "disk_wait_ms", "last_erase_index", "erased_index", "rebuild", "rebuild_done_bytes", "rebuild_total_bytes", "state_free_bytes", "snapshot", "snapshot_done_bytes", "snapshot_total_bytes", "scrub_age_ms", "scrub_period_ms", "stream_port", "stream_token", "heartbeat_ms", "can_wait_for_leader", "clients", "clients_max", "client_memory_used_bytes", "client_memory_bytes", "client_memory_refusals", "no_room", "restricted", "user", "rights", "peers", "election_timeout_ms", "begins_alone", "short_of_space", "confirmation_ms", "stopping")
+    __slots__ = ("header", "name", "version", "role", "leader_id", "commit_index", "last_log_index", "first_log_index", "durable_applied_index", "digest", "machine_version", "log_bytes", "state_bytes", "sessions", "members", "progress", "alarms", "leader_silent_ms", "keys", "compacted_revision", "leases", "watches", "incarnation", "metrics_address", "checkpoint_age_ms", "disk_free_bytes", "log_map_bytes", "state_map_bytes", "wall_clock_ms", "disk", "disk_wait_ms", "last_erase_index", "erased_index", "rebuild", "rebuild_done_bytes", "rebuild_total_bytes", "state_free_bytes", "snapshot", "snapshot_done_bytes", "snapshot_total_bytes", "scrub_age_ms", "scrub_period_ms", "stream_port", "stream_token", "heartbeat_ms", "can_wait_for_leader", "clients", "clients_max", "client_memory_used_bytes", "client_memory_bytes", "client_memory_refusals", "no_room", "restricted", "user", "rights", "peers", "election_timeout_ms", "begins_alone", "short_of_space", "confirmation_ms", "stopping", "alarm_kinds")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -135,6 +137,7 @@ class StatusResponse(_message.Message):
     SHORT_OF_SPACE_FIELD_NUMBER: _ClassVar[int]
     CONFIRMATION_MS_FIELD_NUMBER: _ClassVar[int]
     STOPPING_FIELD_NUMBER: _ClassVar[int]
+    ALARM_KINDS_FIELD_NUMBER: _ClassVar[int]
     header: _common_pb2.ResponseHeader
     name: str
     version: str
@@ -196,7 +199,8 @@ class StatusResponse(_message.Message):
     short_of_space: bool
     confirmation_ms: int
     stopping: bool
-    def __init__(self, header: _Optional[_Union[_common_pb2.ResponseHeader, _Mapping]] = ..., name: _Optional[str] = ..., version: _Optional[str] = ..., role: _Optional[_Union[Role, str]] = ..., leader_id: _Optional[int] = ..., commit_index: _Optional[int] = ..., last_log_index: _Optional[int] = ..., first_log_index: _Optional[int] = ..., durable_applied_index: _Optional[int] = ..., digest: _Optional[int] = ..., machine_version: _Optional[int] = ..., log_bytes: _Optional[int] = ..., state_bytes: _Optional[int] = ..., sessions: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., progress: _Optional[_Iterable[_Union[PeerProgress, _Mapping]]] = ..., alarms: _Optional[_Iterable[str]] = ..., leader_silent_ms: _Optional[int] = ..., keys: _Optional[int] = ..., compacted_revision: _Optional[int] = ..., leases: _Optional[int] = ..., watches: _Optional[int] = ..., incarnation: _Optional[int] = ..., metrics_address: _Optional[str] = ..., checkpoint_age_ms: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., log_map_bytes: _Optional[int] = ..., state_map_bytes: _Optional[int] = ..., wall_clock_ms: _Optional[int] = ..., disk: _Optional[str] = ..., disk_wait_ms: _Optional[int] = ..., last_erase_index: _Optional[int] = ..., erased_index: _Optional[int] = ..., rebuild: _Optional[str] = ..., rebuild_done_bytes: _Optional[int] = ..., rebuild_total_bytes: _Optional[int] = ..., state_free_bytes: _Optional[int] = ..., snapshot: _Optional[str] = ..., snapshot_done_bytes: _Optional[int] = ..., snapshot_total_bytes: _Optional[int] = ..., scrub_age_ms: _Optional[int] = ..., scrub_period_ms: _Optional[int] = ..., stream_port: _Optional[int] = ..., stream_token: _Optional[int] = ..., heartbeat_ms: _Optional[int] = ..., can_wait_for_leader: _Optional[bool] = ..., clients: _Optional[int] = ..., clients_max: _Optional[int] = ..., client_memory_used_bytes: _Optional[int] = ..., client_memory_bytes: _Optional[int] = ..., client_memory_refusals: _Optional[int] = ..., no_room: _Optional[bool] = ..., restricted: _Optional[bool] = ..., user: _Optional[str] = ..., rights: _Optional[_Iterable[_Union[_users_pb2.Right, _Mapping]]] = ..., peers: _Optional[_Iterable[_Union[StatusResponse, _Mapping]]] = ..., election_timeout_ms: _Optional[int] = ..., begins_alone: _Optional[bool] = ..., short_of_space: _Optional[bool] = ..., confirmation_ms: _Optional[int] = ..., stopping: _Optional[bool] = ...) -> None: ...
+    alarm_kinds: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, header: _Optional[_Union[_common_pb2.ResponseHeader, _Mapping]] = ..., name: _Optional[str] = ..., version: _Optional[str] = ..., role: _Optional[_Union[Role, str]] = ..., leader_id: _Optional[int] = ..., commit_index: _Optional[int] = ..., last_log_index: _Optional[int] = ..., first_log_index: _Optional[int] = ..., durable_applied_index: _Optional[int] = ..., digest: _Optional[int] = ..., machine_version: _Optional[int] = ..., log_bytes: _Optional[int] = ..., state_bytes: _Optional[int] = ..., sessions: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., progress: _Optional[_Iterable[_Union[PeerProgress, _Mapping]]] = ..., alarms: _Optional[_Iterable[str]] = ..., leader_silent_ms: _Optional[int] = ..., keys: _Optional[int] = ..., compacted_revision: _Optional[int] = ..., leases: _Optional[int] = ..., watches: _Optional[int] = ..., incarnation: _Optional[int] = ..., metrics_address: _Optional[str] = ..., checkpoint_age_ms: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., log_map_bytes: _Optional[int] = ..., state_map_bytes: _Optional[int] = ..., wall_clock_ms: _Optional[int] = ..., disk: _Optional[str] = ..., disk_wait_ms: _Optional[int] = ..., last_erase_index: _Optional[int] = ..., erased_index: _Optional[int] = ..., rebuild: _Optional[str] = ..., rebuild_done_bytes: _Optional[int] = ..., rebuild_total_bytes: _Optional[int] = ..., state_free_bytes: _Optional[int] = ..., snapshot: _Optional[str] = ..., snapshot_done_bytes: _Optional[int] = ..., snapshot_total_bytes: _Optional[int] = ..., scrub_age_ms: _Optional[int] = ..., scrub_period_ms: _Optional[int] = ..., stream_port: _Optional[int] = ..., stream_token: _Optional[int] = ..., heartbeat_ms: _Optional[int] = ..., can_wait_for_leader: _Optional[bool] = ..., clients: _Optional[int] = ..., clients_max: _Optional[int] = ..., client_memory_used_bytes: _Optional[int] = ..., client_memory_bytes: _Optional[int] = ..., client_memory_refusals: _Optional[int] = ..., no_room: _Optional[bool] = ..., restricted: _Optional[bool] = ..., user: _Optional[str] = ..., rights: _Optional[_Iterable[_Union[_users_pb2.Right, _Mapping]]] = ..., peers: _Optional[_Iterable[_Union[StatusResponse, _Mapping]]] = ..., election_timeout_ms: _Optional[int] = ..., begins_alone: _Optional[bool] = ..., short_of_space: _Optional[bool] = ..., confirmation_ms: _Optional[int] = ..., stopping: _Optional[bool] = ..., alarm_kinds: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DefragmentRequest(_message.Message):
     __slots__ = ()

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+from raftstate.protocol.alarms import AlarmKind
+
 STOPPING = "stopping"
 """The name of the limit of a node that was told to stop."""
 
@@ -26,6 +28,7 @@ class Limit(NamedTuple):
     """Whether the node may take writes from clients."""
     is_ready: bool = True
     """False: probes send clients to other nodes, although this node's data is intact."""
+    kind: AlarmKind = AlarmKind.OTHER
 
 
 class Health:
@@ -56,9 +59,11 @@ class Health:
         as_last_resort: bool = False,
         may_write: bool = True,
         is_ready: bool = True,
+        kind: AlarmKind | None = None,
     ) -> None:
         """Report a problem, as `Limit` describes it. It replaces an earlier one of the same name (`what`)."""
-        limit = Limit(reason, may_lead, may_read, as_last_resort, may_write, is_ready)
+        kind = kind or (AlarmKind.OTHER if may_read else AlarmKind.NO_READS)
+        limit = Limit(reason, may_lead, may_read, as_last_resort, may_write, is_ready, kind)
         if self._limits.get(what) != limit:
             self._limits[what] = limit
             self._notify()

@@ -144,7 +144,7 @@ def _findings(visitor: Visitor) -> list[Finding]:
         return [failed("cluster", poller.error.message, "see the other checks")] if poller.error else []
     if poller.error is not None:
         advice = "start its nodes (raftstate dev), or name their client ports (raftstate ui --url)"
-        return [failed("cluster", poller.error.message, advice)]
+        return [cluster.judge_service([]), failed("cluster", poller.error.message, advice)]
     assert poller.look is not None
     findings = list(cluster.judge(poller.look))
     if engine_of(visitor.client.endpoints).has("users"):

@@ -27,8 +27,8 @@ def test_list_shows_roles_and_lag(run: Run, client: FakeClient) -> None:
     assert [line.split() for line in out.decode().splitlines()] == [
         ["id", "name", "role", "incarnation", "clients", "peers", "behind", "state"],
         ["1", "n1", "leader", "1", "h1:7001", "h1:7101", "0"],
-        ["2", "n2", "voter", "1", "h2:7001", "h2:7101", "10", "replicate"],
-        ["3", "n3", "learner", "1", "h3:7001", "h3:7101", "100", "snapshot"],
+        ["2", "n2", "voter", "1", "h2:7001", "h2:7101", "10", "ok"],
+        ["3", "n3", "learner", "1", "h3:7001", "h3:7101", "100", "no", "answer"],
     ]
 
 
@@ -47,6 +47,7 @@ def test_members_as_json(run: Run, client: FakeClient) -> None:
         "match_index": 90,
         "lag": 10,
         "state": "replicate",
+        "heard": True,
     }
 
 

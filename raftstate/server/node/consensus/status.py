@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftstate.pb.v1 import cluster_pb2
+from raftstate.protocol.alarms import AlarmKind
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.health import STOPPING
 from raftstate.server.node.service import member_message
@@ -14,9 +15,9 @@ def consensus_status(driver: Driver) -> cluster_pb2.StatusResponse:
     raft = driver.raw.raft
     applied = driver.applied
     member = applied.member(raft.id)
-    alarms = driver.health.alarms
+    alarms = [(limit.reason, limit.kind) for limit in driver.health.limits.values()]
     if driver.halted is not None:
-        alarms = (f"halted: {driver.halted}", *alarms)
+        alarms.insert(0, (f"halted: {driver.halted}", AlarmKind.HALTED))
     return cluster_pb2.StatusResponse(
         role=cluster_pb2.ROLE_LEARNER if raft.is_learner else f"ROLE_{raft.state.name}",
         leader_id=raft.lead,
@@ -30,7 +31,8 @@ def consensus_status(driver: Driver) -> cluster_pb2.StatusResponse:
         leases=applied.leases,
         members=map(member_message, applied.members),
         progress=peer_progress(driver),
-        alarms=alarms,
+        alarms=[reason for reason, _ in alarms],
+        alarm_kinds=[kind for _, kind in alarms],
         short_of_space=driver.requests.gate.is_short_of_space,
         disk=driver.disk.verdict,
         disk_wait_ms=driver.disk.wait_ns // 1_000_000,
@@ -46,7 +48,7 @@ def peer_progress(driver: Driver) -> list[cluster_pb2.PeerProgress]:
     raft = driver.raw.raft
     if raft.state is not Role.LEADER:
         return []
-    last = raft.raft_log.last_index()
+    last, heard = raft.raft_log.last_index(), driver.stalls.answering()
     return [
         cluster_pb2.PeerProgress(
             id=peer,
@@ -58,6 +60,7 @@ def peer_progress(driver: Driver) -> list[cluster_pb2.PeerProgress]:
             lag_ms=driver.follower_lag_ns(item.match) // 1_000_000,
             round_trip_ms=round(driver.round_trips.to_ns(peer) / 1e6, 3),
             visibility_lag_ms=_to_ms(driver.lag.highest_ns(peer)),
+            heard=peer in heard,
         )
         for peer, item in raft.tracker.visit()
         if peer != raft.id

@@ -47,6 +47,7 @@ from raftstate._util.logs import get_logger
 from raftstate._util.threads import Workers
 from raftstate.config.disk_floors import default_hard_floor_bytes, default_soft_floor_bytes
 from raftstate.errors import RaftstateError, ResourceExhaustedError
+from raftstate.protocol.alarms import AlarmKind
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.consensus.write_gate import UNLIMITED, Writes
@@ -403,7 +404,8 @@ class DiskWatch(DriverPart):
                 continue  # operators are told only once, with the figures from when the limit began
             self._reported[name] = verdict.writes, may_lead
             log.warning("little room", limit=name, reason=verdict.reason)
-            health.limit(f"room: {name}", verdict.reason, may_lead=may_lead, as_last_resort=True)
+            kind = AlarmKind.NO_SPACE if verdict.writes is Writes.NONE else AlarmKind.LITTLE_SPACE
+            health.limit(f"room: {name}", verdict.reason, may_lead=may_lead, as_last_resort=True, kind=kind)
         strictest = max(verdicts.values(), key=lambda verdict: verdict.writes, default=None)
         raft, gate = self.driver.raw.raft, self.driver.requests.gate
         if strictest is None:

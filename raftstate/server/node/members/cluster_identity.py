@@ -26,6 +26,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from raftstate._util.logs import get_logger
+from raftstate.protocol.alarms import AlarmKind
 from raftstate.server.machine.types import BIRTH_SINCE, Birth
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.peers.frames import Hello, Welcome
@@ -180,7 +181,9 @@ class ClusterIdentity:
         if self.called_by == NONE:
             self.called_by = caller
             log.warning("this node is in the wrong cluster", node=name, reason=reason)
-            self._driver.health.limit(_LIMIT, reason, may_read=False, may_write=False)
+            self._driver.health.limit(
+                _LIMIT, reason, may_read=False, may_write=False, kind=AlarmKind.WRONG_CLUSTER
+            )
 
     def ticked(self) -> None:
         """Serve clients again if no node of another cluster has called for a while."""

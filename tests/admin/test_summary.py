@@ -1,20 +1,22 @@
-"""Tests the first sentence of `raftstate status`."""
+"""Tests the verdict that `status`, `doctor` and the web UI share."""
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-import raftstate
-from raftstate.cli.cluster.summary import _REFUSALS, summary
+from raftstate.admin.doctor.cluster import Look, judge
+from raftstate.admin.summary import summary
+from raftstate.pb.v1 import cluster_pb2
+from raftstate.protocol.results import node_status
 from raftstate.protocol.types import MemberStatus, NodeStatus, PeerProgress
 from raftstate.server.node.files.disk_space import DiskSettings, Measured, SpacePolicy
 from raftstate.server.storage.space import FileSystem, Space
 
 MEMBERS = tuple(MemberStatus(id, f"n{id}", "", "", 1, learner=id == 4) for id in (1, 2, 3, 4))
 GB = 1 << 30
+HALTED = {"alarms": ("halted: x",), "alarm_kinds": ("halted",)}
 
 
 def node(id: int, leader: int = 1, **fields: Any) -> NodeStatus:
@@ -51,11 +53,11 @@ CASES = {
     ),
     "leader cut off": ([node(1, progress=progress())], f"{UNCONFIRMED}; no answer from n2, n3"),
     "leader abandoned": (
-        [node(1, progress=progress(visibility_lag_ms=0)), node(2, 0), node(3, 0)],
+        [node(1, progress=progress(heard=True)), node(2, 0), node(3, 0)],
         UNCONFIRMED,
     ),
     "we reach only the leader": (
-        [node(1, progress=progress(visibility_lag_ms=0))],
+        [node(1, progress=progress(heard=True))],
         "serves: n1 leads, with 3 of 3 voters; no answer from n2, n3",
     ),
     "we reach only a follower": ([node(2)], "may not serve: n2 follows n1, which does not answer"),
@@ -68,12 +70,12 @@ CASES = {
         "serves: n1 leads, with 2 of 3 voters; n2's disk is slow; n3's disk hangs",
     ),
     "hung and halted": (
-        [node(1), node(2, disk="hung"), node(3, alarms=("halted: x",))],
-        f"{STALLED}; n2's disk hangs; n3 has an alarm",
+        [node(1), node(2, disk="hung"), node(3, **HALTED)],
+        f"{STALLED}; n2's disk hangs; n3 has halted",
     ),
     "followers confirm nothing": ([node(1, progress=progress(lag_ms=9_000)), node(2), node(3)], STALLED),
     "hung leader": ([node(1, disk="hung"), node(2)], "may not serve: the disk of its leader n1 hangs"),
-    "halted leader": ([node(1, alarms=("halted: x",)), node(2)], "does not serve: its leader n1 has halted"),
+    "halted leader": ([node(1, **HALTED), node(2)], "does not serve: its leader n1 has halted"),
     "withheld": ([node(1, restricted=True), node(2), node(3)], "has a leader: n1 leads, with 3 of 3 voters"),
 }
 
@@ -81,7 +83,18 @@ CASES = {
 @pytest.mark.parametrize(("nodes", "said"), CASES.values(), ids=list(CASES))
 def test_the_sentence_fits_the_answers_in_any_order(nodes: list[NodeStatus], said: str) -> None:
     silent = NodeStatus(endpoint="h9:1", error="refused")
-    assert summary([silent, *nodes]) == summary([*nodes[1:], nodes[0]]) == f"The cluster {said}."
+    serves, sentence = summary([silent, *nodes])
+    assert (serves, sentence) == summary([*nodes[1:], nodes[0]])
+    assert sentence == f"The cluster {said}."
+    assert serves is {"serves:": True, "does": False, "may": None, "has": None}[said.split()[0]]
+
+
+@pytest.mark.parametrize("case", ["well", "one dead", "two dead", "hung and halted", "leader cut off"])
+def test_doctor_begins_with_the_same_verdict(case: str) -> None:
+    nodes, _ = CASES[case]
+    serves, sentence = summary(nodes)
+    finding = next(judge(Look(nodes, 0, 0)))
+    assert (finding.found, finding.verdict == "failed") == (sentence, serves is False)
 
 
 @pytest.mark.parametrize(
@@ -95,12 +108,14 @@ def test_the_sentence_fits_the_answers_in_any_order(nodes: list[NodeStatus], sai
 def test_only_the_leaders_lack_of_space_refuses_writes(settings: DiskSettings, said: str) -> None:
     space = Space(GB, 0, 16 * GB)
     verdicts = SpacePolicy(settings).judge(Measured(FileSystem(100 * GB, GB), space, space))
-    alarms = tuple(verdict.reason for verdict in verdicts.values())
-    assert summary([node(1, alarms=alarms), node(2), node(3)]) == f"The cluster {said}."
-    assert summary([node(1), node(2, alarms=alarms), node(3)]).startswith("The cluster serves: ")
+    older = cluster_pb2.StatusResponse(alarms=[verdict.reason for verdict in verdicts.values()])
+    alarms = {"alarms": tuple(older.alarms), "alarm_kinds": node_status("h", older).alarm_kinds}
+    assert summary([node(1, **alarms), node(2), node(3)]) == (False, f"The cluster {said}.")
+    serves, sentence = summary([node(1), node(2, **alarms), node(3)])
+    assert serves
+    assert sentence.endswith(f"n2 {said.partition('n1 ')[2]}.")
 
 
-def test_the_nodes_still_use_the_phrases_that_identify_their_alarms() -> None:
-    files = (Path(raftstate.__file__).parent / "server/node").rglob("*.py")
-    source = "".join(file.read_text("utf-8") for file in files)
-    assert [phrase for phrase in (*_REFUSALS, '"halted: ') if phrase not in source] == []
+def test_a_nodes_own_kinds_count_whatever_its_alarms_say() -> None:
+    reply = cluster_pb2.StatusResponse(alarms=["only reads go on"], alarm_kinds=["other"])
+    assert node_status("h", reply).alarm_kinds == ("other",)
