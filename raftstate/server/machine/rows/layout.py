@@ -191,9 +191,6 @@ def read_change(row_key: bytes, row: bytes) -> KeyChange:
 read_change_key: Callable[[bytes], tuple[int, int]] = _CHANGE_KEY.unpack
 """Key of a row of CHANGES -> (revision, sub)."""
 
-read_key_bytes: Callable[[bytes], tuple[int]] = Struct("<9xH").unpack_from
-"""Row of CHANGES -> (the length of its key,). This verifies nothing."""
-
 ChangeHead = tuple[int, int, int, int, int, int, int, int]
 """checksum, kind, bytes of the key, create revision, version, lease, previous revision, previous sub."""
 

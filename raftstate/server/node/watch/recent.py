@@ -7,11 +7,9 @@ of the state, which would have to be committed first.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterator
-from typing import NoReturn
+from collections.abc import Iterator
 
 from raftstate.server.machine.keyspace import NEW_CHANGES_BYTES_MAX, NewChanges
-from raftstate.server.machine.rows.layout import CHANGE_KEY_AT, read_key_bytes
 from raftstate.server.machine.rows.tables import Table
 
 
@@ -50,19 +48,9 @@ class Recent:
         """See `ReadTables.count`. Always raises `NotRecentError`."""
         raise NotRecentError
 
-    def scan(self, table: Table, start: bytes = b"", end: bytes | None = None) -> NoReturn:
-        """See `ReadTables.scan`. Always raises `NotRecentError`."""
-        raise NotRecentError
-
-    def wanted_rows(
-        self, start: bytes, is_wanted: Callable[[bytes], object]
+    def scan(
+        self, table: Table, start: bytes = b"", end: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows from `start` on whose keys are wanted, and the last one. A bulk write has many that
-        nobody watches, and reads wait meanwhile.
-        """
-        rows = self._rows[bisect_left(self._rows, (start,)) :]
-        for each in rows[:-1]:
-            row = each[1]
-            if is_wanted(row[CHANGE_KEY_AT : CHANGE_KEY_AT + read_key_bytes(row)[0]]):
-                yield each
-        yield from rows[-1:]
+        """See `ReadTables.scan`. Only for the changes from `first_revision` on."""
+        last = None if end is None else bisect_left(self._rows, (end,))
+        return iter(self._rows[bisect_left(self._rows, (start,)) : last])

@@ -19,7 +19,6 @@ from raftstate.server.machine.rows.layout import (
     CHANGE_KEY_AT,
     ChangeKind,
     KeyChange,
-    change_key,
     read_change,
     read_change_key,
     read_head,
@@ -135,13 +134,8 @@ def read_slice(
         result.at_end = True
         return result
     changes = size_bytes = matches = 0
-    rows = (
-        meta.wanted_rows(change_key(*start), find)
-        if isinstance(meta, Recent)
-        else change_rows(tables, *start)
-    )
     try:
-        for row_key, row in rows:
+        for row_key, row in change_rows(tables, *start):
             _, key = read_head(row_key, row)
             position = revision, sub = read_change_key(row_key)
             if position >= end:
