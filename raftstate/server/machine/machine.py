@@ -424,14 +424,9 @@ class Machine(Items):
             facts=facts,
         )
         self.digest = self._digest_of(entry.index, head, results)
+        work = len(changes), len(entry.data)
         return EntryResult(
-            entry.index,
-            entry.term,
-            self.revision,
-            results.kept,
-            self.digest,
-            results.made_bytes,
-            len(changes),
+            entry.index, entry.term, self.revision, results.kept, self.digest, results.made_bytes, *work
         )
 
     def _digest_of(self, index: int, head: bytes, results: _Results) -> int:

@@ -386,6 +386,7 @@ class EntryResult(msgspec.Struct, frozen=True):
     made_bytes: int = 0
     changes: int = 0
     """How many puts and deletions of keys it has made."""
+    size_bytes: int = 0
 
 
 class LongApply(Exception):  # noqa: N818 - not an error: the caller asked to be told

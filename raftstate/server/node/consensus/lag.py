@@ -84,7 +84,7 @@ class LagMeter(DriverPart):
         self.on_peak: Callable[[int], None] = lambda _: None
         """Gets the highest lag of each tick, in ns."""
         self._peak_ns = self._ticked_ns = 0
-        self._elected_index = 0
+        self.elected_index = 0
         """A leader doesn't know when the entries before this one were acknowledged."""
 
     def leader_changed(self, _leader: int) -> None:
@@ -92,7 +92,7 @@ class LagMeter(DriverPart):
         self._applying_ns = 0
         self._acknowledged.clear()
         self._followers.clear()
-        self._elected_index = self._raft.raft_log.last_index()
+        self.elected_index = self._raft.raft_log.last_index()
 
     def applied(self, _results: Sequence[EntryResult]) -> None:
         """Take the time. A leader acknowledges these writes now, and a follower shows them."""
@@ -160,7 +160,7 @@ class LagMeter(DriverPart):
         if self._raft.state is not Role.LEADER or peer not in self._raft.tracker.progress:
             return
         follower, now_ns = self._followers[peer], self._now_ns()
-        was_behind = self._elected_index <= follower.applied_index < self._driver.applied_index
+        was_behind = self.elected_index <= follower.applied_index < self._driver.applied_index
         if was_behind and report.echo_ns:
             age_ns = self.age_ns(now_ns, follower.applied_index)
             follower.note_delivery(min(age_ns, now_ns - report.echo_ns))
@@ -171,7 +171,7 @@ class LagMeter(DriverPart):
                 distance_ns = self._driver.round_trips.to_ns(peer) // 2
                 self._peak_ns = max(self._peak_ns, lag_ns - distance_ns)
         follower.applied_index = report.applied_index
-        follower.reported_ns = now_ns if report.applied_index >= self._elected_index else None
+        follower.reported_ns = now_ns if report.applied_index >= self.elected_index else None
         if report.applied_index >= follower.delivery_index or follower.reported_ns is None:
             follower.delivery_ns = 0
 
@@ -188,7 +188,7 @@ class LagMeter(DriverPart):
 
     def age_ns(self, now_ns: int, index: int) -> int:
         """Return how long ago this leader acknowledged the entry after `index`; 0: it has not."""
-        if self._elected_index <= index < self._driver.applied_index:
+        if self.elected_index <= index < self._driver.applied_index:
             return self._acknowledged.behind_ns(now_ns, index)
         return 0
 

@@ -347,6 +347,9 @@ class Requests:
                 reason = Hold.LOG_BUSY if hold else Hold.FORWARDING
             elif hold and not may_exceed:
                 reason = hold(request.work, work, now_ns)
+            if reason is Hold.CONTENTION and self.held.promote(self.admission.is_small):
+                reason = None
+                continue
             if reason is not None:
                 break
             taken.append(self.held.pop())

@@ -6,7 +6,7 @@ import pytest
 
 from raftstate.server.machine.types import Batch, LongApply
 from raftstate.server.node.consensus.flow.holds import Hold
-from raftstate.server.node.consensus.flow.lag_limit import LARGE_CHANGES, RECENT_NS
+from raftstate.server.node.consensus.flow.lag_limit import LARGE_WORK, RECENT_NS
 from raftstate.server.node.consensus.heartbeat_codec import HeartbeatAnswer
 from raftstate.server.node.peers.messages import Executed
 from raftstate.server.raft.types import Message, MessageType
@@ -21,12 +21,13 @@ FULL_SHARE = 0.8
 class Read(Bulk):
     """The follower with readers takes `batch_ms` for each batch. The leader takes `BATCH_MS`."""
 
-    item = Batch(puts(LARGE_CHANGES).SerializeToString())
+    item = Batch(puts(LARGE_WORK).SerializeToString())
 
     def __init__(self, batch_ms, writers=48):
         self.acknowledged_ns, self.lags_ms, self.batch_ms = {}, [], 1
         super().__init__(50, writers=writers, settle_s=0)
         self.follower = follower = self.followers[1]
+        follower.driver.raw.raft.raft_log._max_applying_bytes = 4 * len(self.item.raw)  # as for real batches
         apply, batches = follower.machine.apply, 0
 
         def on_thread(tables, entries, conf_states, **options):
@@ -135,34 +136,50 @@ def test_one_follower_does_not_hold_the_cluster_back(become):
 
 
 @pytest.mark.gate
-def test_a_follower_counts_again_when_it_has_caught_up():
-    bulk = Read(10 * BATCH_MS)
-    assert not bulk.leader.driver.lag_limit.followers
-    bulk.batch_ms = BATCH_MS / 10
-    bulk.cluster.run_for(6)
+def test_a_follower_that_a_stall_has_left_behind_gets_another_try():
+    bulk = Read(1.25 * BATCH_MS)
+    bulk.batch_ms = 200
+    bulk.cluster.run_until(lambda: not bulk.leader.driver.lag_limit.followers)
     bulk.batch_ms = 1.25 * BATCH_MS
+    bulk.cluster.run_for(14)
     bulk.lags_ms.clear()
     bulk.cluster.run_for(1)
     assert max(bulk.lags_ms) < 50
 
 
-@pytest.mark.parametrize(
-    ("batch", "held_s"), [(renewal(), 0.3), (puts(1), 0.03)], ids=["renewal", "small write"]
-)
-def test_only_large_batches_wait_for_a_follower(batch, held_s):
+@pytest.mark.gate
+def test_the_tries_of_a_slow_follower_cost_little():
+    bulk = Read(4 * BATCH_MS)
+    assert sum(bulk.busy_share() for _ in range(12)) / 12 > FULL_SHARE
+
+
+def test_a_new_leader_does_not_take_an_unknown_lag_for_none():
+    bulk = Bulk(50, writers=0)
+    limit, lag = bulk.leader.driver.lag_limit, bulk.leader.driver.lag
+    lag.elected_index = 9
+    limit.take_answer(bulk.followers[1].id, HeartbeatAnswer(applied_index=8, is_unasked=True))
+    assert not limit.followers
+
+
+@pytest.mark.parametrize("batch", [renewal(), puts(1)], ids=["renewal", "small write"])
+def test_only_large_batches_wait_for_a_follower(batch):
     bulk = Read(BATCH_MS, writers=2)
     bulk.leader.driver.requests.admission._lag_wait_ns = lambda _: 50 * MS
-    bulk.cluster.run_for(held_s)
+    bulk.cluster.run_for(0.3)  # the batch is overdue, and first in line
     done, outcomes = bulk.done, submit(bulk.leader, "other", batch)
     bulk.cluster.run_for(0.02)
     assert (bulk.done, [type(each) for each in outcomes]) == (done, [Executed])
 
 
-@pytest.mark.parametrize(("changes", "reports"), [(LARGE_CHANGES - 1, 0), (LARGE_CHANGES, 1)])
-def test_only_a_follower_with_readers_reports_and_only_large_entries(changes, reports):
+@pytest.mark.parametrize(
+    ("changes", "value_bytes", "reports"), [(LARGE_WORK - 1, 0, 0), (LARGE_WORK, 0, 1), (1, 1 << 20, 1)]
+)
+def test_only_a_follower_with_readers_reports_and_only_large_entries(changes, value_bytes, reports):
+    batch = puts(changes)
+    batch.commands[0].put.value = bytes(value_bytes)
     bulk, seen = Bulk(50, writers=0), []
     bulk.leader.driver.lag_limit.take_answer = lambda peer, answer: seen.append((peer, answer.is_unasked))
-    submit(bulk.leader, "bulk", puts(changes))
+    submit(bulk.leader, "bulk", batch)
     bulk.cluster.run_for(0.5)
     assert seen == [(bulk.followers[1].id, True)] * reports
 

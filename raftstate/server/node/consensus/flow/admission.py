@@ -28,6 +28,7 @@ from collections import deque
 from collections.abc import Callable, Hashable
 
 from raftstate.server.node.consensus.flow.holds import Hold
+from raftstate.server.node.consensus.request import Request
 from raftstate.server.node.environment import ApplyTime, Clock
 
 BATCH_NS = 6_000_000
@@ -139,7 +140,7 @@ class Admission:
             self._pause(busy_ns - LOG_BATCHES * self._batch_ns)
             return Hold.APPLY_RATE
         if work_ns >= LITTLE_NS and (wait_ns := self._lag_wait_ns(now_ns)):
-            self._pause(wait_ns)  # in case that no report comes
+            self._pause(min(wait_ns, BATCH_NS))  # in case that no report comes
             return Hold.CONTENTION
         self._busy_until_ns = now_ns + int(busy_ns + work_ns)
         return None
@@ -147,6 +148,10 @@ class Admission:
     def apply_ns(self, work: int) -> float:
         """Return about how long it takes to apply this much work."""
         return work * self._cost_ns
+
+    def is_small(self, request: Request) -> bool:
+        """Return whether a request never waits for a follower."""
+        return self.apply_ns(request.work) < LITTLE_NS
 
     def _transit_ns(self) -> int:
         return min(self._transits_ns, default=0)
