@@ -7,6 +7,7 @@ from typing import NamedTuple
 from urllib.parse import parse_qs
 
 from raftstate.errors import RaftstateError
+from raftstate.server.node.health import STOPPING
 from raftstate.server.rpc.etcd.http import JSON
 from raftstate.server.rpc.etcd.json_call import compact_json
 from raftstate.server.rpc.etcd.node import Node
@@ -49,11 +50,12 @@ async def probe(node: Node, path: str, query: str) -> Answer:
 
 async def _health(node: Node, excluded: list[str], *, is_serializable: bool) -> Answer:
     service, reason = node.service, ""
-    if not is_serializable and await _why_failed(node, "linearizable_read"):
+    is_damaged = not service.driver.health.may_read and "CORRUPT" not in excluded
+    if not is_serializable and await _why_unconfirmed(node):
         reason = "RAFT NO LEADER"
     elif service.driver.requests.gate.is_short_of_space and "NOSPACE" not in excluded:
         reason = "ALARM NOSPACE"
-    elif not service.driver.running or not (service.may_read or "CORRUPT" in excluded):
+    elif is_damaged or not service.driver.running or not (is_serializable or _is_ready(node)):
         reason = "NOT READY"
     body = compact_json({"health": "false" if reason else "true", "reason": reason})
     return Answer(HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK, body, JSON)
@@ -66,11 +68,23 @@ async def _why_failed(node: Node, check: str) -> str:
         case "serializable_read":  # a restart would help no node that repairs or copies its state
             return "" if service.driver.running else "the node has halted"
         case "data_corruption":
-            return "" if service.may_read else "the node refuses reads"
+            return "" if service.driver.health.may_read else "the node refuses reads"
         case "non_learner":
             return "the node is a learner" if service.driver.raw.raft.is_learner else ""
+    return await _why_unconfirmed(node) or (
+        "" if _is_ready(node) else "the node is behind, joining or stopping"
+    )
+
+
+def _is_ready(node: Node) -> bool:
+    """Return whether a node should get clients. Damage has a check of its own."""
+    driver = node.service.driver
+    return not (driver.health.why_not_ready() or driver.applied.is_blank or STOPPING in driver.health.limits)
+
+
+async def _why_unconfirmed(node: Node) -> str:
     try:
-        await node.confirm(CONFIRM_S * service.timing.stretch)
+        await node.confirm(CONFIRM_S * node.service.timing.stretch)
     except RaftstateError:
         return "no leader confirms this node's reads"
     return ""

@@ -68,7 +68,10 @@ PROBES = (
 
 @pytest.mark.parametrize(
     ("trouble", "passing"),
-    [("", "+++++++"), ("no leader", "+++--+-"), ("no space", "++-+-++"), ("damage", "++-----")],
+    [
+        *(("", "+++++++"), ("no leader", "+++--+-"), ("no space", "++-+-++"), ("damage", "++-----")),
+        *(("behind", "+++--+-"), ("stopping", "+++--+-")),
+    ],
 )
 async def test_each_probe_fails_only_for_its_own_troubles(rig, monkeypatch, trouble, passing):
     async def fail(_timeout_s):
@@ -81,6 +84,8 @@ async def test_each_probe_fails_only_for_its_own_troubles(rig, monkeypatch, trou
         monkeypatch.setattr(type(rig.service.driver.requests.gate), "is_short_of_space", True)
     elif trouble == "damage":
         rig.service.driver.health.limit("test", "damaged", may_read=False)
+    elif trouble:
+        rig.service.driver.health.limit(trouble, "why", is_ready=trouble != "behind")
     statuses = [(await rig.http.get(path)).status_code for path in PROBES]
     assert statuses == [200 if each == "+" else 503 for each in passing]
 

@@ -279,5 +279,5 @@ async def test_a_leases_keys_are_a_large_answer_like_any_other(rig, etcd, monkey
     answer = await etcd.call("LeaseTimeToLive", ID=lease, keys=True)
     assert (answer.ID, answer.grantedTTL, answer.keys) == (-5, 600, keys)
     rig.large_answers.bytes_max = 2_000
-    with pytest.raises(Refused, match=r"^RESOURCE_EXHAUSTED.*2,000 bytes"):
+    with pytest.raises(Refused, match=r"^RESOURCE_EXHAUSTED.*2,000 bytes.*ask without"):
         await etcd.call("LeaseTimeToLive", ID=lease, keys=True)

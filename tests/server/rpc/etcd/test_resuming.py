@@ -1,5 +1,7 @@
 """Go's client resumes a stream only after UNAVAILABLE or INTERNAL, and logs in before it does."""
 
+from dataclasses import replace
+
 import grpc
 import pytest
 
@@ -57,3 +59,17 @@ async def test_a_login_without_a_leader_has_none_of_etcds_texts(rig, monkeypatch
     monkeypatch.setattr(rig.server._gateway._node, "confirm", fail)
     with pytest.raises(Refused, match=r"^UNAVAILABLE: no leader is known"):
         await rig.grpc.call("Authenticate", name="app", password="app")
+
+
+@pytest.mark.parametrize(("is_alone", "start_revision"), [(False, 1), (False, 0), (True, 1)])
+async def test_the_limit_of_watches_is_final_only_for_a_new_watch_or_a_greedy_stream(
+    rig, is_alone, start_revision
+):
+    rig.service.watch_hub.limits = replace(rig.service.watch_hub.limits, watches=1)
+    first = await opened(rig, "Watch")
+    stream = first if is_alone else rig.grpc.open("Watch")
+    await stream.write({"create_request": {"key": b"k", "start_revision": start_revision}})
+    if start_revision and not is_alone:
+        assert await stream.code() is grpc.StatusCode.UNAVAILABLE
+    else:
+        assert "its limit" in (await stream.read()).cancel_reason
