@@ -349,7 +349,7 @@ def retry(
             )
 
 
-_UNDOES_NOTHING = "a plain cancel undoes nothing; with --tidy, a job can undo its steps"
+_UNDOES_NOTHING = "a plain cancel undoes nothing, so check the finished steps (raftstate queue timeline)"
 
 
 @app.command()
@@ -373,18 +373,17 @@ def cancel(
     """
     if bool(status) == bool(ids) or (ids and (owner or label)):
         raise typer.BadParameter("give the ids of jobs, or --status")
-    if not options.json:
-        note = "a job that has begun ends once a worker has undone its work" if tidy else _UNDOES_NOTHING
-        typer.echo(f"raftstate: {note}", err=True)
+    note = "a job that has begun ends once a worker has undone its work" if tidy else _UNDOES_NOTHING
     with options.client() as client:
         queue = client.queue(name)
         if status is None:
             jobs = [_require_job(queue, id) for id in ids or ()]
-            _change_jobs(options, jobs, lambda job: job.cancel(tidy=tidy), "cancelled")
+            _change_jobs(options, jobs, lambda job: job.cancel(tidy=tidy), "cancelled", note=note)
         else:
             _require_in_use(queue)
             count = queue.cancel_all(status=status, owner=owner, labels=labels_argument(label), tidy=tidy)
             options.report({"count": count}, f"cancelled {counted(count, 'job')}")
+            _print_note(options, note if count else "")
 
 
 @app.command()
@@ -486,12 +485,24 @@ def _parse_rate(text: str | None) -> tuple[int, float] | None:
         raise typer.BadParameter(f"a rate is COUNT/SECONDS, such as 100/60; got {text!r}") from None
 
 
+def _print_note(options: ClusterOptions, note: str) -> None:
+    if note and not options.json:
+        typer.echo(f"raftstate: {note}", err=True)
+
+
 def _change_jobs(
-    options: ClusterOptions, jobs: list[Job], change: Callable[[Job], bool], done: str, **more: object
+    options: ClusterOptions,
+    jobs: list[Job],
+    change: Callable[[Job], bool],
+    done: str,
+    *,
+    note: str = "",
+    **more: object,
 ) -> None:
     changed = {job: change(job) for job in jobs}
     ids = [job.id for job in jobs if changed[job]]
     options.report({done: ids, **more}, f"{done} {counted(len(ids), 'job')}")
+    _print_note(options, note if ids else "")
     for job in jobs:
         if not changed[job]:
             typer.echo(f"raftstate: job {job.id!r} was not {done}: it is {job.status}", err=True)

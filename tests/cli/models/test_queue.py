@@ -71,9 +71,10 @@ def test_jobs_are_retried_and_cancelled(run: Run) -> None:
     refused = run("queue", "cancel", "send", "later", "good")
     assert refused[:2] == (1, b"cancelled 1 job\n")
     assert refused.err.splitlines() == [
-        "raftstate: a plain cancel undoes nothing; with --tidy, a job can undo its steps",
+        "raftstate: a plain cancel undoes nothing, so check the finished steps (raftstate queue timeline)",
         "raftstate: job 'good' was not cancelled: it is done",
     ]
+    assert "undo" not in run("queue", "cancel", "send", "later", "--tidy").err
     assert [job["id"] for job in lines(run, "show", "send", "--status", "waiting")] == ["bad"]
 
 

@@ -126,7 +126,11 @@ def _failed_steps(run: JobRun, history: History) -> Iterator[_Finding]:
     if run.calls.cancels.is_told:
         known = {each.call.name for _, each in run.calls.errors.raised if not is_cancel(each.error)}
         failed = (call for call in history.in_order() if call.last("attempt") and not call.last("step"))
-        names = [call.name for call in failed if call.name not in known]
+        # A replay skips the inner steps of one that has ended, and the function has got that outcome.
+        chains = ((call, *history.outer_steps(call)) for call in failed)
+        names = [
+            chain[0].name for chain in chains if not any(it.name in known or it.last("step") for it in chain)
+        ]
         yield names, f"{format_names(names)} had only failed before the cancel, but may have had an effect"
 
 

@@ -308,3 +308,25 @@ async def test_a_cancel_names_a_step_that_has_only_failed_unless_the_function_kn
     await added.cancel(tidy=True)
 
     await assert_told(store, added, order, caplog, is_told)
+
+
+@pytest.mark.parametrize("caught_by", ["the outer step", "the function"])
+async def test_a_cancel_does_not_name_an_inner_step_whose_error_was_handled(store, caplog, caught_by):
+    async def charge():
+        raise TimeoutError("the bank has not answered")
+
+    @raftstate.job
+    async def order(job: AsyncJobContext) -> None:
+        async def pay():
+            with suppress(*[TimeoutError] * (caught_by == "the outer step")):
+                await job.step("charge", charge)
+
+        with suppress(TimeoutError):
+            await job.step("pay", pay)
+        await job.receive(A)
+
+    added = await store.queue(order).add()
+    await store.work(order, until_empty=True)
+    await added.cancel(tidy=True)
+
+    await assert_told(store, added, order, caplog, is_told=False)
