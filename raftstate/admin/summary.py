@@ -69,8 +69,10 @@ def _without_leader(newest: NodeStatus, nodes_up: list[NodeStatus]) -> tuple[boo
 
 def _refusal(leader: NodeStatus) -> tuple[bool | None, str] | None:
     """Return how the leader itself fails its clients; None: it doesn't."""
+    # A restricted status has no alarms, but this flag.
+    kinds = *leader.alarm_kinds, *[AlarmKind.LITTLE_SPACE] * leader.short_of_space
     for kind, (effect, cause) in _ALARMS.items():
-        if kind in leader.alarm_kinds:
+        if kind in kinds:
             return False, f"{effect}: its leader {leader.name} {cause}"
     if leader.disk == "hung":
         return None, f"may not serve: the disk of its leader {leader.name} hangs"

@@ -119,3 +119,8 @@ def test_only_the_leaders_lack_of_space_refuses_writes(settings: DiskSettings, s
 def test_a_nodes_own_kinds_count_whatever_its_alarms_say() -> None:
     reply = cluster_pb2.StatusResponse(alarms=["only reads go on"], alarm_kinds=["other"])
     assert node_status("h", reply).alarm_kinds == ("other",)
+
+
+def test_a_restricted_user_learns_that_the_leader_is_short_of_space() -> None:
+    serves, sentence = summary([node(1, restricted=True, short_of_space=True), node(2), node(3)])
+    assert (serves, "is short of space" in sentence) == (False, True)

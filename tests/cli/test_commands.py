@@ -430,7 +430,7 @@ def test_status_shows_all_nodes_including_unreachable_ones(run: Run, client: Fak
         "node id incarnation version machine digest metrics checkpoint age disk free log max state max",
         "n1 1 4 1.2.3 3 0000000000000001 127.0.0.1:7201 0.3 s 7.0 MB 8.0 MB 9.0 MB",
         "n2 2 0 0 0000000000000000 none 0.0 s 0.0 MB 0.0 MB 0.0 MB",
-        "follower replication active match entries behind ms behind round trip ms",
+        "follower replication heard match entries behind ms behind round trip ms",
         "n2 replicate no 70 20 1,500 -",
         "cluster 00000000000000ff",
         "n1: disk is [almost] full",

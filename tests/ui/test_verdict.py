@@ -5,6 +5,7 @@ import json
 import re
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
@@ -77,3 +78,9 @@ def test_a_jobs_page_names_the_try_of_each_attempt(tmp_path):
     with serving(url) as server:
         page = server.ask("/job", queue="twice", id="j").text
     assert re.findall(r"try (\d), attempt (\d)", page) == [("2", "2"), ("2", "1"), ("1", "2"), ("1", "1")]
+
+
+@pytest.mark.parametrize("form", ["embedded:{}", "sqlite:///{}"])
+def test_a_store_that_does_not_exist_does_not_serve(tmp_path, form):
+    status = told(SimpleNamespace(url=form.format(tmp_path / "missing")), "status")
+    assert (status["serves"], status["summary"]) == (False, "The store does not exist yet.")

@@ -251,7 +251,7 @@ def _judge_members(nodes: Sequence[NodeStatus], nodes_up: Sequence[NodeStatus]) 
     hung = [node for node in nodes_up if node.disk == "hung" and node.role != "learner"]
     may_fail = spare - len(hung)
     if spare < 0:
-        advice = f"start {names}; if their data are lost, see `raftstate recover --help`"
+        advice = f"start {names}; if their data are lost, read about recovery (raftstate recover --help)"
         if any(node.endpoint != own_address(node) for node in nodes_up):
             advice = f"check that at the nodes' own addresses. Then {advice}"
         yield failed("members", f"{found}; that is no majority", advice)

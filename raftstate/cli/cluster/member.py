@@ -69,7 +69,8 @@ def list_members(options: ClusterOptions) -> None:
     """Show the members: id, name, role, addresses, and how many log entries each is behind.
 
     The last column says how the leader sees a member: "ok", "no answer", "catching up", or "gets a snapshot".
-    With --json, `heard` says whether the leader hears it, and `state` is that of its replication.
+    With --json, `heard` says whether the leader hears it, and `state` is that of its replication. Without a
+    leader, use `raftstate status`.
     """
     with options.reader() as client:
         members = client.members()
@@ -78,9 +79,17 @@ def list_members(options: ClusterOptions) -> None:
     table = new_table(*headings, right=("id", "incarnation", "behind"))
     for row in rows:
         role = "[bold green]leader" if row["role"] == "leader" else str(row["role"])
-        shown = ("incarnation", "client_address", "peer_address", "lag")
+        shown = ("incarnation", "client_address", "peer_address")
+        is_unknown = row["heard"] is False and not row["match_index"]  # it has never answered this leader
         state = "[bold red]no answer" if row["heard"] is False else _STATES.get(row["state"], "")
-        table.add_row(str(row["id"]), str(row["name"]), role, *(_cell(row[key]) for key in shown), state)
+        table.add_row(
+            str(row["id"]),
+            str(row["name"]),
+            role,
+            *(_cell(row[key]) for key in shown),
+            "?" if is_unknown else _cell(row["lag"]),
+            state,
+        )
     fields = {
         "cluster_id": f"{members.cluster_id:016x}",
         "leader_id": members.leader_id,

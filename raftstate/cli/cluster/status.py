@@ -86,14 +86,12 @@ def status(
             nodes = _read(client, options)
     except NoLeaderError:
         if not options.json:
-            _print([_headline([])])
+            _print([_headline([], options)])
         raise
     if options.json:
-        print_json(_fields(nodes))
-    elif missing_store(options.url):  # an empty store has answered in its place
-        _print([Text("The store does not exist yet.", style="bold"), *_parts(nodes, everything)])
+        print_json(_fields(nodes, options))
     else:
-        _print([_headline(nodes), *_parts(nodes, everything)])
+        _print([_headline(nodes, options), *_parts(nodes, everything)])
 
 
 def _read(client: Client, options: ClusterOptions) -> list[NodeStatus]:
@@ -125,17 +123,17 @@ def _repeat(refresh: Callable[[], None], interval_s: float) -> None:
 
 def _refresh_json(client: Client, options: ClusterOptions) -> None:
     try:
-        print_json(_fields(_read(client, options)))
+        print_json(_fields(_read(client, options), options))
     except NoLeaderError as error:
-        print_json({"error": error.message})
+        print_json({"error": error.message, "serves": False})
 
 
 def _refreshed_parts(client: Client, options: ClusterOptions, everything: bool) -> list[Part]:
     try:
         nodes = _read(client, options)
     except NoLeaderError as error:
-        return [_headline([]), Text(error.message, style="bold red")]
-    return [_headline(nodes), *_parts(nodes, everything)]
+        return [_headline([], options), Text(error.message, style="bold red")]
+    return [_headline(nodes, options), *_parts(nodes, everything)]
 
 
 def _print(parts: list[Part]) -> None:
@@ -146,9 +144,9 @@ def _print(parts: list[Part]) -> None:
             console().print(part)
 
 
-def _fields(nodes: list[NodeStatus]) -> dict[str, object]:
+def _fields(nodes: list[NodeStatus], options: ClusterOptions) -> dict[str, object]:
     commit, lags_ms = max(node.commit_index for node in nodes), follower_lags_ms(nodes)
-    serves, sentence = _summary(nodes)
+    serves, sentence = _summary(nodes, options)
     fields = [_node_fields(node, commit, lags_ms.get(node.node_id)) for node in nodes]
     return {"serves": serves, "summary": sentence, "nodes": fields}
 
@@ -166,11 +164,13 @@ def _node_fields(node: NodeStatus, commit: int, lag_ms: float | None) -> dict[st
     return fields
 
 
-def _headline(nodes: list[NodeStatus]) -> Text:
-    return Text(_summary(nodes).sentence, style="bold")
+def _headline(nodes: list[NodeStatus], options: ClusterOptions) -> Text:
+    return Text(_summary(nodes, options).sentence, style="bold")
 
 
-def _summary(nodes: list[NodeStatus]) -> Summary:
+def _summary(nodes: list[NodeStatus], options: ClusterOptions) -> Summary:
+    if nodes and missing_store(options.url):  # an empty store has answered in its place
+        return Summary(False, "The store does not exist yet.")
     if nodes and _is_database(nodes):
         return Summary(True, "The store serves: its database answers (no write was tried).")
     return summary(nodes)

@@ -212,16 +212,9 @@ def test_nodes_with_other_timings_or_without_protection_get_a_warning() -> None:
     assert "require_data" not in judged(node(1, members=MEMBERS[:1], begins_alone=True))
 
 
-@pytest.mark.parametrize(("lag_ms", "verdict"), [(0.0, OK), (None, FAILED)])
-def test_a_node_counts_as_up_if_the_leader_hears_it(lag_ms: float | None, verdict: Verdict) -> None:
-    peer = PeerProgress(
-        id=3,
-        match_index=100,
-        next_index=101,
-        state="replicate",
-        recently_active=True,
-        visibility_lag_ms=lag_ms,
-    )
+@pytest.mark.parametrize(("heard", "verdict"), [(True, OK), (False, FAILED)])
+def test_a_node_counts_as_up_if_the_leader_hears_it(heard: bool, verdict: Verdict) -> None:
+    peer = PeerProgress(3, 100, 101, "replicate", recently_active=True, heard=heard)
     assert judged(node(1, progress=(peer,)), node(2))["members"].verdict is verdict
 
 

@@ -28,7 +28,7 @@ def test_list_shows_roles_and_lag(run: Run, client: FakeClient) -> None:
         ["id", "name", "role", "incarnation", "clients", "peers", "behind", "state"],
         ["1", "n1", "leader", "1", "h1:7001", "h1:7101", "0"],
         ["2", "n2", "voter", "1", "h2:7001", "h2:7101", "10", "ok"],
-        ["3", "n3", "learner", "1", "h3:7001", "h3:7101", "100", "no", "answer"],
+        ["3", "n3", "learner", "1", "h3:7001", "h3:7101", "?", "no", "answer"],
     ]
 
 
