@@ -9,6 +9,7 @@ from raftstate import errors
 from raftstate.protocol.limits import FILES_FIELD, MEMORY_FIELD, SPACE_FIELD
 from raftstate.server.machine.rows.user_records import PutUser, RemoveUser
 from raftstate.server.rpc.access import hash_of
+from raftstate.server.rpc.etcd import watch
 from raftstate.server.rpc.etcd.errors import translate
 from raftstate.server.rpc.refusals import ROWS, refusal_of_error
 from tests.server.rpc.etcd.doors import Refused
@@ -61,15 +62,14 @@ async def test_a_login_without_a_leader_has_none_of_etcds_texts(rig, monkeypatch
         await rig.grpc.call("Authenticate", name="app", password="app")
 
 
-@pytest.mark.parametrize(("is_alone", "start_revision"), [(False, 1), (False, 0), (True, 1)])
-async def test_the_limit_of_watches_is_final_only_for_a_new_watch_or_a_greedy_stream(
-    rig, is_alone, start_revision
-):
-    rig.service.watch_hub.limits = replace(rig.service.watch_hub.limits, watches=1)
-    first = await opened(rig, "Watch")
-    stream = first if is_alone else rig.grpc.open("Watch")
-    await stream.write({"create_request": {"key": b"k", "start_revision": start_revision}})
-    if start_revision and not is_alone:
+@pytest.mark.parametrize("case", ["resumed", "new watch", "old stream", "greedy stream"])
+async def test_the_limit_of_watches_ends_only_a_stream_that_may_be_resuming(rig, monkeypatch, case):
+    monkeypatch.setattr(watch, "RESUME_S", 0 if case == "old stream" else 600)
+    rig.service.watch_hub.limits = replace(rig.service.watch_hub.limits, watches=2)
+    streams = [await opened(rig, "Watch") for _ in range(2)]
+    stream = streams[0] if case == "greedy stream" else rig.grpc.open("Watch")
+    await stream.write({"create_request": {"key": b"k", "start_revision": int(case != "new watch")}})
+    if case == "resumed":
         assert await stream.code() is grpc.StatusCode.UNAVAILABLE
     else:
         assert "its limit" in (await stream.read()).cancel_reason
