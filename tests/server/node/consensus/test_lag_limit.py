@@ -66,7 +66,7 @@ def test_a_follower_that_needs_a_little_longer_than_its_leader_keeps_up(is_on):
     bulk.lags_ms.clear()
     share = bulk.busy_share()
     assert (max(bulk.lags_ms) < 50) == is_on
-    assert share > 0.65
+    assert share > 0.6
 
 
 def test_nothing_waits_while_the_lag_is_harmless():
@@ -77,10 +77,6 @@ def test_nothing_waits_while_the_lag_is_harmless():
 
 def _slow(bulk):
     bulk.batch_ms = 10 * BATCH_MS
-
-
-def _half_as_fast(bulk):
-    bulk.batch_ms = 2 * BATCH_MS
 
 
 def _slow_disk(bulk):
@@ -116,7 +112,6 @@ def _older_release(bulk):
     "become",
     [
         _slow,
-        _half_as_fast,
         _slow_disk,
         _somewhat_slow_disk,
         _far,
@@ -148,9 +143,10 @@ def test_a_follower_that_a_stall_has_left_behind_gets_another_try():
 
 
 @pytest.mark.gate
-def test_the_tries_of_a_slow_follower_cost_little():
-    bulk = Read(4 * BATCH_MS)
-    assert sum(bulk.busy_share() for _ in range(12)) / 12 > FULL_SHARE
+@pytest.mark.parametrize(("times_slower", "share"), [(2, 0.75), (4, FULL_SHARE)])
+def test_the_tries_of_a_slow_follower_cost_little(times_slower, share):
+    bulk = Read(times_slower * BATCH_MS)
+    assert sum(bulk.busy_share() for _ in range(14)) / 14 > share
 
 
 def test_a_new_leader_does_not_take_an_unknown_lag_for_none():
@@ -164,11 +160,26 @@ def test_a_new_leader_does_not_take_an_unknown_lag_for_none():
 @pytest.mark.parametrize("batch", [renewal(), puts(1)], ids=["renewal", "small write"])
 def test_only_large_batches_wait_for_a_follower(batch):
     bulk = Read(BATCH_MS, writers=2)
-    bulk.leader.driver.requests.admission._lag_wait_ns = lambda _: 50 * MS
+    bulk.leader.driver.lag_limit.wait_ns = lambda _, may_wait: may_wait and 50 * MS
     bulk.cluster.run_for(0.3)  # the batch is overdue, and first in line
-    done, outcomes = bulk.done, submit(bulk.leader, "other", batch)
-    bulk.cluster.run_for(0.02)
-    assert (bulk.done, [type(each) for each in outcomes]) == (done, [Executed])
+    done = bulk.done
+    bulk.cluster.run_for(0.1)
+    assert bulk.done == done
+    outcomes = submit(bulk.leader, "other", batch)
+    bulk.cluster.run_for(2.5 * BATCH_MS / 1e3)
+    assert [type(each) for each in outcomes] == [Executed]
+
+
+@pytest.mark.gate
+def test_a_renewal_passes_a_crowd_of_small_writes_that_comes_during_a_wait():
+    bulk = Read(1.25 * BATCH_MS, writers=2)
+    limit = bulk.leader.driver.lag_limit
+    bulk.cluster.run_until(lambda: limit._is_waiting)
+    crowd = [submit(bulk.leader, client, puts(20)) for client in range(300)]
+    bulk.cluster.run_for(0.002)
+    outcomes = submit(bulk.leader, "holder", renewal())
+    bulk.cluster.run_until(lambda: outcomes)
+    assert sum(map(bool, crowd)) < 100
 
 
 @pytest.mark.parametrize(

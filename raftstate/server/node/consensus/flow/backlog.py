@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Hashable, Iterator
 from itertools import count
 from operator import itemgetter
 
@@ -91,14 +91,9 @@ class Backlog:
         self._by_tag[self._by_tag.index(oldest)] = min(tag, self._tag), sequence, request
         heapq.heapify(self._by_tag)
 
-    def promote(self, may_pass: Callable[[Request], bool]) -> bool:
-        """Move each client's next request to the front if it may pass. Return whether any has moved."""
-        has_moved = False
-        for at, (_, sequence, request) in enumerate(self._by_tag):
-            if may_pass(request) and self._queues[request.queue].requests[0][0] is request:
-                self._by_tag[at], has_moved = (-1, sequence, request), True
-        heapq.heapify(self._by_tag)
-        return has_moved
+    def heads(self) -> Iterator[Request]:
+        """Yield each client's next request."""
+        return (queue.requests[0][0] for queue in self._queues.values())
 
     def first(self) -> Request | None:
         """Return the open request whose turn is next; None: there is none."""
