@@ -314,6 +314,7 @@ def test_a_move_does_not_shorten_the_life_of_what_an_older_release_has_written(p
 
 
 @pytest.mark.gate
+@pytest.mark.case(203)
 def test_jobs_that_run_while_a_store_moves_get_their_owner_s_key(plain, store, raw):
     def work(job):
         job.log("secret")
@@ -325,9 +326,10 @@ def test_jobs_that_run_while_a_store_moves_get_their_owner_s_key(plain, store, r
     queue = store.queue("q")
     queue.work(work, ttl=600, until_empty=True)
     _move(store)
-    assert [job.result() for job in queue.jobs(owner=ANN)] == ["secret"]
+    results = [job.result() for job in queue.jobs(owner=ANN)]
     store.forget(ANN)
     assert data_keys(raw) == {queue._async._rows.limits_key}
+    assert results == ["secret"]
 
 
 @pytest.mark.gate

@@ -172,6 +172,17 @@ TITLES: dict[int, str] = {
     168: "a new call that would repeat a finished one holds the job",
     169: "a task group lets the handlers of a tidy cancel end",
     170: "a tidy cancel waits for a step that an earlier worker has begun",
+    # Faults that jobs have had
+    194: "a child keeps its idempotency keys after a restore",
+    195: "a step's result outlasts a child process that is killed in an outage",
+    196: "a retry in bulk runs no job again that was done since it was listed",
+    197: "a job whose function returns because it was stopped is not done",
+    198: "a deploy that renames a wait loses no message",
+    199: "a retry from a step puts the messages of send_or_add back",
+    200: "a cancelled job runs again, or warns, if its timeout or a stop has cut a refund short",
+    201: "a job names the finished steps that an error has kept it from undoing",
+    202: "a running worker takes over a claim that a restore has brought back",
+    203: "a forget takes a job that ran while its store moved to encryption",
     # Less work for each read and write
     131: "a follower's question confirms its read only if it and the leader are a quorum",
     132: "in a joint configuration, they must be a quorum of both halves",

@@ -15,6 +15,7 @@ from raftstate.models import AsyncJob, Job
 from raftstate.models.base.change import Change
 from raftstate.models.base.merging import Merger
 from raftstate.models.queue.stored.record import JobRecord
+from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.worker import outcomes
 from raftstate.models.queue.worker.recorder import Recorder
 from tests.models.queue import queues
@@ -169,13 +170,27 @@ async def test_a_worker_that_can_t_claim_a_job_says_so_and_goes_on(
     assert (len(refused), "can't take job 'refused'" in caplog.text) == (5, True)
 
 
-async def test_a_claim_that_a_restore_has_brought_back_is_taken_over(store: raftstate.AsyncClient) -> None:
-    queue = store.queue("q")
+@pytest.mark.case(202)
+async def test_a_claim_that_a_restore_has_brought_back_is_taken_over(
+    store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, clear, cleaned_up = store.queue("q"), JobRows.clear, asyncio.Event()
+
+    async def clear_and_tell(rows: JobRows) -> None:
+        await clear(rows)
+        cleaned_up.set()
+
+    monkeypatch.setattr(JobRows, "clear", clear_and_tell)
     async with queue.worker(echo, ttl=0.05):  # the fixture's leases last longer
         await (await queue.add()).result()
         restored = JobRecord("a", status="running", data=b"\x01", worker=77, tries=1)
         await queue._rows.commit(queue._rows.change(None, restored))
-        assert await (await queue.job("a")).result() == 1
+        for _ in range(2):  # the first round may have begun before the restore
+            cleaned_up.clear()
+            await cleaned_up.wait()
+        job = await queue.job("a")
+        assert job._record.worker != restored.worker
+        assert await job.result() == 1
 
 
 def test_threads_have_a_bound_and_hooks(url: str) -> None:

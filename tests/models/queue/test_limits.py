@@ -185,6 +185,7 @@ def test_a_wrong_limit_is_named(given: dict[str, object]) -> None:
 
 
 @pytest.mark.parametrize("change", ["retry_all", "cancel_all"])
+@pytest.mark.case(196)
 async def test_a_change_in_bulk_spares_a_job_that_has_moved_on_since_it_was_listed(
     store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch, change: str
 ) -> None:

@@ -363,6 +363,7 @@ async def charges_twice(job: AsyncJob) -> None:
 
 @pytest.mark.gate
 @pytest.mark.processes
+@pytest.mark.case(195)
 async def test_a_result_outlasts_a_child_process_that_is_killed_in_an_outage(
     store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

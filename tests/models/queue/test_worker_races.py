@@ -195,6 +195,7 @@ def test_a_task_in_which_a_signal_ends_the_program_loses_its_try_and_one_worker_
     assert told == ["queue 'q': job 'a' is dead after try 1: its worker died, or lost its lease"]
 
 
+@pytest.mark.case(197)
 async def test_a_job_that_returns_because_it_was_stopped_is_not_done(store: raftstate.AsyncClient) -> None:
     queue, held = store.queue("q"), Held()
 

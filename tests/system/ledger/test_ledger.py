@@ -19,11 +19,16 @@ TOLD = "'charge a' may not have been undone"
 EVERYWHERE = {"logged": [TOLD], "timeline_errors": [TOLD], "on_home": [TOLD]}
 
 
+def cases_named(*names: str) -> list[Case]:
+    by_name = {case.name: case for case in all_cases()}
+    return [by_name[name] for name in names]
+
+
 def assert_none_is_wrong(cases: list[Case]) -> None:
     results = run_apart(cases, lanes=8, processes=1)
     verdicts = {name: each["verdict"] for name, each in results.items()}
     wrong = [f"{name} => {found}" for name, found in verdicts.items() if found.startswith("wrong")]
-    assert not wrong, "\n".join(["For a story, run: python -m tests.system.ledger --match NAME", *wrong])
+    assert not wrong, "\n".join([*wrong, "For a story, run: python -m tests.system.ledger --match NAME"])
 
 
 @pytest.mark.sqlite
@@ -63,9 +68,36 @@ def test_a_kill_hides_neither_a_struck_refund_nor_a_repeated_one() -> None:
         "one handler | cancel, and kill as it lands, at ship a",
         "failed shipment | make a child of refund a | deploy at the kill | kill after refund a",
     )
-    by_name = {case.name: case for case in all_cases()}
 
-    assert_none_is_wrong([by_name[name] for name in names])
+    assert_none_is_wrong(cases_named(*names))
+
+
+@pytest.mark.gate
+@pytest.mark.sqlite
+@pytest.mark.case(194)
+def test_a_restore_repeats_no_charge_of_a_child() -> None:
+    assert_none_is_wrong(cases_named("call | restore at wait go"))
+
+
+@pytest.mark.gate
+@pytest.mark.sqlite
+@pytest.mark.case(198)
+def test_a_renamed_wait_loses_no_message() -> None:
+    assert_none_is_wrong(cases_named("saga | rename wait a | deploy at wait a"))
+
+
+@pytest.mark.gate
+@pytest.mark.sqlite
+@pytest.mark.case(199)
+def test_a_retry_from_a_step_loses_no_message_of_send_or_add() -> None:
+    assert_none_is_wrong(cases_named("from_step with send_or_add | retry at wait end"))
+
+
+@pytest.mark.gate
+@pytest.mark.sqlite
+@pytest.mark.case(201)
+def test_the_error_of_an_added_step_skips_no_refund_in_silence() -> None:
+    assert_none_is_wrong(cases_named("trip | add a failing step before charge b | deploy at wait a"))
 
 
 def test_there_are_thousands_of_cases_with_names_of_their_own() -> None:

@@ -369,6 +369,7 @@ async def plain_refund(job: AsyncJobContext, marker: str) -> None:
     ],
     ids=["job", "call", "job in a process"],
 )
+@pytest.mark.case(200)
 async def test_a_refund_that_is_cut_after_the_function_s_end_is_not_lost(store, tmp_path, order, options, by):
     async def steps_of(job):
         return [event.name for event in await job.timeline() if event.kind == "step" and not event.running]
