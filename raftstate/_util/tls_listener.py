@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from raftstate._util.address import join_socket_address
 from raftstate._util.logs import get_logger
+from raftstate._util.tasks import Tasks
 from raftstate._util.tls import Certificates
 from raftstate.errors import InvariantError
 
@@ -69,7 +70,7 @@ class Acceptor:
         self.sockets = list(sockets)
         self._take = take
         self._loop = asyncio.get_running_loop()
-        self._handshakes: set[asyncio.Task[None]] = set()
+        self._handshakes = Tasks()
         self._is_closed = False
         for listener in self.sockets:
             listener.setblocking(False)
@@ -93,13 +94,11 @@ class Acceptor:
         """Accept no more connections, and drop those that `take` is still busy with, or that have not sent
         anything yet."""
         self.stop_accepting()
-        for task in self._handshakes:
-            task.cancel()
+        self._handshakes.cancel()
 
     async def wait_closed(self) -> None:
         """Wait until everything ended by `close` is gone."""
-        if self._handshakes:
-            await asyncio.wait(self._handshakes)
+        await self._handshakes.wait()
 
     def _accept(self, listener: socket.socket) -> None:
         for _ in range(_ACCEPTED_MAX):
@@ -116,9 +115,7 @@ class Acceptor:
                 connection.close()
                 continue
             connection.setblocking(False)
-            task = self._loop.create_task(self._hand_on(connection))
-            self._handshakes.add(task)
-            task.add_done_callback(self._handshakes.discard)
+            self._handshakes.keep(self._loop.create_task(self._hand_on(connection)))
 
     def _accept_again(self, listener: socket.socket) -> None:
         if not self._is_closed:

@@ -13,6 +13,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any, TypeVar
 
+from raftstate._util.tasks import cancel_all
 from raftstate.client import WatchEvent
 from raftstate.models.base.store import load_keys
 from raftstate.ui.logins import Visitor
@@ -87,9 +88,7 @@ async def first_of(waits: Sequence[Awaitable[T]]) -> list[T]:
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(tasks)
     return [task.result() for task in tasks if not task.cancelled()]
 
 

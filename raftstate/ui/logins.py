@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
 from raftstate._connect import certificates_for, connect_async
+from raftstate._util.tasks import Tasks, cancel_all
 from raftstate.admin.looking import allow_making
 from raftstate.client import AsyncClient
 from raftstate.client.connection.url import parse_url
@@ -90,7 +91,7 @@ class Visitors:
         self._by_token: dict[str | None, Visitor] = {}
         """None is the token of this process, wherever `connect` finds it."""
         self._logins: dict[str, _Login] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
 
     def start(self) -> None:
         """Begin to watch the cluster, so that the first page has a past to show. Raises `ConfigError`."""
@@ -99,9 +100,7 @@ class Visitors:
 
     async def close(self) -> None:
         """Close all clients."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
 
     def _open(self, token: str | None) -> Visitor:
         """Return the visitor with a token. All clients of the server are made here."""
@@ -109,9 +108,7 @@ class Visitors:
             client = connect_async(self._url, timeout=self._timeout_s, token=token)
             allow_making(client, False)
             self._by_token[token] = Visitor(client, self._url)
-            task = asyncio.create_task(self._serve(token))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks.start(self._serve(token))
         return self._by_token[token]
 
     async def _serve(self, token: str | None) -> None:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from raftstate._util.tasks import Tasks
 from raftstate.errors import PermissionDeniedError
 from raftstate.models.base.change import Change
 from raftstate.models.base.merging import Merger
@@ -45,7 +46,7 @@ class SharingStore(MiddlewareStore):
         super().__init__(store, self._commit)
         self._merger = Merger(self._send)
         self._reads: list[_Read] = []
-        self._probing: set[asyncio.Task[None]] = set()
+        self._probing = Tasks()
 
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
         """See `Store.get`."""
@@ -64,9 +65,7 @@ class SharingStore(MiddlewareStore):
     def _empty_at(self, start: bytes, end: bytes) -> asyncio.Future[int]:
         loop = asyncio.get_running_loop()
         if not self._reads:
-            task = loop.create_task(self._answer_reads())
-            self._probing.add(task)
-            task.add_done_callback(self._probing.discard)
+            self._probing.start(self._answer_reads())
         self._reads.append(_Read(start, end, loop.create_future()))
         return self._reads[-1].empty_at
 

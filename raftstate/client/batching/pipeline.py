@@ -22,6 +22,7 @@ import secrets
 from collections.abc import Iterable
 from typing import Any
 
+from raftstate._util.tasks import Tasks
 from raftstate.client.batching.hedging import hedge
 from raftstate.client.batching.ledger import BATCHES_EAGER, LESS_AT_ONCE, LINGER_S, Advice, Ledger, Write
 from raftstate.client.connection.backoff import SLOW_FACTOR, backoff_s, jitter
@@ -136,7 +137,7 @@ class Pipeline:
         self._late_leader: str | None = None
         """A node that has not finished its writes in time, until the next search has ended."""
         self._task: asyncio.Task[None] | None = None
-        self._hedging: set[asyncio.Task[None]] = set()
+        self._hedging = Tasks()
         self._expiry_timer: asyncio.TimerHandle | None = None
         self._expiry_at = float("inf")
         self._is_catching_up = False
@@ -167,9 +168,7 @@ class Pipeline:
         if not (first and isinstance(operation, RenewLease) and operation.slack_s):
             self._tracker.note_call(deadline - timeout_s, timeout_s)
         elif operation.is_hedged and self._tracker.balancers.are_possible:
-            hedging = asyncio.create_task(self._hedge(write, operation.id), name="raftstate-hedge")
-            self._hedging.add(hedging)
-            hedging.add_done_callback(self._hedging.discard)
+            self._hedging.start(self._hedge(write, operation.id), name="raftstate-hedge")
         if first or self._slack_s:
             self._note_slack(operation)
         if first:

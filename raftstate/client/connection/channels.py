@@ -13,6 +13,7 @@ from typing import Any, Generic, Protocol
 import grpc
 import grpc.aio
 
+from raftstate._util.tasks import Tasks
 from raftstate._util.tls import Certificates, Loaded
 from raftstate.client.connection.errors import RpcFailure, StatusCode, TlsFailure
 from raftstate.client.connection.grpc_failures import failure_of, may_be_tls
@@ -92,7 +93,7 @@ class Channels:
         self._closed = False
         self._no_tls_fault_until: dict[str, float] = {}
         self._names = Names(self._close_moved)
-        self._closing: set[asyncio.Task[None]] = set()
+        self._closing = Tasks()
         self.on_move: Callable[[str], None] = lambda address: None
         """Called when the channel to an address was given up, because its name leads elsewhere now."""
 
@@ -147,9 +148,7 @@ class Channels:
             self._close_soon(channel)
 
     def _close_soon(self, channel: _Channel) -> None:
-        closing = asyncio.create_task(channel.close())
-        self._closing.add(closing)
-        closing.add_done_callback(self._closing.discard)
+        self._closing.start(channel.close())
 
     async def unary(
         self,

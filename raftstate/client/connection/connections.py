@@ -8,6 +8,7 @@ from collections.abc import Coroutine
 from typing import Any, TypeVar
 
 from raftstate._util.loop_calls import Call
+from raftstate._util.tasks import Tasks
 from raftstate._util.tls import Certificates
 from raftstate.client.batching.pipeline import Pipeline
 from raftstate.client.batching.reads import Reads
@@ -68,19 +69,16 @@ class Connections:
         self.holder_watches = asyncio.Semaphore(HOLDERS_WATCHED_MAX)
         self.waiter_watches = asyncio.Semaphore(WAITING_WATCHES_MAX)
         self.registration_watches = asyncio.Semaphore(REGISTRATIONS_WATCHED_MAX)
-        self._background: set[asyncio.Task[Any]] = set()
-        self._finishing: set[asyncio.Task[Any]] = set()
+        self._background = Tasks()
+        self._finishing = Tasks()
         self._closing: asyncio.Task[None] | None = None
 
     def spawn(self, work: Coroutine[Any, Any, T], name: str, *, finishes: bool = False) -> asyncio.Task[T]:
         """Run a coroutine in the background. Closing the client cancels it; with `finishes`, only after
         `FINISH_S`.
         """
-        task = self.loop.create_task(work, name=name)
         tasks = self._finishing if finishes else self._background
-        tasks.add(task)
-        task.add_done_callback(tasks.discard)
-        return task
+        return tasks.keep(self.loop.create_task(work, name=name))
 
     async def close_from_any_loop(self) -> None:
         """Close everything once. If cancelled, that continues, and another call waits for it."""
@@ -118,16 +116,8 @@ class Connections:
         async with contextlib.AsyncExitStack() as parts:
             for part in (self.tracker, self.transport, self.pipeline, self.watcher):
                 parts.push_async_callback(part.close)
-            await self._end_background()
-
-    async def _end_background(self) -> None:
-        if self._finishing:
-            await asyncio.wait(list(self._finishing), timeout=FINISH_S)
-        background = [*self._background, *self._finishing]
-        for task in background:
-            task.cancel()
-        if background:
-            await asyncio.wait(background)
+            await self._finishing.wait(FINISH_S)
+            await Tasks(self._background | self._finishing).stop()
 
 
 def to_nodes(certificates: Certificates | None = None, token: Token = NO_TOKEN) -> Transport:

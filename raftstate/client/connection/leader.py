@@ -18,6 +18,7 @@ import random
 from collections.abc import Callable, Iterable
 
 from raftstate._util.logs import get_logger
+from raftstate._util.tasks import mark_error_seen
 from raftstate.client.connection.backoff import OUTAGE_PART, SLOW_S_MAX, backoff_s, jitter
 from raftstate.client.connection.balancers import SILENT_S
 from raftstate.client.connection.choice import AT_FOLLOWER, AT_LEADER, SEARCHING, SETTLED, News
@@ -33,7 +34,6 @@ from raftstate.client.connection.status_calls import (
     election_left_s,
     hears_leader,
     leader_address,
-    mark_error_seen,
 )
 from raftstate.client.connection.transport import Transport, has_tls
 from raftstate.pb.v1 import cluster_pb2

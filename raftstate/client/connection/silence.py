@@ -14,10 +14,11 @@ from __future__ import annotations
 
 import asyncio
 
+from raftstate._util.tasks import mark_error_seen
 from raftstate.client.connection.backoff import SLOW_S_MAX, jitter
 from raftstate.client.connection.choice import AT_FOLLOWER, AT_LEADER
 from raftstate.client.connection.leader import LeaderTracker
-from raftstate.client.connection.status_calls import hears_leader, mark_error_seen
+from raftstate.client.connection.status_calls import hears_leader
 
 RECHECK_S = 0.1
 """How soon to check again while no node claims to lead, because an election may end at any moment."""

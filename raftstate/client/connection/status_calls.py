@@ -15,6 +15,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from raftstate._util.tasks import mark_error_seen
 from raftstate.client.connection.backoff import Latency
 from raftstate.client.connection.discovery import MOMENT_S
 from raftstate.client.connection.errors import RpcFailure
@@ -119,12 +120,6 @@ class StatusCalls:
         if self._keeps_open and reply.can_wait_for_leader and not reply.leader_id:
             self._leaderless[address] = reply
         return reply
-
-
-def mark_error_seen(task: asyncio.Task[object]) -> None:
-    """Keep asyncio from logging the error of a shared task, because all its callers may have left."""
-    if not task.cancelled():
-        task.exception()
 
 
 def hears_leader(reply: Status) -> bool:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
 
+from raftstate._util.tasks import cancel_all
 from raftstate.client.connection.discovery import MOMENT_S
 from raftstate.client.connection.errors import RpcFailure, StatusCode, TlsFailure
 from raftstate.client.connection.known_nodes import other_cluster_text
@@ -69,7 +70,7 @@ class Survey:
                     passed_on = await self._ask_through([*nodes_up, *reached])
             return [await status_at(address) for address in calls]
         finally:
-            await _cancel(calls.values())
+            await cancel_all(calls.values())
 
     async def direct(self, node: NodeStatus, what: str) -> NodeStatus:
         """Return a node's status with an endpoint that leads only to that node.
@@ -157,7 +158,7 @@ class Survey:
                         is_lost = failure.is_down or failure.status is StatusCode.DEADLINE_EXCEEDED
                         is_final |= not is_lost or isinstance(failure, TlsFailure)
         finally:
-            await _cancel(calls)
+            await cancel_all(calls)
         if reply is None:
             raise last_failure
         return reply
@@ -166,12 +167,6 @@ class Survey:
 def _is_final(reply: Status, address: str) -> bool:
     """Return whether no other node at this address would give a better answer."""
     return bool(reply.leader_id) or address in (member.client_address for member in reply.members)
-
-
-async def _cancel(tasks: Collection[asyncio.Task[object]]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def own_address(node: NodeStatus) -> str:

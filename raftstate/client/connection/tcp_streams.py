@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Generic, NamedTuple
 
 from raftstate._util.address import split_address
+from raftstate._util.tasks import Tasks
 from raftstate._util.tls import Certificates
 from raftstate.client.connection.backoff import Latency, jitter
 from raftstate.client.connection.errors import RpcFailure, StatusCode
@@ -80,7 +81,7 @@ class TcpStreams:
         """The ids of the nodes that have given their status at each address."""
         self._avoided: dict[_StreamPort, float] = {}
         """Ports that could not be opened, and when to try them again."""
-        self._retrying: set[asyncio.Task[None]] = set()
+        self._retrying = Tasks()
         self._latency = Latency()
         self._has_opened = False
         self._answers_min = round(jitter(HANDSHAKE_ANSWERS)) if self.has_tls else 0
@@ -140,9 +141,7 @@ class TcpStreams:
             return port
         if self._avoided.get(port, 0.0) <= loop.time():
             self.avoid(port)
-            retrying = loop.create_task(self._retry(port, address, method), name="raftstate-port-retry")
-            self._retrying.add(retrying)
-            retrying.add_done_callback(self._retrying.discard)
+            self._retrying.start(self._retry(port, address, method), name="raftstate-port-retry")
         return None
 
     async def _retry(self, port: _StreamPort, address: str, method: str) -> None:
@@ -159,10 +158,7 @@ class TcpStreams:
     async def close(self) -> None:
         """See `transport.Transport.close`."""
         self._ports.clear()
-        for retrying in self._retrying:
-            retrying.cancel()
-        if self._retrying:
-            await asyncio.wait(self._retrying)
+        await self._retrying.stop()
         await self._transport.close()
 
     def _learn(self, address: str, status: cluster_pb2.StatusResponse) -> None:

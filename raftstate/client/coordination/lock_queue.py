@@ -24,6 +24,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Self
 
 from raftstate._util.logs import get_logger
+from raftstate._util.tasks import cancel_all, mark_error_seen
 from raftstate.client.coordination.lease import AsyncLease
 from raftstate.errors import (
     DeadlineError,
@@ -186,7 +187,7 @@ class Turn:
 
     async def _run_release(self, revoke: Coroutine[Any, Any, None]) -> None:
         task = self._client._spawn(revoke, f"raftstate-return-{self.lease.id}", finishes=True)
-        task.add_done_callback(_mark_error_seen)
+        task.add_done_callback(mark_error_seen)
         self._release_task = task
         await _wait_shielded(task)
 
@@ -234,7 +235,7 @@ class Turn:
             turn.result()
             self.check()
         finally:
-            await _cancel_all(turn, ended)
+            await cancel_all([turn, ended])
 
     async def _until_first(self, deadline: Deadline, at_once: bool) -> None:
         is_long = False
@@ -287,7 +288,7 @@ class Turn:
                 raise
             self._lost = "the client was closed"
         finally:
-            await _cancel_all(deleted, ended)
+            await cancel_all([deleted, ended])
         self._report_end()
         on_lost()
 
@@ -349,12 +350,6 @@ def _watch_end_reason(deleted: asyncio.Future[None]) -> str:
     return "its key was deleted" if error is None else f"its key can't be watched any more: {error}"
 
 
-def _mark_error_seen(task: asyncio.Task[None]) -> None:
-    """Mark a task's error as seen. Its waiter may have been cancelled, and then nobody needs to know."""
-    if not task.cancelled():
-        task.exception()
-
-
 async def _wait_shielded(task: asyncio.Task[None]) -> None:
     """Wait for a task without cancelling it when the waiter is cancelled. Raise what the task raised."""
     await asyncio.wait([task])
@@ -363,12 +358,6 @@ async def _wait_shielded(task: asyncio.Task[None]) -> None:
             "the client was closed while it deleted its key; if the key still exists, it ends with its lease"
         )
     task.result()
-
-
-async def _cancel_all(*tasks: asyncio.Future[Any]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def withdraw(client: AsyncClient, lease: AsyncLease) -> None:

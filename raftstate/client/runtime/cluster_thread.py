@@ -13,6 +13,7 @@ from typing import Any
 
 from raftstate._util.exit_cleanup import at_end
 from raftstate._util.loop_calls import Call, CallQueue, Outcome
+from raftstate._util.tasks import Tasks
 from raftstate._util.threads import OwnThread
 from raftstate.client.runtime import fork
 from raftstate.errors import ClosedError
@@ -25,10 +26,7 @@ async def drain(tasks: Collection[asyncio.Task[Any]]) -> None:
     """Wait until tasks have ended. Cancel those that take too long."""
     if tasks:
         _, unfinished = await asyncio.wait(tasks, timeout=DRAIN_S)
-        for task in unfinished:
-            task.cancel()
-        if unfinished:
-            await asyncio.wait(unfinished)
+        await Tasks(unfinished).stop()
 
 
 class ClusterThread:

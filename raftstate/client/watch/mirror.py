@@ -22,6 +22,7 @@ from typing import Self
 import raftstate
 from raftstate._util.logs import get_logger
 from raftstate._util.sync_wrapper import AsyncClosing, UntilClosed, blocking, direct, repr_of_async
+from raftstate._util.tasks import Tasks
 from raftstate.client.connection.backoff import backoff_s
 from raftstate.client.scan import Pages
 from raftstate.client.watch.checks import now_ns as now_ns
@@ -187,10 +188,7 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
         tasks, self._tasks = self._tasks, []
         if tasks and tasks[0].get_loop() is not asyncio.get_running_loop():
             return  # the tasks belong to the parent process of a fork and don't run here
-        for task in tasks:
-            task.cancel()
-        if tasks:
-            await asyncio.wait(tasks)
+        await Tasks(tasks).stop()
         if self._watch is not None:
             await self._watch.close()
 

@@ -18,6 +18,7 @@ from raftstate._util.logs import get_logger
 from raftstate._util.loop_calls import Call, CallQueue, Outcome
 from raftstate._util.shell import quoted
 from raftstate._util.shortages import shortage_behind
+from raftstate._util.tasks import Tasks
 from raftstate._util.threads import OwnThread
 from raftstate.client.connection.engine import EMBEDDED
 from raftstate.client.connection.url import endpoints_of, folder_of
@@ -159,7 +160,7 @@ class EmbeddedNode:
         self._shared = asyncio.Event()
         self._stop = asyncio.Event()
         self._released = asyncio.Event()
-        self._streams: set[asyncio.Task[None]] = set()
+        self._streams = Tasks()
         self._host_is_gone = asyncio.Event()
         self._handover_requested = asyncio.Event()
         """Set when another process has asked for the folder."""
@@ -244,9 +245,7 @@ class EmbeddedNode:
         method = self.methods.get(name)
         if not isinstance(method, StreamMethod):
             raise self._closed_error()
-        task = asyncio.create_task(serve(method, stream))
-        self._streams.add(task)
-        task.add_done_callback(self._streams.discard)
+        task = self._streams.start(serve(method, stream))
         try:
             await task
         finally:
@@ -440,8 +439,7 @@ class EmbeddedNode:
                 self.failure = self.failure or node.failure
             self.methods = {}
             await node.stop()
-            for task in self._streams:
-                task.cancel()
+            self._streams.cancel()
         if node.failure is not None and not self.ending:
             raise node.failure
 

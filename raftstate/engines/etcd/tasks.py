@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from raftstate._util.tasks import mark_error_seen
 from raftstate.client.connection.errors import RpcFailure, StatusCode
 from raftstate.errors import ClosedError
 
@@ -34,8 +35,7 @@ class SharedTasks:
         """Begin the work, unless it is under way."""
         if not self.is_running(address):
             self._tasks[address] = asyncio.create_task(self._work(address), name="raftstate-etcd")
-            # Mark its error as seen, because every caller may be gone by then.
-            self._tasks[address].add_done_callback(lambda task: task.cancelled() or task.exception())
+            self._tasks[address].add_done_callback(mark_error_seen)
 
     async def run(self, address: str, timeout_s: float) -> None:
         """Begin or join the work, and wait for it. Raises its errors, or `RpcFailure` after the timeout."""

@@ -15,6 +15,7 @@ from collections.abc import Coroutine, Mapping, Sequence, Set
 from raftstate._util.address import split_address
 from raftstate._util.logs import get_logger
 from raftstate._util.permissions import data_opener
+from raftstate._util.tasks import cancel_all
 from raftstate._util.threads import Workers
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import FailedPreconditionError
@@ -144,9 +145,7 @@ async def _unless_stopped(work: Coroutine[object, object, None], stop: asyncio.E
         working.result()
         return True
     finally:
-        for task in (working, stopped):
-            task.cancel()
-        await asyncio.gather(working, stopped, return_exceptions=True)
+        await cancel_all([working, stopped])
 
 
 async def get_place(

@@ -19,6 +19,7 @@ from urllib.parse import parse_qs, urlsplit
 
 from raftstate._util import tls_listener
 from raftstate._util.logs import get_logger
+from raftstate._util.tasks import Tasks
 from raftstate._util.tls_listener import Acceptor, Security
 from raftstate.errors import ListenError
 
@@ -82,7 +83,7 @@ class HttpServer:
         self._security = security
         self._tokens = tokens
         self._server: asyncio.Server | Acceptor | None = None
-        self._connections: set[asyncio.Task[None]] = set()
+        self._connections = Tasks()
         self._silent: dict[asyncio.StreamWriter, None] = {}
         """Connections without a request so far, oldest first."""
 
@@ -111,10 +112,7 @@ class HttpServer:
         """Stop listening, and end open connections."""
         if self._server is not None:
             self._server.close()
-        for task in self._connections:
-            task.cancel()
-        if self._connections:
-            await asyncio.wait(self._connections)
+        await self._connections.stop()
         if self._server is not None:
             await self._server.wait_closed()
 
@@ -129,9 +127,7 @@ class HttpServer:
             if silent is writer:
                 return
         self._silent[writer] = None
-        task = asyncio.get_running_loop().create_task(self._serve(reader, writer))
-        self._connections.add(task)
-        task.add_done_callback(self._connections.discard)
+        self._connections.start(self._serve(reader, writer))
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Answer one request and handle every error."""

@@ -18,6 +18,7 @@ from google.protobuf.message import Message
 from grpc import StatusCode
 
 from raftstate._util import tls_listener
+from raftstate._util.tasks import Tasks
 from raftstate._util.tls_listener import Acceptor, Security
 from raftstate.protocol.framing import HEAD_BYTES, Frames, FrameTooLongError, Kind, opened_by
 from raftstate.server.rpc.access import Caller, Gate, Proof
@@ -46,7 +47,7 @@ class FrameServer(ABC):
         self._meter = meter
         self._body_bytes_max = body_bytes_max
         self._servers: list[asyncio.Server | Acceptor] = []
-        self._serving: set[asyncio.Task[None]] = set()
+        self._serving = Tasks()
 
     def stop_accepting(self) -> None:
         """Accept no more streams. Open ones go on."""
@@ -57,18 +58,12 @@ class FrameServer(ABC):
     async def stop(self, grace_s: float) -> None:
         """Accept no more streams, wait up to `grace_s` seconds for the open ones, and cancel the rest."""
         self.stop_accepting()
-        if self._serving:
-            await asyncio.wait(self._serving, timeout=grace_s)
-        for task in self._serving:
-            task.cancel()
-        if self._serving:
-            await asyncio.wait(self._serving)
+        await self._serving.wait(grace_s)
+        await self._serving.stop()
 
     def _connected(self) -> Frames:
         frames = Frames(self._body_bytes_max, is_admitted=False)
-        serving = asyncio.get_running_loop().create_task(self._serve(frames), name="raftstate-stream")
-        self._serving.add(serving)
-        serving.add_done_callback(self._serving.discard)
+        serving = self._serving.start(self._serve(frames), name="raftstate-stream")
         # As with gRPC, the handler is cancelled when its client disconnects.
         frames.closed.add_done_callback(lambda _: serving.cancel())
         return frames

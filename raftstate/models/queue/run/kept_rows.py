@@ -22,6 +22,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import NamedTuple, Protocol, cast
 
+from raftstate._util.tasks import Tasks
 from raftstate.errors import RaftstateError
 from raftstate.models.base.steps.stored import Shortcut
 from raftstate.models.base.store import Row
@@ -90,7 +91,7 @@ class KeptRows:
 
     def __init__(self) -> None:
         self._entries: dict[tuple[str, str], _Entry] = {}
-        self._reads: set[asyncio.Task[object]] = set()
+        self._reads = Tasks()
         self.size_bytes = 0
 
     def keep(self, queue: str, kept: Kept) -> None:
@@ -117,9 +118,7 @@ class KeptRows:
             return None
         if len(job.resumes_after or ()) != 1:  # `inbox.take_back` may change a row after the claim
             return partial(kept.refresh, queue)
-        task = asyncio.create_task(kept.refresh(queue), name="raftstate-worker")
-        self._reads.add(task)
-        task.add_done_callback(self._reads.discard)
+        task = self._reads.start(kept.refresh(queue), name="raftstate-worker")
         return partial(asyncio.shield, task)
 
     def take(self, queue: str, job: JobRecord) -> Kept | None:
@@ -131,8 +130,7 @@ class KeptRows:
 
     def clear(self) -> None:
         """Drop all rows."""
-        for task in self._reads:
-            task.cancel()
+        self._reads.cancel()
         for key in list(self._entries):
             self._drop(key)
 

@@ -27,6 +27,7 @@ from raftstate._util import tls_listener
 from raftstate._util.address import join_address, split_address
 from raftstate._util.logs import get_logger
 from raftstate._util.port_check import listen_error
+from raftstate._util.tasks import cancel_all
 from raftstate._util.tls import fault_of, name_of, names_host
 from raftstate._util.tls_listener import Acceptor, Security
 from raftstate.server.machine.types import Birth
@@ -296,9 +297,7 @@ class PeerLinks:
     async def close(self) -> None:
         """Close all connections and stop connecting."""
         self._closing = True
-        for task in self._dialers.values():
-            task.cancel()
-        await asyncio.gather(*self._dialers.values(), return_exceptions=True)
+        await cancel_all(self._dialers.values())
         for transport in list(self._outbound.values()):
             transport.abort()
         for inbound in list(self._inbound):

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Coroutine
-from typing import Any
+from collections.abc import Callable
 
 from raftstate._util.logs import get_logger
+from raftstate._util.tasks import Tasks
 from raftstate._util.threads import to_thread
 from raftstate.errors import RaftstateError
 from raftstate.server.node.environment import PreparedState
@@ -25,7 +24,7 @@ class NodeRepair:
         self._rebuilder = rebuilder
         self._state = state
         self._log = log_store
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
 
     def hold_log(self) -> int:
         """Stop cutting the log until the next `rebuild` is done, or until `release_log`. Return the index up
@@ -62,7 +61,7 @@ class NodeRepair:
             except Exception as error:  # noqa: BLE001 - not swallowed: it is passed on
                 done(error)
 
-        self._start(rebuild())
+        self._tasks.start(rebuild())
 
     def mark(self, reason: str) -> None:
         """Begin to record on disk that the present state can't be trusted, so that the next start knows."""
@@ -73,14 +72,8 @@ class NodeRepair:
             except RaftstateError as error:
                 log.error("distrust of the state not recorded on disk", reason=reason, error=str(error))
 
-        self._start(mark())
-
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(mark())
 
     async def close(self) -> None:
         """Wait for work in progress. Close the rebuilder before, so that this is soon over."""
-        if self._tasks:
-            await asyncio.wait(self._tasks)
+        await self._tasks.wait()

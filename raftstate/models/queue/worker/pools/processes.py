@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 
 from raftstate._util import job_process
 from raftstate._util.inherited import leave_to_parent
+from raftstate._util.tasks import Tasks
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, RaftstateError
 from raftstate.models.base.change import Change
 from raftstate.models.base.failures import Failure
@@ -170,7 +171,7 @@ class _Child:
         self.outcome: asyncio.Future[TryEnd] = asyncio.get_running_loop().create_future()
         """The outcome of its start, and later that of its current order."""
         self.job: AsyncJob | None = None
-        self._answering: set[asyncio.Task[None]] = set()
+        self._answering = Tasks()
         self.unconfirmed: dict[bytes, Change] = {}
         """The job's commits that the store has not answered, by the first key that each writes."""
 
@@ -181,8 +182,7 @@ class _Child:
         try:
             await self._read_messages(reader)
         finally:
-            for task in self._answering:
-                task.cancel()
+            self._answering.cancel()
 
     async def _read_messages(self, reader: asyncio.StreamReader) -> None:
         with suppress(asyncio.IncompleteReadError, ConnectionError):
@@ -190,8 +190,7 @@ class _Child:
                 (length,) = LENGTH.unpack(await reader.readexactly(LENGTH.size))
                 message = pickle.loads(await reader.readexactly(length))
                 if isinstance(message, Request):
-                    self._answering.add(task := asyncio.create_task(self._answer(message)))
-                    task.add_done_callback(self._answering.discard)
+                    self._answering.start(self._answer(message))
                     continue
                 if isinstance(message, Early) and self.job is not None:
                     self.job._run.early_outcome = message.outcome
