@@ -10,211 +10,56 @@ import raftstate._util.exit_cleanup  # noqa: F401 - must register its exit handl
 from raftstate.errors import *
 
 if TYPE_CHECKING:
-    from raftstate._connect import connect, connect_async
+    from raftstate._connect import connect as connect
+    from raftstate._connect import connect_async as connect_async
     from raftstate.client import *
-    from raftstate.encryption.keyring import Keyring
+    from raftstate.encryption.keyring import Keyring as Keyring
     from raftstate.models import *
-    from raftstate.models.base.steps.running import idempotency_key
-    from raftstate.models.queue.run.escaping import JobCancelled
-    from raftstate.models.queue.typed.context import AsyncJobContext
-    from raftstate.models.queue.typed.decorator import job
-    from raftstate.models.queue.typed.sync import JobContext
+    from raftstate.models.base.steps.running import idempotency_key as idempotency_key
+    from raftstate.models.queue.run.escaping import JobCancelled as JobCancelled
+    from raftstate.models.queue.typed.context import AsyncJobContext as AsyncJobContext
+    from raftstate.models.queue.typed.decorator import job as job
+    from raftstate.models.queue.typed.sync import JobContext as JobContext
 
     __version__: str
 
-__all__ = [
-    "Agent",
-    "AgentStats",
-    "AgentStatus",
-    "Answer",
-    "AsyncAgent",
-    "AsyncAnswer",
-    "AsyncAutosave",
-    "AsyncClient",
-    "AsyncConversation",
-    "AsyncElection",
-    "AsyncEvents",
-    "AsyncFileReader",
-    "AsyncFileWriter",
-    "AsyncFollower",
-    "AsyncJob",
-    "AsyncJobContext",
-    "AsyncLeadership",
-    "AsyncLease",
-    "AsyncLock",
-    "AsyncMemory",
-    "AsyncMirror",
-    "AsyncObserver",
-    "AsyncQueue",
-    "AsyncRegistration",
-    "AsyncRemembered",
-    "AsyncScan",
-    "AsyncTogether",
-    "AsyncTxn",
-    "AsyncWatch",
-    "AsyncWebSession",
-    "AsyncWorker",
-    "AsyncWorkflow",
-    "AsyncWorkflowRun",
-    "Attempt",
-    "Autosave",
-    "Checkpoint",
-    "Client",
-    "ClockOffsetError",
-    "ClosedError",
-    "Compare",
-    "ConfigError",
-    "ConflictError",
-    "Consistency",
-    "Conversation",
-    "ConversationSummary",
-    "Damaged",
-    "DataLossError",
-    "DeadlineError",
-    "Definition",
-    "Delete",
-    "DeleteResult",
-    "Details",
-    "Difference",
-    "Edit",
-    "Election",
-    "EraseResult",
-    "Event",
-    "EventKind",
-    "Events",
-    "FailedAttempt",
-    "FailedPreconditionError",
-    "FileInfo",
-    "Follower",
-    "ForgetResult",
-    "Get",
-    "IfStale",
-    "IndefiniteError",
-    "InvalidArgumentError",
-    "InvariantError",
-    "Job",
-    "JobCancelled",
-    "JobCancelledError",
-    "JobContext",
-    "JobEvent",
-    "JobFailedError",
-    "JobLink",
-    "JobStatus",
-    "KeyValue",
-    "Keyring",
-    "Leadership",
-    "Lease",
-    "LeaseNotFoundError",
-    "LeaseStatus",
-    "ListenError",
-    "Lock",
-    "LockLostError",
-    "LogLine",
-    "MemberAdded",
-    "MemberErase",
-    "MemberList",
-    "MemberStatus",
-    "Memory",
-    "MemoryVersion",
-    "Merged",
-    "Message",
-    "Mirror",
-    "MirrorSnapshot",
-    "NeededKeyMissingError",
-    "NewEvent",
-    "NoLeaderError",
-    "NodeStatus",
-    "NonRetryableError",
-    "NotFoundError",
-    "Observer",
-    "OutOfRangeError",
-    "Part",
-    "PeerProgress",
-    "PermissionDeniedError",
-    "Put",
-    "PutResult",
-    "Queue",
-    "QueueLimits",
-    "QueueStats",
-    "RaftstateError",
-    "Range",
-    "RangeResult",
-    "Registration",
-    "Remembered",
-    "Report",
-    "ResourceExhaustedError",
-    "Restored",
-    "RetryPlan",
-    "RevisionAt",
-    "RevisionTime",
-    "RightStatus",
-    "Round",
-    "Run",
-    "RunningStep",
-    "Scan",
-    "Schedule",
-    "ScheduledRun",
-    "SessionExpiredError",
-    "SortBy",
-    "StateStats",
-    "Step",
-    "StepFailedError",
-    "StepTimeoutError",
-    "StorageError",
-    "StreamEvent",
-    "Summary",
-    "Together",
-    "Topic",
-    "Transition",
-    "Txn",
-    "TxnResult",
-    "UnauthenticatedError",
-    "Undecided",
-    "UnimplementedError",
-    "Update",
-    "UserList",
-    "UserStatus",
-    "Wait",
-    "WaitTimeoutError",
-    "Watch",
-    "WatchEvent",
-    "WebSession",
-    "Worker",
-    "Workflow",
-    "WorkflowRun",
-    "WorkflowSummary",
-    "WrongClusterError",
-    "ZonedDatetime",
-    "__version__",
-    "connect",
-    "connect_async",
-    "idempotency_key",
-    "job",
-    "where",
-]
-
-_NAMES = {
-    "_connect": "connect connect_async",
-    "models.queue.typed.context": "AsyncJobContext",
-    "models.queue.typed.decorator": "job",
-    "models.queue.typed.sync": "JobContext",
-    "encryption.keyring": "Keyring",
-    "models.base.steps.running": "idempotency_key",
-    "models.queue.run.escaping": "JobCancelled",
+_MODULES = {
+    "connect": "_connect",
+    "connect_async": "_connect",
+    "where": "client",
+    "job": "models.queue.typed.decorator",
+    "JobContext": "models.queue.typed.sync",
+    "AsyncJobContext": "models.queue.typed.context",
+    "JobCancelled": "models.queue.run.escaping",
+    "idempotency_key": "models.base.steps.running",
+    "Keyring": "encryption.keyring",
 }
-"""The names that are neither in `raftstate.client` nor in `raftstate.models`, by their modules."""
+"""The modules of the public names, apart from the errors and the classes of `_PACKAGES`."""
+_PACKAGES = "models", "client"
+
+
+def _classes(package: str) -> list[str]:
+    return [name for name in importlib.import_module(f"raftstate.{package}").__all__ if name[0].isupper()]
+
+
+def _public_names() -> list[str]:
+    errors = [name for name in vars(importlib.import_module("raftstate.errors")) if name.endswith("Error")]
+    return sorted(["__version__", *errors, *_MODULES, *_classes("models"), *_classes("client")])
 
 
 def __getattr__(name: str) -> object:
     """Load the client on first use. gRPC takes longer to import than everything else, and nodes and tools
     don't need the client.
     """
-    if name == "__version__":
-        value: object = importlib.import_module("importlib.metadata").version("raftstate")
-    elif name in __all__:
-        package = "models" if name in importlib.import_module("raftstate.models").__all__ else "client"
-        module = next((each for each, names in _NAMES.items() if name in names.split()), package)
-        value = getattr(importlib.import_module(f"raftstate.{module}"), name)
+    module = _MODULES.get(name)
+    if module is None and name[:1].isupper():
+        module = next((package for package in _PACKAGES if name in _classes(package)), None)
+    if module is not None:
+        value: object = getattr(importlib.import_module(f"raftstate.{module}"), name)
+    elif name == "__version__":
+        value = importlib.import_module("importlib.metadata").version("raftstate")
+    elif name == "__all__":
+        value = _public_names()
     else:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     globals()[name] = value
@@ -222,4 +67,4 @@ def __getattr__(name: str) -> object:
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+    return sorted({*globals(), *_public_names()})
