@@ -17,6 +17,8 @@ from types import MappingProxyType
 from typing import NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
+import h11
+
 from raftstate._util import tls_listener
 from raftstate._util.logs import get_logger
 from raftstate._util.tasks import Tasks
@@ -57,13 +59,6 @@ Handler = Callable[[Query], Awaitable[Response]]
 
 
 _NO_TOKENS: Mapping[str, str] = MappingProxyType({})
-
-
-class _BadRequestError(Exception):
-    def __init__(self, status: HTTPStatus, why: str, allow: str = "") -> None:
-        super().__init__(why)
-        self.status = status
-        self.allow = allow
 
 
 class HttpServer:
@@ -148,20 +143,18 @@ class HttpServer:
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bytes | None:
         """Return the response, or None if the client sent no request."""
-        method = "GET"
-        allow = ""
+        request = None
         try:
             async with asyncio.timeout(HEAD_S_MAX):
-                head = await _read_head(reader)
+                request = await _read_request(reader)
             self._silent.pop(writer, None)
-            if head is None:
+            if request is None:
                 return None
-            method, target = _request_line(head)
-            response = await self._respond(method, target, head)
+            response = await self._respond(request)
         except TimeoutError:
             response = _text_response(HTTPStatus.REQUEST_TIMEOUT, f"no request within {HEAD_S_MAX:g} s")
-        except _BadRequestError as error:
-            response, allow = _text_response(error.status, str(error)), error.allow
+        except h11.RemoteProtocolError as error:
+            response = _text_response(HTTPStatus(error.error_status_hint), f"not an HTTP request: {error}")
         except Exception:
             log.exception("a scrape or probe failed")
             response = _text_response(HTTPStatus.INTERNAL_SERVER_ERROR, "see the node's log")
@@ -172,29 +165,26 @@ class HttpServer:
             "Cache-Control: no-store",
             "X-Content-Type-Options: nosniff",
             "Connection: close",
-            *([f"Allow: {allow}"] if allow else []),
+            *(["Allow: GET, HEAD"] if response.status is HTTPStatus.METHOD_NOT_ALLOWED else []),
         ]
-        head_bytes = ("\r\n".join(lines) + "\r\n\r\n").encode("ascii")
-        return head_bytes if method == "HEAD" else head_bytes + response.body
+        head = ("\r\n".join(lines) + "\r\n\r\n").encode("ascii")
+        return head if request and request.method.upper() == b"HEAD" else head + response.body
 
-    async def _respond(self, method: str, target: str, head: bytes) -> Response:
+    async def _respond(self, request: h11.Request) -> Response:
         try:
-            url = urlsplit(target)
+            url = urlsplit(request.target.decode())
             query = parse_qs(url.query, keep_blank_values=True, max_num_fields=16)
         except ValueError as error:
-            raise _BadRequestError(HTTPStatus.BAD_REQUEST, f"not a valid URL: {error}") from None
+            return _text_response(HTTPStatus.BAD_REQUEST, f"not a valid URL: {error}")
         handler = self._handlers.get(url.path)
         if handler is None:
-            raise _BadRequestError(HTTPStatus.NOT_FOUND, f"not found; available: {', '.join(self._handlers)}")
+            return _text_response(HTTPStatus.NOT_FOUND, f"not found; available: {', '.join(self._handlers)}")
         token = self._tokens.get(url.path)
-        if token and not hmac.compare_digest(_bearer_token(head), token.encode()):
-            raise _BadRequestError(
-                HTTPStatus.UNAUTHORIZED, "a token is required; send Authorization: Bearer TOKEN"
-            )
-        if method not in ("GET", "HEAD"):
-            raise _BadRequestError(
-                HTTPStatus.METHOD_NOT_ALLOWED, "only GET and HEAD are allowed", allow="GET, HEAD"
-            )
+        if token and not hmac.compare_digest(_bearer_token(request), token.encode()):
+            message = "a token is required; send Authorization: Bearer TOKEN"
+            return _text_response(HTTPStatus.UNAUTHORIZED, message)
+        if request.method.upper() not in (b"GET", b"HEAD"):
+            return _text_response(HTTPStatus.METHOD_NOT_ALLOWED, "only GET and HEAD are allowed")
         return await handler(query)
 
 
@@ -202,38 +192,25 @@ def _text_response(status: HTTPStatus, what: str) -> Response:
     return Response(status, f"{what}\n".encode())
 
 
-async def _read_head(reader: asyncio.StreamReader) -> bytes | None:
+async def _read_request(reader: asyncio.StreamReader) -> h11.Request | None:
+    """Return a request without its body; None: the client has sent none. Raises `h11.RemoteProtocolError`."""
     try:
-        return await reader.readuntil(b"\r\n\r\n")
+        head = await reader.readuntil(b"\r\n\r\n")
     except ConnectionError:
         return None
     except asyncio.LimitOverrunError:
-        raise _BadRequestError(
-            HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE,
-            f"the request head is longer than {HEAD_BYTES_MAX} bytes",
-        ) from None
+        raise h11.RemoteProtocolError(f"its head is longer than {HEAD_BYTES_MAX} bytes", 431) from None
     except asyncio.IncompleteReadError as error:
-        if error.partial:
-            raise _BadRequestError(HTTPStatus.BAD_REQUEST, "the request is incomplete") from None
-        return None
+        head = error.partial
+    parser = h11.Connection(h11.SERVER)
+    # Probes of balancers often say HTTP/1.1 without a Host header, which h11 allows only for HTTP/1.0.
+    parser.receive_data(head.replace(b" HTTP/1.1\r\n", b" HTTP/1.0\r\n", 1))
+    parser.receive_data(b"")
+    event = parser.next_event()
+    return event if isinstance(event, h11.Request) else None
 
 
-def _bearer_token(head: bytes) -> bytes:
-    """Return the token in a request's head; empty: there is none."""
-    for line in head.split(b"\r\n")[1:]:
-        name, _, value = line.partition(b":")
-        scheme, _, token = value.strip().partition(b" ")
-        if name.strip().lower() == b"authorization" and scheme.lower() == b"bearer":
-            return token.strip()
-    return b""
-
-
-def _request_line(head: bytes) -> tuple[str, str]:
-    """Return (method, target). Raises `_BadRequestError` unless it is HTTP/1."""
-    try:
-        method, target, version = head.partition(b"\r\n")[0].decode("ascii").split(" ")
-    except ValueError:
-        raise _BadRequestError(HTTPStatus.BAD_REQUEST, "not an HTTP request") from None
-    if not version.startswith("HTTP/1.") or not target.startswith("/") or not method.isalpha():
-        raise _BadRequestError(HTTPStatus.BAD_REQUEST, "only HTTP/1 is supported")
-    return method.upper(), target
+def _bearer_token(request: h11.Request) -> bytes:
+    """Return a request's token; empty: there is none."""
+    scheme, _, token = dict(request.headers).get(b"authorization", b"").partition(b" ")
+    return token.strip() if scheme.lower() == b"bearer" else b""

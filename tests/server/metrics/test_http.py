@@ -57,6 +57,22 @@ async def test_a_get_is_answered_and_the_connection_closed(port: int) -> None:
     assert body == b"hello ['a']\n"
 
 
+@pytest.mark.parametrize(
+    "request_",
+    [b"GET /hello HTTP/1.0", b"GET /hello HTTP/1.1", b"get /hello HTTP/1.1", b"GET http://x/hello HTTP/1.1"],
+)
+async def test_a_probe_needs_no_header(port: int, request_: bytes) -> None:
+    assert (await exchange(port, request_ + b"\r\n\r\n")).startswith(b"HTTP/1.1 200")
+
+
+async def test_a_request_that_is_cut_off_gets_an_error(port: int) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    writer.write(b"GET /hello HTTP/1.1\r\nHost")
+    writer.write_eof()
+    assert (await reader.read()).startswith(b"HTTP/1.1 400 ")
+    writer.close()
+
+
 async def test_a_head_has_the_length_and_no_body(port: int) -> None:
     answer = await exchange(port, asked("HEAD", "/hello"))
     assert answer.startswith(b"HTTP/1.1 200 OK\r\n")
@@ -71,8 +87,7 @@ async def test_a_head_has_the_length_and_no_body(port: int) -> None:
         (asked("GET", "//hello/"), b"404 Not Found", b"not found; available"),
         (asked("POST", "/hello"), b"405 Method Not Allowed", b"Allow: GET, HEAD"),
         (asked("POST", "/other"), b"404 Not Found", b"not found; available"),
-        (b"GET http://x/hello HTTP/1.1\r\n\r\n", b"400 Bad Request", b"only HTTP/1"),
-        (b"GET /hello HTTP/2\r\n\r\n", b"400 Bad Request", b"only HTTP/1"),
+        (b"GET /hello HTTP/2\r\n\r\n", b"400 Bad Request", b"not an HTTP request"),
         (b"\xff\xfe\r\n\r\n", b"400 Bad Request", b"not an HTTP request"),
         (b"GET\r\n\r\n", b"400 Bad Request", b"not an HTTP request"),
         (asked("GET", "/hello?" + "a&" * 40), b"400 Bad Request", b"not a valid URL"),
