@@ -23,7 +23,6 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
-from queue import SimpleQueue
 from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -171,8 +170,8 @@ def passed_steps(results: Path, tree: str) -> set[str]:
     return {stamp.parent.name for stamp in results.glob("*/passed") if tree and stamp.read_text() == tree}
 
 
-def run_step(step: Step, results: Path, as_user: Sequence[str], ports: SimpleQueue[str]) -> Result:
-    """Run a step, and keep its output. `ports`: the shares of the ports that no other step has."""
+def run_step(step: Step, results: Path, as_user: Sequence[str]) -> Result:
+    """Run a step, and keep its output."""
     folder = results / step.name
     folder.mkdir()
     if as_user:
@@ -180,13 +179,12 @@ def run_step(step: Step, results: Path, as_user: Sequence[str], ports: SimpleQue
     # A relative path, because make would split one that has spaces.
     command = [word.replace("{results}", os.path.relpath(folder, ROOT)) for word in shlex.split(step.command)]
     print(f"== {step.name} begins: {shlex.join(command)}\n", end="", flush=True)
-    share, began = ports.get(), time.monotonic()
+    began = time.monotonic()
     with (folder / "output.txt").open("w") as output:
         try:
             code = subprocess.call(
                 command if step.as_root else [*as_user, *command],
                 cwd=ROOT,
-                env=os.environ | {"GATE_PORTS": share},
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -194,7 +192,6 @@ def run_step(step: Step, results: Path, as_user: Sequence[str], ports: SimpleQue
         except OSError as error:
             print(error, file=output)
             code = 127
-    ports.put(share)
     text = (folder / "output.txt").read_text(errors="replace")
     return Result(step, code, time.monotonic() - began, text)
 
@@ -203,12 +200,9 @@ def run_stage(
     stage: list[Step], results: Path, as_user: Sequence[str], on_end: Callable[[Result], None]
 ) -> None:
     """Run steps side by side, and print the output of each when it ends."""
-    count, ports = min(len(stage), AT_ONCE), SimpleQueue()
-    for number in range(count):
-        ports.put(f"{number}/{count}")
-    threads = ThreadPoolExecutor(count)
+    threads = ThreadPoolExecutor(AT_ONCE)
     try:
-        for done in as_completed([threads.submit(run_step, step, results, as_user, ports) for step in stage]):
+        for done in as_completed([threads.submit(run_step, step, results, as_user) for step in stage]):
             step, code, seconds, output = done.result()
             on_end(done.result())
             last = f"== {step.name} {'FAILED' if code else 'passed'} after {seconds:.0f} s"

@@ -17,7 +17,6 @@ from raftstate.encryption.keyring import KEYS_FILE_VARIABLE, KEYS_VARIABLE, new_
 from raftstate.models.base import sigterm
 from tests.support.clouds import keep_clouds_away
 from tests.support.commands import run  # noqa: F401 (a fixture)
-from tests.support.ports import keep_to_own_ports
 from tests.support.postgres_server import postgres  # noqa: F401 (a fixture)
 
 pytest_plugins = [
@@ -46,15 +45,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Keep the developer's master keys and clouds away from the tests. Give each worker its own range of
-    ports, so that two workers never choose the same free port.
-    """
+    """Keep the developer's master keys and clouds away from the tests."""
     os.environ.pop(KEYS_FILE_VARIABLE, None)
     os.environ.pop(KEYS_VARIABLE, None)
     if config.getoption("with_keys"):
         os.environ[KEYS_VARIABLE] = new_master_key("tests")
     keep_clouds_away()
-    keep_to_own_ports()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -2,46 +2,77 @@
 
 from __future__ import annotations
 
+import os
 import random
 import socket
+import sys
+import tempfile
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import cache
 
 from raftstate._util.address import join_address, split_address
-from raftstate.config.folder import (
-    HOST,
-)
+from raftstate._util.logs import get_logger
+from raftstate.config.folder import HOST
 from raftstate.config.settings import MemberConfig
-from raftstate.errors import (
-    ConfigError,
-    FailedPreconditionError,
-)
+from raftstate.errors import ConfigError, FailedPreconditionError
+
+if sys.platform != "win32":
+    import fcntl
+
+log = get_logger("raftstate.local_ports")
 
 _FREE_PORTS = range(10_000, 32_000)
 """Below the ephemeral ports of Linux and macOS. While a node is down, any outgoing connection could take an
 ephemeral port, even a peer's attempt to reach that node (a TCP self-connect).
 """
-_recent_ports: deque[int] = deque(maxlen=200)
+_reserved: deque[int] = deque()
+_RESERVED_MAX = 200
+"""A process keeps only its newest ports, so that a long one doesn't use up the range."""
 _PORT_WAIT_S = 5.0
 """If a parent is killed, its nodes end within the lifeline's grace period (`lifeline.GRACE_S`)."""
 
 
 def free_ports(count: int, *, offset: int = 0) -> list[int]:
-    """Return ports that are free at the moment, and that no recent call has returned.
+    """Return ports that are free at the moment, and that no process of this user has got recently.
 
     A caller may keep a port for later, as for a node that is stopped or not added yet. The port that is
-    `offset` above each one is free and set aside, too.
+    `offset` above each one is free and reserved, too.
     """
     found: list[int] = []
     for port in random.Random().sample(_FREE_PORTS, len(_FREE_PORTS)):
         if len(found) == count:
             break
-        needed = {port, port + offset}
-        if all(each not in _recent_ports and is_free(HOST, each) for each in needed):
+        if all(is_free(HOST, each) and _reserve(each) for each in {port, port + offset}):
             found.append(port)
-            _recent_ports.extend(needed)
     return found
+
+
+def _reserve(port: int) -> bool:
+    """Reserve a port, unless a process has done so. A lock on its byte in a shared file tells the others."""
+    if port in _reserved:
+        return False
+    try:
+        fcntl.lockf(_lock_file(), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
+    except BlockingIOError:
+        return False
+    except OSError as error:  # a cluster must start without the file, too
+        log.debug("other processes can't see that this port is reserved", port=port, error=str(error))
+    _reserved.append(port)
+    if len(_reserved) > _RESERVED_MAX:
+        oldest = _reserved.popleft()
+        with suppress(OSError):  # as above
+            fcntl.lockf(_lock_file(), fcntl.LOCK_UN, 1, oldest)
+    return True
+
+
+@cache
+def _lock_file() -> int:
+    """Open the empty file for the locks. It stays open, because the locks end when it is closed."""
+    path = os.path.join(tempfile.gettempdir(), f"raftstate-ports-{os.getuid()}.lock")
+    return os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
 
 
 def is_free(host: str, port: int) -> bool:

@@ -22,7 +22,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftstate.supervisor import LocalCluster
-from tests.support.ports import keep_to_own_ports
 from tests.support.postgres_server import PostgresServer
 from tests.support.sqlite_file import locked
 
@@ -288,7 +287,6 @@ def main() -> int:
     )
     parser.add_argument("--results", type=Path, metavar="FOLDER", help="keep junit.xml and the store's logs")
     options = parser.parse_args()
-    keep_to_own_ports()
     store = postgres if options.postgres else sqlite if options.sqlite else three_nodes
     names = options.names or list(FRAMEWORKS)
     unknown = set(names) - set(FRAMEWORKS)

@@ -54,7 +54,7 @@ def test_a_port_that_leaves_no_room_for_the_gateway_is_refused(tmp_path: Path) -
 
 def test_free_ports_leave_room_for_the_gateways(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_ports, "_FREE_PORTS", [1, 2, 402])
-    monkeypatch.setattr(local_ports, "_recent_ports", [])
+    monkeypatch.setattr(local_ports, "_reserved", [])
     monkeypatch.setattr(local_ports, "is_free", lambda _host, port: port != 401)
     assert local_ports.free_ports(3, offset=400) in ([2], [402])
 

@@ -7,11 +7,13 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -401,6 +403,27 @@ def test_a_directory_with_an_incomplete_cluster_is_refused(tmp_path: Path) -> No
 
 def test_a_port_that_is_kept_for_later_is_not_given_out_again(monkeypatch):
     monkeypatch.setattr(local_ports, "_FREE_PORTS", supervisor.free_ports(8))
-    monkeypatch.setattr(local_ports, "_recent_ports", deque())
+    monkeypatch.setattr(local_ports, "_reserved", deque())
     ports = supervisor.free_ports(4) + supervisor.free_ports(4)
     assert len(set(ports)) == len(ports)
+
+
+def ports_of_another_process(candidates):
+    code = f"from raftstate.admin import local_ports as p; p._FREE_PORTS = {candidates}"
+    return json.loads(subprocess.check_output([sys.executable, "-c", f"{code}; print(p.free_ports(9))"]))
+
+
+def test_another_process_gets_no_port_that_this_one_keeps(monkeypatch, tmp_path):
+    monkeypatch.setenv("TMPDIR", str(tmp_path))  # so that other tests can't reserve the released port
+    monkeypatch.setattr(tempfile, "tempdir", None)
+    monkeypatch.setattr(local_ports, "_lock_file", cache(local_ports._lock_file.__wrapped__))
+    monkeypatch.setattr(local_ports, "_reserved", deque())
+    monkeypatch.setattr(local_ports, "_RESERVED_MAX", 2)
+    monkeypatch.setattr(local_ports, "_FREE_PORTS", [9_001, 9_002, 9_003])  # no other test uses these
+    ports = supervisor.free_ports(3)
+    assert ports_of_another_process(ports) == ports[:1]
+
+
+def test_ports_are_found_without_the_lock_file(monkeypatch):
+    monkeypatch.setattr(local_ports, "_lock_file", lambda: os.open("/", os.O_RDWR))
+    assert len(set(supervisor.free_ports(3))) == 3

@@ -12,13 +12,11 @@ from tempfile import TemporaryDirectory
 
 from raftstate.cli._shared.common import interrupted_once
 from raftstate.supervisor import LocalCluster
-from tests.support.ports import keep_to_own_ports
 from tests.support.postgres_server import PostgresServer
 from tests.windows.wine import PYTHON, ROOT, wine
 
 
 def main() -> int:
-    keep_to_own_ports()
     with (
         interrupted_once(),
         wine() as environment,
