@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from heapq import nlargest
-from typing import NamedTuple
 
 from raftstate._util.logs import hiding_logger, warn_once
 from raftstate.errors import ClockOffsetError, PermissionDeniedError, RaftstateError
@@ -22,94 +22,107 @@ _FAILURES_MAX = 16
 _SAME_COSINE_MIN = 0.9
 """One model gives a text nearly the same embedding each time, also on other hardware or quantized."""
 
+_OTHER_LENGTHS = (
+    "`embed` and `embed_query` return different lengths, so a search by meaning misses the memories of %r."
+    " Take both from one model"
+)
+_OTHER_MODEL = (
+    "memories of %r have embeddings of another model, so a search by meaning misses them. Call `reembed()`,"
+    " or run `raftstate memory reembed`"
+)
+_NO_EMBEDDINGS = "%d memories have no embeddings, and are found by their words: %r"
 
-class Embedded(NamedTuple):
-    """`refused`: the ids of the texts that `embed` has refused alone. `errors`: all that it has raised."""
 
-    stored: int
-    refused: list[str]
-    errors: list[Exception]
+@dataclass
+class BatchResult:
+    """The result of embedding a batch of memories."""
+
+    stored: int = 0
+    refused_ids: list[str] = field(default_factory=list)
+    """The memories whose text `embed` has refused even alone."""
+    last_error: Exception | None = None
     gave_up: bool = False
+    """Whether so many calls failed in a row that the rest was not tried."""
 
 
-async def embed_and_store(opened: Opened, given: Sequence[MemoryRecord]) -> Embedded:
-    """Store embeddings for one batch. If `embed` fails, halve it, so that one text blocks no others."""
-    rows, embed, caller = opened
-    assert embed is not None
-    pairs: list[tuple[MemoryRecord, bytes]] = []
-    batches, done, failures = [given], Embedded(0, [], []), 0
-    while batches and failures < _FAILURES_MAX:
-        batch = batches.pop()
+async def embed_and_store(opened: Opened, memories: Sequence[MemoryRecord]) -> BatchResult:
+    """Store embeddings for one batch. If `embed` fails, halve the batch, so one text blocks no others."""
+    assert opened.embed is not None
+    result, failures_in_a_row = BatchResult(), 0
+    embedded: list[tuple[MemoryRecord, bytes]] = []
+    to_try = [memories]
+    while to_try and failures_in_a_row < _FAILURES_MAX:
+        batch = to_try.pop()
         try:
-            pairs += zip(batch, await caller.embed(embed, [each.text for each in batch]), strict=True)
-            failures = 0
+            vectors = await opened.caller.embed(opened.embed, [memory.text for memory in batch])
+            embedded += zip(batch, vectors, strict=True)
+            failures_in_a_row = 0
         except Exception as error:  # noqa: BLE001 - `embed` may raise anything, and the callers report it
-            done.errors.append(error)
-            failures += 1
+            result.last_error = error
+            failures_in_a_row += 1
             if len(batch) == 1:
-                done.refused.append(batch[0].id)
+                result.refused_ids.append(batch[0].id)
             else:
-                batches += batch[len(batch) // 2 :], batch[: len(batch) // 2]
-    writing = write_each(rows, Draft.set_vector, pairs, lambda draft, pair: draft.key_of(pair[0].id))
-    return done._replace(stored=sum(await caller.step(writing)), gave_up=bool(batches))
+                middle = len(batch) // 2
+                to_try += [batch[middle:], batch[:middle]]
+    writing = write_each(
+        opened.rows, Draft.set_vector, embedded, lambda draft, pair: draft.key_of(pair[0].id)
+    )
+    result.stored = sum(await opened.caller.step(writing))
+    result.gave_up = bool(to_try)
+    return result
 
 
 async def embed_missing(opened: Opened, found: SearchHit) -> int:
-    """Store embeddings for the newest memories that a search has met without. Return their number.
+    """Store embeddings for the newest memories that a search found without one. Return how many were stored.
 
-    Refused texts come last, one in each search. If anything fails, the search finds them by their words.
+    When only refused texts are left, each search retries one of them. A failure is logged, and the search
+    still finds these memories by their words.
     """
-    missing, refused = found.unembedded, found.notes.refusals
-    untried = (each for each in missing if each.id not in refused)
-    batch = nlargest(EMBED_BATCH_SIZE, untried, key=lambda each: each.updated_us)
+    missing, refusals = found.unembedded, found.checks.refusals
+    untried = [memory for memory in missing if memory.id not in refusals]
+    if untried:
+        batch = nlargest(EMBED_BATCH_SIZE, untried, key=lambda memory: memory.updated_us)
+    else:
+        batch = [min(missing, key=lambda memory: refusals[memory.id])]
     try:
-        done = await embed_and_store(opened, batch or [min(missing, key=lambda each: refused[each.id])])
+        result = await embed_and_store(opened, batch)
     except (PermissionDeniedError, ClockOffsetError):
         return 0  # this program may only read
     except RaftstateError as error:
-        done = Embedded(0, [], [error])
-    refused.update(done.refused)
-    if done.stored and not batch:  # the refusals may have been an outage, which is over
-        refused.clear()
-    if done.errors and done.stored < len(missing):
-        cause, count = (opened.rows.owner, type(done.errors[-1])), len(missing) - done.stored
-        warn_once(
-            log,
-            cause,
-            "%d memories have no embeddings, and are found by their words: %r",
-            count,
-            done.errors[-1],
-        )
-    return done.stored
+        result = BatchResult(last_error=error)
+    refusals.update(result.refused_ids)
+    if result.stored and not untried:  # a refused text has passed, so the refusals may have been an outage
+        refusals.clear()
+    if result.last_error is not None and result.stored < len(missing):
+        cause = opened.rows.owner, type(result.last_error)
+        warn_once(log, cause, _NO_EMBEDDINGS, len(missing) - result.stored, result.last_error)
+    return result.stored
 
 
 async def check_model(opened: Opened, found: SearchHit, query: bytes | None) -> None:
-    """Warn if stored embeddings are of another model. That calls `embed` at most once for an index."""
-    is_other, (rows, embed, caller) = found.has_other_lengths, opened
-    if embed is not None and found.oldest is not None:
-        found.notes.is_compared = True
+    """Warn if the stored embeddings come from another model.
+
+    To find that out, it embeds the oldest memory again, once for each index, and compares the two vectors.
+    """
+    checks, has_other_model = found.checks, found.has_other_lengths
+    if opened.embed is not None and found.oldest is not None:
+        checks.is_compared = True
         text, stored = found.oldest
         try:
-            [vector] = await caller.embed(embed, [text])
+            [vector] = await opened.caller.embed(opened.embed, [text])
         except Exception as error:  # noqa: BLE001 - `embed` may raise anything, and the search has its result
             log.warning("the stored embeddings could not be compared with the model: %r", error)
         else:
-            is_same = len(vector) == len(stored) and nearest(vector, [stored], 1)[0] >= _SAME_COSINE_MIN
-            is_other |= vector != stored and not is_same
-            found.notes.misfits_queries = query is not None and len(vector) != len(query)
-    if is_other and found.notes.misfits_queries:
-        warn_once(
-            log,
-            rows.owner,
-            "`embed` and `embed_query` return different lengths, so a search by meaning misses the memories"
-            " of %r. Take both from one model",
-            rows.owner,
-        )
-    elif is_other:
-        warn_once(
-            log,
-            rows.owner,
-            "memories of %r have embeddings of another model, so a search by meaning misses them. Call"
-            " `reembed()`, or run `raftstate memory reembed`",
-            rows.owner,
-        )
+            has_other_model |= not _is_same_model(vector, stored)
+            checks.lengths_differ = query is not None and len(vector) != len(query)
+    if has_other_model:
+        owner = opened.rows.owner
+        warn_once(log, owner, _OTHER_LENGTHS if checks.lengths_differ else _OTHER_MODEL, owner)
+
+
+def _is_same_model(vector: bytes, stored: bytes) -> bool:
+    """Return whether one model made both embeddings of a text."""
+    if vector == stored:  # also a vector of zeros, which has no cosine
+        return True
+    return len(vector) == len(stored) and nearest(vector, [stored], 1)[0] >= _SAME_COSINE_MIN

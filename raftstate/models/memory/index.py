@@ -86,12 +86,13 @@ class Query(NamedTuple):
 
 
 @dataclass
-class Notes:
-    """An index keeps these for `embeddings`. `refusals`: how often `embed` has refused each memory, by id."""
+class EmbeddingChecks:
+    """What `embeddings` has found out about the program's model. An index keeps it between searches."""
 
     refusals: Counter[str] = field(default_factory=Counter)
+    """How often `embed` has refused each memory, by id."""
     is_compared: bool = False
-    misfits_queries: bool = False
+    lengths_differ: bool = False
     """Whether `embed` has returned another length than `embed_query`."""
 
 
@@ -104,7 +105,7 @@ class SearchHit(NamedTuple):
 
     best: Ranked
     unembedded: list[MemoryRecord]
-    notes: Notes
+    checks: EmbeddingChecks
     has_other_lengths: bool = False
     oldest: tuple[str, bytes] | None = None
 
@@ -118,7 +119,7 @@ class Index:
     def __init__(self, has_vectors: bool) -> None:
         self.lock = asyncio.Lock()
         self.has_vectors = has_vectors
-        self._notes = Notes()
+        self._checks = EmbeddingChecks()
         self._clear()
 
     def _clear(self) -> None:
@@ -234,10 +235,10 @@ class Index:
         else:
             best, others = await self._rank(query)
         unembedded, oldest = [each for each in others if each.id not in self._vectors], None
-        if query.wants_oldest and self._vectors and not self._notes.is_compared:
+        if query.wants_oldest and self._vectors and not self._checks.is_compared:
             id = min(self._vectors, key=lambda id: self._records[id].updated_us)
             oldest = self._records[id].text, self._vectors[id]
-        return SearchHit(best, unembedded, self._notes, len(unembedded) < len(others), oldest)
+        return SearchHit(best, unembedded, self._checks, len(unembedded) < len(others), oldest)
 
     async def _rank(self, query: Query) -> tuple[Ranked, list[MemoryRecord]]:
         """Return the best memories, and those without a usable embedding."""
@@ -362,7 +363,7 @@ async def search(rows: MemoryRows, query: Query) -> SearchHit:
     head = await rows.head()
     if head is None or not head.count:
         drop(rows.owner)  # the owner may have been forgotten
-        return SearchHit([], [], Notes())
+        return SearchHit([], [], EmbeddingChecks())
     key = _Key(asyncio.get_running_loop(), rows.owner, head.birth)
     cached = _indexes.pop(key, None)
     if cached is not None and query.vector is not None and not cached.has_vectors:

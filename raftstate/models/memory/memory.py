@@ -391,8 +391,8 @@ class AsyncMemory:
             batch = await step(self._rows.living(ids[first : first + EMBED_BATCH_SIZE]))
             done = await embed_and_store(self._opened, batch)
             count += done.stored
-            if done.refused or done.gave_up:
-                failure = done.errors[-1]
+            if done.refused_ids or done.gave_up:
+                failure = done.last_error
             if done.gave_up:
                 break
         if failure is not None:

@@ -58,7 +58,7 @@ MUTANTS = (
         "a job ends without a look at its messages",
         Edit(
             "raftstate/models/queue/worker/recorder.py",
-            "(*change.compares, rows.has_no_message(job))",
+            "(*change.compares, rows.has_no_message(claimed))",
             "change.compares",
         ),
         caught_by="test_an_unread_message_is_told",

@@ -86,7 +86,7 @@ async def run_try(
 
     # 4. Otherwise the job is done, will be tried again, or is dead.
     if isinstance(outcome, Failure):
-        record = await retrying(partial(recorder.as_counted, record))
+        record = await retrying(partial(recorder.reset_retries_after_wait, record))
     after = outcomes.after_try(job._rows.store, rules, record, outcome)
     after = after if after.is_under_way else after.with_warning(run.warning)
     if after.has_lost_try and not (run.warning or run.has_calls):

@@ -1,4 +1,13 @@
-"""Writes the outcome of a job's try to the store: done, failed, parked in a wait, or put back."""
+"""Writes the outcome of a job's try to the store. `job_try` calls one of three methods:
+
+    record          the function has returned or raised: the job is done, will be retried, or is dead
+    record_ending   it has left in another way: by a wait, `again`, a tidy cancel or the worker's stop
+    record_late     a thread has returned after its try was stopped
+
+`claimed` is a job's record as the try claimed it, and `after` the record that replaces it. Each write
+compares the stored record, so it does nothing if another worker has taken the job. That also makes it safe to
+repeat a call after an outage. `data` is the job's data, for `on_end`.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +47,7 @@ T = TypeVar("T")
 
 
 class Recorder:
-    """Records the ends of a worker's tries, and calls its `on_end`. Calls may be repeated after an outage."""
+    """Records the outcomes of a worker's tries, and calls its `on_end`."""
 
     def __init__(self, rows: JobRows, rules: Rules, pool: Pool, merger: Merger) -> None:
         self._rows = rows
@@ -46,8 +55,10 @@ class Recorder:
         self._pool = pool
         self._merger = merger
 
-    async def as_counted(self, job: JobRecord) -> JobRecord:
-        """Return a job whose try has failed or was lost, with its retries reset if it completed a wait."""
+    # ---- before a failed or lost try is recorded
+
+    async def reset_retries_after_wait(self, job: JobRecord) -> JobRecord:
+        """Return the job with its retries reset if this try has completed a wait, and else unchanged."""
         if job.tries > 1:
             key = self._rows.keys_of(job).of_run(StepRow.WAITED)
             found = await read_keys(self._rows.store, key, key + b"\x00", 1)
@@ -55,110 +66,63 @@ class Recorder:
                 return outcomes.reset_retries(job)
         return job
 
-    async def record_ending(
-        self, job: JobRecord, ending: Ending, data: bytes, warning: str
-    ) -> JobRecord | None:
-        """Park a job, give it back, let it begin anew, or end it as cancelled; unless it was taken.
+    async def warn_of_loss(self, claimed: JobRecord, after: JobRecord) -> JobRecord:
+        """If a job ends after a lost try, warn of its interrupted steps. Return `after` with the warning.
 
-        Return the stored record if the job is parked now.
-        """
-        if isinstance(ending, Requeued):
-            requeued = replace(outcomes.after_requeue(job), resumes_after=ending.calls)
-            moving = self._rows.move(job, outcomes.delay_until(requeued, ending.not_before_ms))
-            with nullcontext() if ending.not_before_ms else without_deadlines():  # or the try would count
-                await self._fail_if_unstorable(job, moving, data)
-        elif isinstance(ending, Tidied):
-            cancelled = job.with_outcome("cancelled").ended(self._rows.store, "cancelled", self._rules.keep_s)
-            await self.record(job, cancelled.with_warning(warning), data)
-        else:
-            return await self._fail_if_unstorable(job, self._suspend(job, ending, warning), data)
-        return None
-
-    async def _suspend(self, job: JobRecord, ending: Parked | Again, warning: str) -> JobRecord | None:
-        rows = self._rows
-        restricted = await adding.restrict(rows, job, None)
-        if isinstance(ending, Again):
-            ready, change = next_round(rows, restricted.with_warning(warning), ending.data)
-            if self._rules.keep_rounds is not None:
-                ready = replace(ready, is_guarded=True)
-                change += await keep_round(rows, job.ended(self._rows.store, "done", 0))
-            await rows.move(job, ready, change)
-            return None
-        due_ms = min(each.until_ms for each in ending.waits)
-        parked = replace(restricted.suspended(), waits=ending.waits, due_ms=due_ms)
-        if revision := await rows.commit(rows.change(job, parked) + Change(ending.unchanged)):
-            return replace(parked, revision=revision)
-        await rows.move(job, replace(parked.without_waits(), due_ms=0))  # a wait can end already
-        return None
-
-    async def warn_of_loss(self, job: JobRecord, after: JobRecord) -> JobRecord:
-        """Warn of the interrupted steps of a job that ends after a lost try. Return `after` with that.
-
-        This is for a last run that could not do so, because it was killed or has made no call.
+        Usually the last run warns. It can't if it was killed, or has made no call.
         """
         rows = self._rows
         if after.is_under_way or not after.has_lost_try:
             return after
-        steps = list((await running_steps(rows, job, None)).values())
+        steps = list((await running_steps(rows, claimed, None)).values())
         if steps:
-            with suppress(DataLossError):  # then all are named
-                history = await History.read(rows, job, 0, None)
+            with suppress(DataLossError):  # without the history, the warning names all of them
+                history = await History.read(rows, claimed, 0, None)
                 steps = [step for step in steps if not history.has_ended(step)]
         if not steps:
             return after
         text = of_interrupted(list(dict.fromkeys(step.name for step in steps)))
+        began_ms = max(ms_of(step.since) for step in steps)
         # All workers that race for this job get the same key, so one of them logs.
-        key = rows.keys_of(job).of_run("timeline", max(ms_of(step.since) for step in steps), job.revision, 0)
-        put = Put(key, encode_row(TimelineRow.of_remark("warning", "", text)), owner=job.sealed_for)
+        key = rows.keys_of(claimed).of_run("timeline", began_ms, claimed.revision, 0)
+        put = Put(key, encode_row(TimelineRow.of_remark("warning", "", text)), owner=claimed.sealed_for)
         with without_deadlines():
-            if await rows.commit(Change((rows.unmoved(job), unmoved(key, None)), (put,))):
-                log_warning(rows.name_of(job.id), text)
+            if await rows.commit(Change((rows.unmoved(claimed), unmoved(key, None)), (put,))):
+                log_warning(rows.name_of(claimed.id), text)
         return after.with_warning(text)
 
-    async def record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
-        """Replace the claimed record `job` by `after`, unless it was taken from this worker.
+    # ---- the function has returned or raised
+
+    async def record(self, claimed: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
+        """Replace `claimed` by `after`.
 
         `may_wait`: claims will follow in a moment, so this write may wait to share their transaction.
         """
-        await self._fail_if_unstorable(job, self._record(job, after, data, may_wait), data)
+        await self._fail_if_unstorable(claimed, self._replace(claimed, after, data, may_wait), data)
 
-    async def _fail_if_unstorable(self, job: JobRecord, recording: Awaitable[T], data: bytes) -> T | None:
-        try:
-            return await recording
-        except InvalidArgumentError as error:  # too large for the store
-            dead = outcomes.after_try(self._rows.store, self._rules, job, unstorable_end(error))
-            outcomes.log_failure(self._rules, dead)
-            await self._record(job, dead, data)
-        except DataLossError as error:
-            log.error(
-                "queue %r: the end of job %.200r can't be recorded: %s", self._rules.name, job.id, error
-            )
-        return None
-
-    async def _record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
-        rows, commit = self._rows, partial(self._commit, after.status in ENDED, may_wait)
+    async def _replace(self, claimed: JobRecord, after: JobRecord, data: bytes, may_wait: bool) -> None:
+        rows, commit = self._rows, partial(self._commit, is_end=after.status in ENDED, may_wait=may_wait)
         # Jobs that have never waited rarely get a message. A compare checks that more cheaply than a read.
-        if job.resumes_after is None and not job.is_guarded:
-            change = await rows.prepare(job, after)
-            if await commit(Change((*change.compares, rows.has_no_message(job)), change.operations)):
-                if self._pool.has_on_end:
-                    await self._call_on_end(after, data)
+        if claimed.resumes_after is None and not claimed.is_guarded:
+            change = await rows.prepare(claimed, after)
+            if await commit(Change((*change.compares, rows.has_no_message(claimed)), change.operations)):
+                await self._call_on_end(after, data)
                 return
         if after.status == "done":
-            recorded = await mailbox.finish(rows, self._rules, job, after, commit)
+            recorded = await mailbox.finish(rows, self._rules, claimed, after, commit)
         else:
-            recorded = after if await rows.move(job, after, commit=commit) else None
+            recorded = after if await rows.move(claimed, after, commit=commit) else None
         if recorded is None:  # an earlier write may have succeeded, with its reply lost
-            stored = await rows.stored(job.id)
+            stored = await rows.stored(claimed.id)
             if stored is not None and _is_same_end(stored, after):
                 recorded = stored
         if recorded is not None:
             await self.report_end(recorded, data)
-        elif after.status == "done":
-            await self.record_late(job, after.noted_result, data)
+        elif after.status == "done":  # the job was taken from this worker, but its result may still count
+            await self.record_late(claimed, after.noted_result, data)
 
-    async def _commit(self, is_end: bool, may_wait: bool, change: Change) -> int:
-        """Commit with other changes. The end of a job passes a wrong clock, or the job would run again."""
+    async def _commit(self, change: Change, *, is_end: bool, may_wait: bool) -> int:
+        """Commit with other changes. A job's end is stored despite a wrong clock, or it would run again."""
         try:
             return await self._merger.commit(change, may_wait=may_wait)
         except ClockOffsetError:
@@ -167,24 +131,85 @@ class Recorder:
         with without_deadlines():
             return await self._rows.commit(change)
 
-    async def record_late(self, job: JobRecord, result: bytes, data: bytes) -> None:
-        """Record the result of a try whose lease was lost, if it still counts."""
-        with suppress(InvalidArgumentError):  # too large for the store; the next try will report that
-            await self._record_late(job, result, data)
+    async def _fail_if_unstorable(self, claimed: JobRecord, writing: Awaitable[T], data: bytes) -> T | None:
+        """Return the result of `writing`. If the store refuses its size, fail the job, and return None."""
+        try:
+            return await writing
+        except InvalidArgumentError as error:
+            dead = outcomes.after_try(self._rows.store, self._rules, claimed, unstorable_end(error))
+            outcomes.log_failure(self._rules, dead)
+            await self._replace(claimed, dead, data, may_wait=False)
+        except DataLossError as error:
+            message = "queue %r: the end of job %.200r can't be recorded: %s"
+            log.error(message, self._rules.name, claimed.id, error)
+        return None
 
-    async def _record_late(self, job: JobRecord, result: bytes, data: bytes) -> None:
+    # ---- the function has left in another way
+
+    async def record_ending(
+        self, claimed: JobRecord, ending: Ending, data: bytes, warning: str
+    ) -> JobRecord | None:
+        """Record an `Ending`. Return the stored record if the job is parked now."""
+        if isinstance(ending, Tidied):
+            store, keep_s = self._rows.store, self._rules.keep_s
+            cancelled = claimed.with_outcome("cancelled").ended(store, "cancelled", keep_s)
+            await self.record(claimed, cancelled.with_warning(warning), data)
+            return None
+        if isinstance(ending, Parked):
+            return await self._fail_if_unstorable(claimed, self._park(claimed, ending), data)
+        if isinstance(ending, Again):
+            return await self._fail_if_unstorable(claimed, self._begin_round(claimed, ending, warning), data)
+        await self._requeue(claimed, ending, data)
+        return None
+
+    async def _park(self, claimed: JobRecord, ending: Parked) -> JobRecord | None:
         rows = self._rows
-        while (stored := await rows.stored(job.id)) is not None:
-            if not outcomes.counts_late(job, stored, rows.limits):
-                return
-            done = outcomes.after_late_result(self._rows.store, self._rules, job, stored, result)
-            commit = partial(self._commit_late, stored)
-            if recorded := await mailbox.finish(rows, self._rules, stored, done, commit):
-                await self.report_end(recorded, data)
-                return
+        restricted = await adding.restrict(rows, claimed, None)
+        due_ms = min(wait.until_ms for wait in ending.waits)
+        parked = replace(restricted.suspended(), waits=ending.waits, due_ms=due_ms)
+        revision = await rows.commit(rows.change(claimed, parked) + Change(ending.unchanged))
+        if revision:
+            return replace(parked, revision=revision)
+        await rows.move(claimed, replace(parked.without_waits(), due_ms=0))  # a wait can end already
+        return None
+
+    async def _begin_round(self, claimed: JobRecord, ending: Again, warning: str) -> None:
+        rows = self._rows
+        restricted = await adding.restrict(rows, claimed, None)
+        ready, change = next_round(rows, restricted.with_warning(warning), ending.data)
+        if self._rules.keep_rounds is not None:
+            ready = replace(ready, is_guarded=True)
+            change += await keep_round(rows, claimed.ended(rows.store, "done", 0))
+        await rows.move(claimed, ready, change)
+
+    async def _requeue(self, claimed: JobRecord, ending: Requeued, data: bytes) -> None:
+        requeued = replace(outcomes.after_requeue(claimed), resumes_after=ending.calls)
+        moving = self._rows.move(claimed, outcomes.delay_until(requeued, ending.not_before_ms))
+        # Without a delay, a wrong clock must not refuse this write, or the try would count as lost.
+        with nullcontext() if ending.not_before_ms else without_deadlines():
+            await self._fail_if_unstorable(claimed, moving, data)
+
+    # ---- a result comes late
+
+    async def record_late(self, claimed: JobRecord, result: bytes, data: bytes) -> None:
+        """Record the result of a try whose lease was lost, if it still counts."""
+        rows = self._rows
+        with suppress(InvalidArgumentError):  # too large for the store; the next try will report that
+            while True:
+                stored = await rows.stored(claimed.id)
+                if stored is None or not outcomes.counts_late(claimed, stored, rows.limits):
+                    return
+                done = outcomes.after_late_result(rows.store, self._rules, claimed, stored, result)
+                commit = partial(self._commit_late, stored)
+                recorded = await mailbox.finish(rows, self._rules, stored, done, commit)
+                if recorded is not None:
+                    await self.report_end(recorded, data)
+                    return
 
     async def _commit_late(self, stored: JobRecord, change: Change) -> int:
         return await self._rows.commit(change + self._rows.taken_from_worker(stored))
+
+    # ---- after the write
 
     async def report_end(self, job: JobRecord, data: bytes) -> None:
         """If the job has ended, log the messages that it has not read, and call `on_end`."""
