@@ -15,8 +15,8 @@ from raftstate.ui.failures import Failure
 from raftstate.ui.guard import TOKEN_HEADER
 from raftstate.ui.routes import FOLLOWS, STEPS, VIEWS, WRITES, arguments_of
 from raftstate.ui.views.actions import Plan
+from raftstate.ui.views.audit_log import Note
 from raftstate.ui.views.keys import Change
-from raftstate.ui.views.notes import Note
 
 _REF = "#/components/schemas/{name}"
 _JSON, _EVENTS = "application/json", "text/event-stream"

@@ -23,6 +23,7 @@ from raftstate.ui.status_poller import EVERY_S
 from raftstate.ui.views import (
     agents,
     answers,
+    audit_log,
     conversations,
     files,
     follows,
@@ -30,7 +31,6 @@ from raftstate.ui.views import (
     jobs,
     keys,
     memories,
-    notes,
     people,
     queues,
     retries,
@@ -82,7 +82,7 @@ VIEWS = {
     "sessions": View(sessions.sessions, "sessions", _LIST),
     "session": View(sessions.session, "sessions", watched(sessions.session_keys)),
     "person": View(people.person, "person"),
-    "notes": View(notes.notes, "notes", _LIST),
+    "notes": View(audit_log.notes, "notes", _LIST),
     "keys": View(keys.tree, "keys", keys.with_changes),
     "key": View(keys.key, "keys", watched(keys.key_itself)),
 }
@@ -129,7 +129,7 @@ WORK: dict[str, tuple[str, *tuple[Span, ...]]] = {
     "files": ("Files", files.KEYS),
     "sessions": ("Sessions", sessions.KEYS),
     "person": ("People", *people.KEYS),
-    "notes": ("Who stepped in", notes.KEYS),
+    "notes": ("Who stepped in", audit_log.KEYS),
 }
 """The tabs of Work, each with its keys. A visitor who may read none of these does not see the tab."""
 TAB_ARGUMENTS = {"workflows": {"order": "failed"}}

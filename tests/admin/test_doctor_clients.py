@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftstate.admin.doctor.clients import judge_clients
+from raftstate.admin.doctor.cluster import judge_clients
 from raftstate.admin.doctor.finding import Verdict
 from raftstate.client import NodeStatus
 

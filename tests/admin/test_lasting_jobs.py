@@ -15,7 +15,7 @@ import pytest
 import raftstate
 from raftstate.encryption import keys, managing, migration
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
-from raftstate.engines.sqlite import upkeep, writer
+from raftstate.engines.sqlite import cleanup, writer
 from raftstate.models.base.tuples import pack, unpack
 from raftstate.models.queue.stored.labels import label_hash
 from raftstate.models.things.encrypt_rows import Mover
@@ -103,8 +103,8 @@ def site(
     request: pytest.FixtureRequest, filled: Filled, tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> Site:
     monkeypatch.setattr(keys, "TRUST_S", 0.1)
-    monkeypatch.setattr(upkeep, "SWEEP_DELAY_MS", 0)
-    monkeypatch.setattr(writer, "UPKEEP_S", 0.01)
+    monkeypatch.setattr(cleanup, "SWEEP_DELAY_MS", 0)
+    monkeypatch.setattr(writer, "CLEANUP_S", 0.01)
     monkeypatch.delenv(KEYS_VARIABLE, raising=False)
     site, form = Site(tmp_path, run, monkeypatch), getattr(request, "param", "plain")
     if form == "encrypted":

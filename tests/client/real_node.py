@@ -60,7 +60,7 @@ class RealNode:
         node.service.watches = lambda: _WatchStream(node.service.watch_hub, self)
         node.driver.lease_clock.step = lambda _now_ns: self.clock_ms
         self.machine.expired_sessions = lambda _clock_ms: []  # `advance` doesn't move the clients' clocks
-        patch.setattr("raftstate.server.node.consensus.upkeep.GRACE_NS", 0)
+        patch.setattr("raftstate.server.node.consensus.housekeeping.GRACE_NS", 0)
         patch.setattr("raftstate.server.rpc.methods.serve_pipeline", self._serve_pipeline)
         # A busy disk can take longer than a client waits for these writes.
         patch.setattr("raftstate.client.batching.pipeline.CLOSE_SESSION_S", HANG_S)

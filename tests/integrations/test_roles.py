@@ -94,8 +94,8 @@ async def together(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
 async def step_in(store: raftstate.Client, its: raftstate.AsyncClient) -> None:
     pytest.importorskip("starlette", reason="the web UI needs the extra ui")
     from raftstate.ui.logins import Visitor
+    from raftstate.ui.views.audit_log import notes
     from raftstate.ui.views.jobs import CancelJob
-    from raftstate.ui.views.notes import notes
 
     visitor, job = Visitor(its, None), store.queue("mail").add()
     await visitor.poller.ask()

@@ -91,7 +91,7 @@ class ObservedNode(MemberNode):
             self.knows = MACHINE_VERSION
         super().start()
         if self.knows < MACHINE_VERSION:
-            self.driver.upkeep._propose_version_and_birth = lambda: None  # type: ignore[method-assign]
+            self.driver.housekeeping._propose_version_and_birth = lambda: None  # type: ignore[method-assign]
         apply = self.machine.apply
 
         def applied(

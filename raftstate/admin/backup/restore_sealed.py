@@ -15,7 +15,7 @@ from raftstate.models.base.names import as_async, map_in_batches
 from raftstate.models.base.tuples import Element, pack, unpack
 from raftstate.models.queue.stored.rows import RUNNING
 from raftstate.models.queue.stored.wait_keys import StepRow
-from raftstate.models.things.model import Names, Thing
+from raftstate.models.things.model import Names, ThingId
 from raftstate.models.things.things import PLACES, Things
 
 NEEDS_KEYS = "takes the master keys; set RAFTSTATE_KEYS or RAFTSTATE_KEYS_FILE"
@@ -29,7 +29,7 @@ class SealedRestorer:
         self._saved, self._writer, self._things = saved, writer, Things(writer.client)
         self._present: set[bytes] = set()
         """The keys of all rows of models in the store."""
-        self._changed: set[Thing] = set()
+        self._changed: set[ThingId] = set()
         self._shared: dict[Names, list[bytes]] = {}
         """The keys of the backup's shared rows, by their unit; see `_unit_of`."""
         self._changed_shared: set[Names] = set()
@@ -69,7 +69,7 @@ class SealedRestorer:
 
     def _safe_keys(self) -> list[bytes]:
         """Return the keys of the rows that can be restored into a store that has changed."""
-        to_restore: dict[Thing, list[bytes]] = {}
+        to_restore: dict[ThingId, list[bytes]] = {}
         for thing in self._saved.things():
             keys, root = self._saved.keys_naming(thing), self._things.models[thing.kind].root(thing.path)
             if root is not None and root not in keys:
@@ -86,7 +86,7 @@ class SealedRestorer:
         self._writer.done.things_written += len(to_restore)
         return shared + [key for keys in to_restore.values() for key in keys]
 
-    def _may_differ(self, thing: Thing, keys: list[bytes]) -> bool:
+    def _may_differ(self, thing: ThingId, keys: list[bytes]) -> bool:
         if thing in self._changed or self._absent(keys):
             return True
         # An edit may change nothing but an entry of a log.
@@ -96,7 +96,7 @@ class SealedRestorer:
         """Return the backup's units of shared rows whose names begin with a prefix."""
         return [unit for unit in self._shared if unit[: len(prefix)] == prefix]
 
-    def _log_keys(self, to_restore: dict[Thing, list[bytes]]) -> list[bytes]:
+    def _log_keys(self, to_restore: dict[ThingId, list[bytes]]) -> list[bytes]:
         """Return the keys of the missing logs' rows, if every missing log belongs to a thing being restored.
 
         If that is not certain, remove all things with logs from `to_restore`, and report them as failed.
@@ -114,7 +114,7 @@ class SealedRestorer:
                 is_safe &= missing == readers and unit not in self._changed_shared
         return self._all_or_none(to_restore, heads, rows, is_safe=is_safe and count == len(heads))
 
-    def _content_keys(self, to_restore: dict[Thing, list[bytes]]) -> list[bytes]:
+    def _content_keys(self, to_restore: dict[ThingId, list[bytes]]) -> list[bytes]:
         """Like `_log_keys`, for files. An empty file has no content, and a note may be that of a delete."""
         files = [thing for thing in to_restore if thing.kind == "file"]
         units = [unit for unit in self._units("file") if self._absent(self._shared[unit])]
@@ -123,12 +123,12 @@ class SealedRestorer:
         is_safe = len(units) <= len(files) and not is_in_use and self._changed_shared.isdisjoint(units)
         return self._all_or_none(to_restore, files, rows, is_safe=is_safe)
 
-    def _group_keys(self, to_restore: dict[Thing, list[bytes]]) -> list[bytes]:
+    def _group_keys(self, to_restore: dict[ThingId, list[bytes]]) -> list[bytes]:
         """Like `_log_keys`, for the groups of each queue. Also leave out jobs that would wait for ever."""
         changed_queues = {
             each.path[0] for each in self._changed if each.kind == "job" and self._saved.keys_naming(each)
         }
-        unfinished: dict[Element, list[Thing]] = {}
+        unfinished: dict[Element, list[ThingId]] = {}
         stuck = []
         for job in (each for each in to_restore if each.kind == "job"):
             # Each key is ("queue", queue, kind, ...); see `models.queue.stored.rows`.
@@ -153,7 +153,12 @@ class SealedRestorer:
         return rows
 
     def _all_or_none(
-        self, to_restore: dict[Thing, list[bytes]], things: list[Thing], rows: list[bytes], *, is_safe: bool
+        self,
+        to_restore: dict[ThingId, list[bytes]],
+        things: list[ThingId],
+        rows: list[bytes],
+        *,
+        is_safe: bool,
     ) -> list[bytes]:
         """Return the shared rows if that is safe. Otherwise leave out the things that may need them."""
         if things and is_safe:
@@ -163,7 +168,7 @@ class SealedRestorer:
             self._leave_out(thing)
         return []
 
-    def _leave_out(self, thing: Thing) -> None:
+    def _leave_out(self, thing: ThingId) -> None:
         self._saved.mark_handled(self._saved.keys_naming(thing))
         self._writer.done.failed.append(f"{thing}: the store has changed, so this {NEEDS_KEYS}")
 

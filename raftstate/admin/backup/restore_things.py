@@ -21,7 +21,7 @@ from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.store import Committed, Row, Store
 from raftstate.models.base.tuples import unpack
 from raftstate.models.things.jobs import Jobs
-from raftstate.models.things.model import Thing, span_of
+from raftstate.models.things.model import ThingId, span_of
 from raftstate.models.things.things import Things
 from raftstate.protocol.types import Timeout
 
@@ -51,7 +51,7 @@ class ThingRestorer:
         self._source = SavedStore(saved, store)
         self._in_backup, self._in_store = Things(self._source), Things(store)
 
-    async def choose(self, names: Sequence[str], owner: str | None) -> list[Thing]:
+    async def choose(self, names: Sequence[str], owner: str | None) -> list[ThingId]:
         """Return the named things with their child jobs, or those of an owner, or else all."""
         chosen = []
         if not names:
@@ -65,13 +65,13 @@ class ThingRestorer:
         parents = [each for each in found if each.kind == Jobs.KIND] if names else []
         while parents:
             for path in await Jobs(self._source).children(parents.pop().path):
-                child = Thing(Jobs.KIND, path)
+                child = ThingId(Jobs.KIND, path)
                 if child not in found and await self._is_in_backup(child, None):
                     found[child] = None
                     parents.append(child)
         return [*found]
 
-    async def _is_in_backup(self, thing: Thing, owner: str | None) -> bool:
+    async def _is_in_backup(self, thing: ThingId, owner: str | None) -> bool:
         model = self._in_backup.models[thing.kind]
         try:
             return await model.exists(thing.path) and (
@@ -80,9 +80,9 @@ class ThingRestorer:
         except DataLossError:
             return True  # `restore` reports it
 
-    async def restore(self, things: Iterable[Thing]) -> None:
+    async def restore(self, things: Iterable[ThingId]) -> None:
         """Restore things, and report those that can't be restored."""
-        families: dict[Hashable, list[tuple[int, Thing]]] = {}
+        families: dict[Hashable, list[tuple[int, ThingId]]] = {}
         for thing in things:
             try:
                 family, position = await self._in_backup.models[thing.kind].family(thing.path)
@@ -113,11 +113,11 @@ class ThingRestorer:
         except DataLossError as error:
             self._done.failed.append(f"the links between things: {error.message}")
 
-    def _fail(self, thing: Thing, reason: str) -> None:
+    def _fail(self, thing: ThingId, reason: str) -> None:
         self._saved.mark_handled(self._saved.keys_naming(thing))
         self._done.failed.append(f"{thing}: {reason}")
 
-    async def _restore(self, thing: Thing) -> None:
+    async def _restore(self, thing: ThingId) -> None:
         """Restore one thing. `old` reads it from the backup, and `current` from the store."""
         old, current = self._in_backup.models[thing.kind], self._in_store.models[thing.kind]
         path = thing.path
@@ -157,7 +157,7 @@ class ThingRestorer:
         self._done.written += count
         self._done.things_written += 1
 
-    async def _write_job(self, thing: Thing, jobs: Jobs, root: bytes, keys: list[bytes]) -> None:
+    async def _write_job(self, thing: ThingId, jobs: Jobs, root: bytes, keys: list[bytes]) -> None:
         """Copy a job's rows. Its record and lists are built anew: they depend on the queue's other jobs."""
         other_keys = [key for key in keys if key != root and not jobs.is_list_row(unpack(key))]
         await self._write(self._plan(thing, other_keys), Change((where(root).missing(),)))
@@ -166,7 +166,7 @@ class ThingRestorer:
         for row in self._saved.rows_of([root]):
             self._writer.count_if_clear(row)
 
-    def _plan(self, thing: Thing, keys: Iterable[bytes]) -> Plan:
+    def _plan(self, thing: ThingId, keys: Iterable[bytes]) -> Plan:
         """Split a thing's rows into commits: in the order of its history, and with the root last."""
         model = self._in_backup.models[thing.kind]
         root = model.root(thing.path)
@@ -186,7 +186,7 @@ class ThingRestorer:
                 plan.append([row.key for row in batch])
         return plan[::-1]
 
-    async def _written_before(self, thing: Thing, plan: Plan) -> set[bytes]:
+    async def _written_before(self, thing: ThingId, plan: Plan) -> set[bytes]:
         """Return a thing's keys in the store if an interrupted run of this plan wrote them; else none."""
         model = self._in_store.models[thing.kind]
         present, written = set(await model.keys_under(model.prefixes(thing.path))), set[bytes]()

@@ -15,7 +15,7 @@ from raftstate.encryption.sealing import ID, is_sealed
 from raftstate.models.base.middleware import MiddlewareStore
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import pack, unpack
-from raftstate.models.things.model import Thing
+from raftstate.models.things.model import ThingId
 from raftstate.models.things.things import Things
 from raftstate.protocol import backup_note
 from raftstate.protocol.types import RangeResult
@@ -109,12 +109,12 @@ class SavedRows:
         """Yield the wanted rows that are no part of a thing."""
         return self._rows("thing ISNULL ORDER BY key")
 
-    def things(self) -> list[Thing]:
+    def things(self) -> list[ThingId]:
         """Return the things that have a wanted row."""
         found = self._db.execute("SELECT DISTINCT thing FROM rows WHERE thing > x'' AND is_wanted")
-        return [Thing(cast(str, names[0]), names[1:]) for names in (unpack(label) for [label] in found)]
+        return [ThingId(cast(str, names[0]), names[1:]) for names in (unpack(label) for [label] in found)]
 
-    def keys_naming(self, thing: Thing) -> list[bytes]:
+    def keys_naming(self, thing: ThingId) -> list[bytes]:
         """Return the keys of a thing's own rows, and of those that list it."""
         return [key for [key] in self._db.execute("SELECT key FROM rows WHERE thing = ?", (_label(thing),))]
 
@@ -164,5 +164,5 @@ def _refuse_write(*_: object) -> NoReturn:
     raise AssertionError("saved rows are only read")
 
 
-def _label(thing: Thing) -> bytes:
+def _label(thing: ThingId) -> bytes:
     return pack((thing.kind, *thing.path))

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftstate._connect import connect
-from raftstate.admin.doctor import access, clients, clocks, jobs, postgres, progress, sqlite
+from raftstate.admin.doctor import access, clocks, jobs, postgres, progress, sqlite
 from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed, note, ok, warning
 from raftstate.admin.looking import allow_making, missing_store
 from raftstate.admin.summary import heard_by, summary
@@ -35,6 +35,12 @@ CHECKPOINT_AGE_MS_MAX = 60_000
 MAP_PART_MAX = 0.8
 SERVICE = "service"
 """The name of the check that says whether the cluster serves."""
+
+MORE_FILES = "raise the hard limit of open files (ulimit -Hn, LimitNOFILE=), and restart the nodes one by one"
+MORE_MEMORY = "raise the setting client_memory_bytes"
+FILES_PART_MAX = 0.8
+MEMORY_PART_MAX = 0.4
+"""New streams are refused when idle ones hold half of the memory."""
 
 
 class Look(NamedTuple):
@@ -130,7 +136,7 @@ async def check_reads(client: AsyncClient, nodes: Sequence[NodeStatus], timeout_
                 or "check the connections between the nodes, and their round trips (raftstate status --all)"
             )
             if error.field == FILES_FIELD:
-                advice = clients.MORE_FILES
+                advice = MORE_FILES
             make_finding = warning if node.role == "learner" else failed  # it may still be joining
             return make_finding("reads", f"{name}: {error.message}", advice)
         return ok("reads", f"{name} in {(loop.time() - began_s) * 1_000:,.0f} ms")
@@ -224,7 +230,7 @@ def judge(answers: Look) -> Iterator[Finding]:
     yield from _judge_disks(nodes_up)
     with_limits = [node for node in nodes_up if node.clients_max]
     if with_limits:
-        yield clients.judge_clients(with_limits)
+        yield judge_clients(with_limits)
 
 
 def judge_service(nodes: Sequence[NodeStatus]) -> Finding:
@@ -374,3 +380,30 @@ def _judge_disks(nodes_up: Sequence[NodeStatus]) -> Iterator[Finding]:
         )
     else:
         yield ok("checkpoints", "recent")
+
+
+# ---- room for more clients
+
+
+def judge_clients(nodes: Sequence[NodeStatus]) -> Finding:
+    """Evaluate the nodes that are nearest to their limits. All must report them."""
+    crowded = [node for node in nodes if node.clients > FILES_PART_MAX * node.clients_max]
+    shown = crowded or [max(nodes, key=lambda node: node.clients / node.clients_max)]
+    counts = ", ".join(f"{node.name} has {node.clients:,} of {node.clients_max:,}" for node in shown)
+    by_memory = max(nodes, key=lambda node: node.client_memory_used_bytes / node.client_memory_bytes)
+    found = (
+        f"{counts}; at {by_memory.name} they hold"
+        f" {by_memory.client_memory_used_bytes >> 20:,} of {by_memory.client_memory_bytes >> 20:,} MiB"
+    )
+    refusals = [
+        f"{node.client_memory_refusals:,} at {node.name}" for node in nodes if node.client_memory_refusals
+    ]
+    if refusals:
+        found += f"; calls or batches refused for lack of memory since the start: {', '.join(refusals)}"
+    if crowded:
+        return warning("clients", found, MORE_FILES)
+    if by_memory.client_memory_used_bytes > MEMORY_PART_MAX * by_memory.client_memory_bytes:
+        return warning("clients", found, MORE_MEMORY)
+    if refusals:
+        return note("clients", found, f"if that goes on, make fewer large calls at once, or {MORE_MEMORY}")
+    return ok("clients", found)

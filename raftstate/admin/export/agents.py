@@ -8,7 +8,7 @@ from typing import Annotated
 import msgspec
 
 from raftstate.admin.export.checks import require_length, require_new, require_size
-from raftstate.admin.export.lines import Count, Found, Line, Name, Part, Thing, Wanted
+from raftstate.admin.export.lines import Count, Found, Line, Name, Part, ThingLine, Wanted
 from raftstate.admin.export.staging import BATCH_BYTES, LONG_AGO_MS, apply, disturbed
 from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of, keep_fields, ms_of
 from raftstate.admin.export.values import NULL, Data, data_of, same_fields
@@ -65,7 +65,7 @@ class TransitionLine(Part, frozen=True, kw_only=True, tag="transition"):
         return msgspec.msgpack.encode(noted)
 
 
-class AgentLine(Thing, frozen=True, kw_only=True, tag="agent"):
+class AgentLine(ThingLine, frozen=True, kw_only=True, tag="agent"):
     """An agent. `event` is the last one that it accepted, and `position` its place in the history."""
 
     PARTS = (TransitionLine,)
@@ -95,7 +95,7 @@ class AgentLine(Thing, frozen=True, kw_only=True, tag="agent"):
 
     @classmethod
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `Thing.export`."""
+        """See `ThingLine.export`."""
         rows = AgentRows(store)
         async for record in rows.living(wanted.owner, None, None, None):
             if wanted.name not in (None, record.id):
@@ -127,7 +127,7 @@ class AgentLine(Thing, frozen=True, kw_only=True, tag="agent"):
                     )
 
     def check(self, parts: Iterable[TransitionLine], store: Store) -> None:
-        """See `Thing.check`."""
+        """See `ThingLine.check`."""
         targets = {target for events in self.states.values() for target in events.values()}
         unknown = sorted({self.state or "", *targets} - {*self.states})
         if self.states and unknown:
@@ -162,12 +162,12 @@ class AgentLine(Thing, frozen=True, kw_only=True, tag="agent"):
             )
 
     async def find(self, store: Store) -> Found | None:
-        """See `Thing.find`."""
+        """See `ThingLine.find`."""
         record = await AgentRows(store).get(self.name)
         return None if record is None else Found(record.owner)
 
     async def write(self, parts: Iterable[TransitionLine], store: Store, *, replaces: bool) -> bool:
-        """See `Thing.write`."""
+        """See `ThingLine.write`."""
         rows = AgentRows(store)
         old = await rows.stored(self.name)
         if old is not None and not ((replaces or old.is_expired(store)) and await rows.remove(old, None)):

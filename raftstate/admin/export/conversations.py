@@ -12,7 +12,7 @@ from secrets import token_hex
 import msgspec
 
 from raftstate.admin.export.checks import require_length, require_new, require_size
-from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, Thing, Wanted, named
+from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, ThingLine, Wanted, named
 from raftstate.admin.export.staging import BATCH_BYTES, LONG_AGO_MS, apply, stamp_fields
 from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of
 from raftstate.admin.export.values import Data, data_of, optional, raw_of
@@ -98,7 +98,7 @@ class MessageLine(Part, frozen=True, kw_only=True, tag="message"):
         return len(encoded) + len(texts.encode())
 
 
-class ConversationLine(Thing, frozen=True, kw_only=True, tag="conversation"):
+class ConversationLine(ThingLine, frozen=True, kw_only=True, tag="conversation"):
     """A conversation. `updated_at` orders an owner's conversations."""
 
     PARTS = (MessageLine,)
@@ -114,7 +114,7 @@ class ConversationLine(Thing, frozen=True, kw_only=True, tag="conversation"):
 
     @classmethod
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `Thing.export`."""
+        """See `ThingLine.export`."""
         async for name in named(wanted, conversations(store, wanted.owner, False)):
             index = ConversationIndex(store, name)
             head = None if await index.has_expired(None) else await index.log().head()
@@ -139,7 +139,7 @@ class ConversationLine(Thing, frozen=True, kw_only=True, tag="conversation"):
                 yield message
 
     def check(self, parts: Iterable[MessageLine], store: Store) -> None:
-        """See `Thing.check`."""
+        """See `ThingLine.check`."""
         self._check_constructor_arguments(store)
         require_length(self.assigned, TITLE_CHARACTERS_MAX, '"assigned"')
         ids: set[object] = set()
@@ -156,13 +156,13 @@ class ConversationLine(Thing, frozen=True, kw_only=True, tag="conversation"):
         AsyncConversation(store, self.name, self.owner, title=self.title, metadata=metadata)
 
     async def find(self, store: Store) -> Found | None:
-        """See `Thing.find`."""
+        """See `ThingLine.find`."""
         index = ConversationIndex(store, self.name)
         head = None if await index.has_expired(None) else await index.log().head()
         return None if head is None else Found(decode_row(head.label, Label, self.label).owner)
 
     async def write(self, parts: Iterable[MessageLine], store: Store, *, replaces: bool) -> bool:
-        """See `Thing.write`. Nobody sees half a conversation; `staging` describes the idea.
+        """See `ThingLine.write`. Nobody sees half a conversation; `staging` describes the idea.
 
         Each batch of messages is one transaction, which also updates the index row. Until the last batch,
         that row says that the conversation expired long ago, so readers take it for deleted. The last batch

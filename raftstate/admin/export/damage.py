@@ -15,7 +15,7 @@ from raftstate.models.base.middleware import MiddlewareStore
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import format_key, unpack
-from raftstate.models.things.model import Thing
+from raftstate.models.things.model import ThingId
 from raftstate.models.things.things import Things
 from raftstate.protocol.limits import ALL_KEYS
 from raftstate.protocol.types import RangeResult
@@ -32,7 +32,7 @@ class WithoutDamage(MiddlewareStore):
     def __init__(self, snapshot: MiddlewareStore) -> None:
         super().__init__(snapshot, refuse_writes)
         self._things = Things(self)
-        self._hidden: set[Thing] = set()
+        self._hidden: set[ThingId] = set()
         self._hidden_keys: set[bytes] = set()
 
     async def find_damage(self) -> list[str]:

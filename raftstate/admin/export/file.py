@@ -22,7 +22,7 @@ from typing import IO, Any
 import msgspec
 
 from raftstate._util.textfile import lines_of
-from raftstate.admin.export.lines import FORMAT, End, Line, Part, Start, Thing
+from raftstate.admin.export.lines import FORMAT, End, Line, Part, Start, ThingLine
 from raftstate.admin.export.values import Data, data_of, from_json
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.delta import STATE_BYTES_MAX
@@ -46,7 +46,7 @@ _BLANK = " \t\r\n\ufeff\x1a\xa0"
 class ExportedThing:
     """A thing with its parts. Iterating yields the parts, any number of times. Close it after use."""
 
-    def __init__(self, thing: Thing, number: int, size_bytes: int) -> None:
+    def __init__(self, thing: ThingLine, number: int, size_bytes: int) -> None:
         self.thing = thing
         self.number = number
         """The line number of the thing."""
@@ -92,7 +92,7 @@ def bad_line(number: int, why: str) -> InvalidArgumentError:
 
 
 def entries_of(
-    path: Path, kinds: Sequence[type[Thing]], store: Store, *, renews: bool
+    path: Path, kinds: Sequence[type[ThingLine]], store: Store, *, renews: bool
 ) -> Generator[ExportedThing]:
     """Yield the things of a file, for a store; see `Line.with_deadline`. Raises OSError, too."""
     parents = {part: kind for kind in kinds for part in kind.PARTS}
@@ -109,7 +109,7 @@ def entries_of(
             if entry is not None:
                 done, entry = entry, None
                 yield done
-            if isinstance(line, Thing):
+            if isinstance(line, ThingLine):
                 entry = ExportedThing(line, number, len(text))
             elif isinstance(line, Start):
                 _check_start(line, number, start_line)
@@ -126,7 +126,9 @@ def entries_of(
             entry.close()
 
 
-def _check_place(part: Part, number: int, kind: type[Thing], entry: ExportedThing | None) -> ExportedThing:
+def _check_place(
+    part: Part, number: int, kind: type[ThingLine], entry: ExportedThing | None
+) -> ExportedThing:
     if entry is None or type(entry.thing) is not kind or entry.thing.identity[-1] != part.of:
         above = "no such line" if entry is None else f"{entry.thing.label} in line {entry.number}"
         raise bad_line(

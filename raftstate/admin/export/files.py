@@ -5,7 +5,7 @@ from __future__ import annotations
 import codecs
 from collections.abc import AsyncIterator, Iterable
 
-from raftstate.admin.export.lines import Found, Line, Name, Part, Thing, Wanted, named
+from raftstate.admin.export.lines import Found, Line, Name, Part, ThingLine, Wanted, named
 from raftstate.admin.export.staging import disturbed
 from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of, keep_fields, ms_of
 from raftstate.errors import DataLossError, InvalidArgumentError
@@ -24,7 +24,7 @@ class ContentLine(Part, frozen=True, kw_only=True, tag="content"):
     base64: bytes | None = None
 
 
-class FileLine(Thing, frozen=True, kw_only=True, tag="file"):
+class FileLine(ThingLine, frozen=True, kw_only=True, tag="file"):
     """A file."""
 
     PARTS = (ContentLine,)
@@ -37,7 +37,7 @@ class FileLine(Thing, frozen=True, kw_only=True, tag="file"):
 
     @classmethod
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `Thing.export`."""
+        """See `ThingLine.export`."""
         files = Files(store, None, wanted.owner)
         async for name in named(wanted, (each.name async for each in files.listed(""))):
             head = await files.heads.get(name)
@@ -49,18 +49,18 @@ class FileLine(Thing, frozen=True, kw_only=True, tag="file"):
                 yield line
 
     def check(self, parts: Iterable[ContentLine], store: Store) -> None:
-        """See `Thing.check`."""
+        """See `ThingLine.check`."""
         for part in parts:
             if (part.text is None) == (part.base64 is None):
                 raise InvalidArgumentError('content needs either "text" or "base64"')
 
     async def find(self, store: Store) -> Found | None:
-        """See `Thing.find`."""
+        """See `ThingLine.find`."""
         head = await Files(store, None).heads.get(self.name)
         return None if head is None else Found(head.owner)
 
     async def write(self, parts: Iterable[ContentLine], store: Store, *, replaces: bool) -> bool:
-        """See `Thing.write`. A file needs no staging, because its head is written last."""
+        """See `ThingLine.write`. A file needs no staging, because its head is written last."""
         if replaces and await self.find(store) != Found(self.owner):
             await Files(store, None).delete(self.name)  # it gets an owner
         files, pending = Files(store, None).owned(self.name, self.owner), bytearray()

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from raftstate.admin.export import job_rows
 from raftstate.admin.export.checks import require_new, require_size
 from raftstate.admin.export.job_rows import NOTES, LogLine, RowLine
-from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, Thing, Wanted, named
+from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, ThingLine, Wanted, named
 from raftstate.admin.export.staging import LONG_AGO_MS, apply, operation_batches
 from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of, keep_fields, ms_of
 from raftstate.admin.export.values import NULL, Data, data_of, optional, raw_of, same_fields
@@ -70,7 +70,7 @@ _TIMES = "started", "ended", "was_due"
 """Optional times: NAME_at in a line, and NAME_ms in a record."""
 
 
-class QueueLine(Thing, frozen=True, kw_only=True, tag="queue"):
+class QueueLine(ThingLine, frozen=True, kw_only=True, tag="queue"):
     """The limits of a queue. A rate is a count and seconds."""
 
     name: Name
@@ -83,22 +83,22 @@ class QueueLine(Thing, frozen=True, kw_only=True, tag="queue"):
 
     @classmethod
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `Thing.export`."""
+        """See `ThingLine.export`."""
         if wanted == Wanted(name=wanted.name):
             async for name in named(wanted, queues(store)):
                 if (limits := await JobRows(store, name).read_limits()) != NO_LIMITS:
                     yield cls(name=name, **same_fields(limits, *QueueLimits.__struct_fields__))
 
     def check(self, parts: Iterable[Part], store: Store) -> None:
-        """See `Thing.check`."""
+        """See `ThingLine.check`."""
         adding.queue_name(self.name)
 
     async def find(self, store: Store) -> Found | None:
-        """See `Thing.find`."""
+        """See `ThingLine.find`."""
         return None if await JobRows(store, self.name).read_limits() == NO_LIMITS else Found(None)
 
     async def write(self, parts: Iterable[Part], store: Store, *, replaces: bool) -> bool:
-        """See `Thing.write`."""
+        """See `ThingLine.write`."""
         limits = QueueLimits(**same_fields(self, *QueueLimits.__struct_fields__))
         await JobRows(store, self.name).change_limits(lambda _: limits, None)
         return True
@@ -124,7 +124,7 @@ class ParentFields(Fields, frozen=True, kw_only=True):
     name: Name
 
 
-class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
+class JobLine(ThingLine, frozen=True, kw_only=True, tag="job"):
     """A job or a schedule. One that was running comes back as waiting, and that try uses up no retry."""
 
     PARTS = LogLine, RowLine
@@ -165,12 +165,12 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
 
     @property
     def identity(self) -> tuple[str, ...]:
-        """See `Thing.identity`."""
+        """See `ThingLine.identity`."""
         return self.queue, self.id
 
     @property
     def lane(self) -> object:
-        """See `Thing.lane`. The order of the lines is the order within a group."""
+        """See `ThingLine.lane`. The order of the lines is the order within a group."""
         return self.queue, self.group, self.id if self.group is None or self.status in ENDED else None
 
     def is_expired(self, store: Store) -> bool:
@@ -179,7 +179,7 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
 
     @classmethod
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `Thing.export`."""
+        """See `ThingLine.export`."""
         async for name in named(wanted, queues(store)):
             rows = JobRows(store, adding.queue_name(name))
             jobs = _in_group_order(_wanted_jobs(rows, wanted))
@@ -188,7 +188,7 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
                     yield line
 
     def check(self, parts: Iterable[LogLine | RowLine], store: Store) -> None:
-        """See `Thing.check`."""
+        """See `ThingLine.check`."""
         prefix = JobRows(store, adding.queue_name(self.queue)).key_in(self.id)
         for field in ("id", "owner", "group", "key"):
             adding.check_long_name(getattr(self, field) or "none", field)
@@ -208,12 +208,12 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
             require_size(len(value), ENTRY_BYTES_MAX, "the value")
 
     async def find(self, store: Store) -> Found | None:
-        """See `Thing.find`."""
+        """See `ThingLine.find`."""
         job = await JobRows(store, self.queue).get(self.id)
         return None if job is None else Found(job.owner)
 
     async def write(self, parts: Iterable[LogLine | RowLine], store: Store, *, replaces: bool) -> bool:
-        """See `Thing.write`."""
+        """See `ThingLine.write`."""
         rows = JobRows(store, self.queue)
         old = await rows.stored(self.id)
         is_new = replaces or old is None or old.is_expired(store)

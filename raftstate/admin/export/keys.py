@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Iterable
 from typing import Any
 
 from raftstate.admin.export.checks import require_size
-from raftstate.admin.export.lines import Found, LeftOut, Line, Name, Part, Thing, Wanted
+from raftstate.admin.export.lines import Found, LeftOut, Line, Name, Part, ThingLine, Wanted
 from raftstate.admin.export.staging import apply, disturbed, sealed_for
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.change import Change, unmoved
@@ -21,7 +21,7 @@ _MODELS = b"\x07"
 _SPANS = (b"\x00", _MODELS), (b"\x08", b"\xff" * KEY_BYTES_MAX)
 
 
-class RowThing(Thing, frozen=True, kw_only=True):
+class RowThing(ThingLine, frozen=True, kw_only=True):
     """A thing that is a single row. An import stores many new ones in one transaction."""
 
     @property
@@ -38,7 +38,7 @@ class RowThing(Thing, frozen=True, kw_only=True):
         return True
 
     def check(self, parts: Iterable[Part], store: Store) -> None:
-        """See `Thing.check`."""
+        """See `ThingLine.check`."""
         require_size(len(self.key), KEY_BYTES_MAX, "the key")
         limit_bytes = VALUE_BYTES_MAX
         if store.encryption is not None:
@@ -48,7 +48,7 @@ class RowThing(Thing, frozen=True, kw_only=True):
         require_size(len(self.encoded()), limit_bytes, "the value")
 
     async def find(self, store: Store) -> Found | None:
-        """See `Thing.find`."""
+        """See `ThingLine.find`."""
         row = await store.get(self.key)
         return Found(row.owner or None) if row is not None and self.is_live(row, store) else None
 
@@ -57,7 +57,7 @@ class RowThing(Thing, frozen=True, kw_only=True):
         return Put(self.key, self.encoded(), owner=await sealed_for(store, self.owner_name))
 
     async def write(self, parts: Iterable[Part], store: Store, *, replaces: bool) -> bool:
-        """See `Thing.write`."""
+        """See `ThingLine.write`."""
         row = None if replaces else await store.get(self.key)
         if row is not None and self.is_live(row, store):
             raise disturbed()
@@ -81,12 +81,12 @@ class KeyLine(RowThing, frozen=True, kw_only=True, tag="key"):
 
     @property
     def identity(self) -> tuple[str, ...]:
-        """See `Thing.identity`."""
+        """See `ThingLine.identity`."""
         return (self.key.decode(errors="surrogateescape"),)
 
     @classmethod
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `Thing.export`."""
+        """See `ThingLine.export`."""
         if wanted.owner is not None and store.encryption is None:
             return
         key = None if wanted.name is None else wanted.name.encode(errors="surrogateescape")
@@ -101,7 +101,7 @@ class KeyLine(RowThing, frozen=True, kw_only=True, tag="key"):
                     yield cls(owner=owner, **_field("name", row.key), **_field("value", row.value))
 
     def check(self, parts: Iterable[Part], store: Store) -> None:
-        """See `Thing.check`."""
+        """See `ThingLine.check`."""
         if bool(self.name) == bool(self.name_base64) or (self.value is None) == (self.value_base64 is None):
             raise InvalidArgumentError('a key needs "name" or "name_base64", and "value" or "value_base64"')
         if _is_reserved(self.key):

@@ -96,7 +96,7 @@ class Found(NamedTuple):
     owner: str | None
 
 
-class Thing(Line, frozen=True, kw_only=True):
+class ThingLine(Line, frozen=True, kw_only=True):
     """The line of a thing. Subclasses have the fields `name` and `owner`, and implement the methods."""
 
     PARTS: ClassVar[tuple[type[Part], ...]] = ()

@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.admin.export.checks import require_new, require_size
-from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, Thing, Wanted, named
+from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, ThingLine, Wanted, named
 from raftstate.admin.export.staging import BATCH_BYTES
 from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of, keep_fields
 from raftstate.admin.export.values import Data, optional, raw_of, same_fields
@@ -125,7 +125,7 @@ class _Edit(NamedTuple):
     value: bytes | None
 
 
-class MemoriesLine(Thing, frozen=True, kw_only=True, tag="memories"):
+class MemoriesLine(ThingLine, frozen=True, kw_only=True, tag="memories"):
     """The memories of an owner. An import adds those that the owner lacks."""
 
     PARTS = (MemoryLine, LearnedLine)
@@ -135,12 +135,12 @@ class MemoriesLine(Thing, frozen=True, kw_only=True, tag="memories"):
 
     @property
     def identity(self) -> tuple[str, ...]:
-        """See `Thing.identity`."""
+        """See `ThingLine.identity`."""
         return (self.owner,)
 
     @classmethod
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `Thing.export`."""
+        """See `ThingLine.export`."""
         async for owner in named(wanted._replace(name=wanted.name or wanted.owner), names(store, KIND)):
             rows = MemoryRows(store, owner, None)
             head = await rows.head() if wanted.owner in (None, owner) else None
@@ -157,7 +157,7 @@ class MemoriesLine(Thing, frozen=True, kw_only=True, tag="memories"):
                 yield LearnedLine(of=owner, conversation=name, note=Data(row.value))
 
     def check(self, parts: Iterable[MemoryLine | LearnedLine], store: Store) -> None:
-        """See `Thing.check`."""
+        """See `ThingLine.check`."""
         rows, head = MemoryRows(store, self.owner, None), MemoryHead(self.owner, b"")
         seen: set[object] = set()
         for part in parts:
@@ -182,11 +182,11 @@ class MemoriesLine(Thing, frozen=True, kw_only=True, tag="memories"):
                 raise InvalidArgumentError('its "embedding" is damaged; remove that field')
 
     async def find(self, store: Store) -> Found | None:
-        """See `Thing.find`."""
+        """See `ThingLine.find`."""
         return None if await MemoryRows(store, self.owner, None).head() is None else Found(self.owner)
 
     async def write(self, parts: Iterable[MemoryLine | LearnedLine], store: Store, *, replaces: bool) -> bool:
-        """See `Thing.write`. Each memory is whole once its record is there, so nothing is staged."""
+        """See `ThingLine.write`. Each memory is whole once its record is there, so nothing is staged."""
         rows, is_written = MemoryRows(store, self.owner, None), False
         if replaces:
             await delete_owner(rows)

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.admin.export.checks import require_size
-from raftstate.admin.export.lines import Count, Found, Line, Name, Part, Thing, Wanted
+from raftstate.admin.export.lines import Count, Found, Line, Name, Part, ThingLine, Wanted
 from raftstate.admin.export.staging import LONG_AGO_MS, apply, disturbed, operation_batches, sealed_for
 from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of, keep_fields, ms_of
 from raftstate.admin.export.values import Data, data_of
@@ -25,7 +25,7 @@ from raftstate.models.web_session.rows import HANDLE_LENGTH, SessionRecord, Sess
 from raftstate.protocol.operations import Put
 
 
-class SessionLine(Thing, frozen=True, kw_only=True, tag="session"):
+class SessionLine(ThingLine, frozen=True, kw_only=True, tag="session"):
     """A session. `name` is its handle."""
 
     name: Name
@@ -45,7 +45,7 @@ class SessionLine(Thing, frozen=True, kw_only=True, tag="session"):
 
     @classmethod
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `Thing.export`."""
+        """See `ThingLine.export`."""
         rows = SessionRows(store, None)
         handles = (each.id async for each in rows.living(wanted.owner) if wanted.name in (None, each.id))
         async for _, stored in map_in_batches(handles, rows.read):
@@ -64,7 +64,7 @@ class SessionLine(Thing, frozen=True, kw_only=True, tag="session"):
                 )
 
     def check(self, parts: Iterable[Part], store: Store) -> None:
-        """See `Thing.check`."""
+        """See `ThingLine.check`."""
         if not is_token(self.name, HANDLE_LENGTH):
             raise InvalidArgumentError("this is not the name of a session; only the store makes them")
         for key, value in self.values.items():
@@ -72,12 +72,12 @@ class SessionLine(Thing, frozen=True, kw_only=True, tag="session"):
             require_size(len(value.raw), ENTRY_BYTES_MAX, f"the value of {key!r:.80}")
 
     async def find(self, store: Store) -> Found | None:
-        """See `Thing.find`."""
+        """See `ThingLine.find`."""
         record = await SessionRows(store, None).stored(self.name)
         return None if record is None or record.is_expired(store) else Found(record.owner)
 
     async def write(self, parts: Iterable[Part], store: Store, *, replaces: bool) -> bool:
-        """See `Thing.write`."""
+        """See `ThingLine.write`."""
         rows = SessionRows(store, None)
         old = await rows.stored(self.name)
         if old is not None:

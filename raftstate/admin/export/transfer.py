@@ -1,8 +1,8 @@
 """Runs `raftstate export` and `raftstate import`.
 
 A *thing* is one object of a model, such as a job or a conversation; `lines` has the file format. An import
-checks the whole file first, and then writes things concurrently. Only things with the same `Thing.lane` are
-written in the order of the file.
+checks the whole file first, and then writes things concurrently. Only things with the same `ThingLine.lane`
+are written in the order of the file.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from raftstate.admin.export.checks import require_size
 from raftstate.admin.export.damage import WithoutDamage, refuse_writes
 from raftstate.admin.export.file import ExportedThing, bad_line, entries_of
 from raftstate.admin.export.keys import RowThing
-from raftstate.admin.export.lines import FORMAT, End, Line, Start, Thing, Wanted
+from raftstate.admin.export.lines import FORMAT, End, Line, Start, ThingLine, Wanted
 from raftstate.admin.export.sharing import SharingStore
 from raftstate.admin.export.staging import BATCH_BYTES
 from raftstate.admin.export.times import at_ms
@@ -63,7 +63,7 @@ class _Snapshot(MiddlewareStore):
 
 
 async def export(
-    store: Store, kinds: Sequence[type[Thing]], wanted: Wanted, skipped: list[str] | None = None
+    store: Store, kinds: Sequence[type[ThingLine]], wanted: Wanted, skipped: list[str] | None = None
 ) -> AsyncIterator[Line]:
     """Yield all lines of an export, as of one moment.
 
@@ -98,7 +98,7 @@ class Import(NamedTuple):
 
     store: Store
     path: Path
-    kinds: Sequence[type[Thing]]
+    kinds: Sequence[type[ThingLine]]
     replaces: bool
     renews: bool
 

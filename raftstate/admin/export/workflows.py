@@ -14,7 +14,7 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 
 from raftstate.admin.export.checks import require_new, require_size
-from raftstate.admin.export.lines import Count, Found, Line, Name, Part, Thing, Wanted, named
+from raftstate.admin.export.lines import Count, Found, Line, Name, Part, ThingLine, Wanted, named
 from raftstate.admin.export.staging import BATCH_BYTES, Stamped, apply, stamp_fields
 from raftstate.admin.export.times import Moment, Seconds
 from raftstate.admin.export.values import NULL, Data, data_of, same_fields
@@ -122,7 +122,7 @@ class RunLine(Part, frozen=True, kw_only=True, tag="run"):
 WorkflowPart = CheckpointLine | StepLine | AttemptLine | EventLine | RunLine
 
 
-class WorkflowLine(Thing, frozen=True, kw_only=True, tag="workflow"):
+class WorkflowLine(ThingLine, frozen=True, kw_only=True, tag="workflow"):
     """A workflow."""
 
     PARTS = CheckpointLine, StepLine, AttemptLine, EventLine, RunLine
@@ -134,7 +134,7 @@ class WorkflowLine(Thing, frozen=True, kw_only=True, tag="workflow"):
 
     @classmethod
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `Thing.export`."""
+        """See `ThingLine.export`."""
         listed = names(store, "workflow")
         if wanted.owner is not None:  # the index may repair itself, which a snapshot can't
             listed = lists.workflows(store.outside, lists.Wanted(owner=wanted.owner), None, None, False)
@@ -151,7 +151,7 @@ class WorkflowLine(Thing, frozen=True, kw_only=True, tag="workflow"):
                 yield part
 
     def check(self, parts: Iterable[WorkflowPart], store: Store) -> None:
-        """See `Thing.check`."""
+        """See `ThingLine.check`."""
         seen: set[object] = set()
         for part in parts:
             texts = (each for each in msgspec.structs.astuple(part) if isinstance(each, str))
@@ -176,11 +176,11 @@ class WorkflowLine(Thing, frozen=True, kw_only=True, tag="workflow"):
             raise InvalidArgumentError("it has no checkpoint, step or event; add one, or remove this line")
 
     async def find(self, store: Store) -> Found | None:
-        """See `Thing.find`."""
+        """See `ThingLine.find`."""
         return await _find_workflow(store, WorkflowExpiry(store, self.name), self.name)
 
     async def write(self, parts: Iterable[WorkflowPart], store: Store, *, replaces: bool) -> bool:
-        """See `Thing.write`."""
+        """See `ThingLine.write`."""
         prefix, expiry = CheckpointRows(store, self.name).prefix, WorkflowExpiry(store, self.name)
         if replaces:
             claim = await store.get(claim_key(prefix_of(self.name)))

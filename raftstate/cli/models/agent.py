@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json as jsonlib
 import sys
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from itertools import islice
 from json import JSONDecodeError
@@ -11,6 +12,8 @@ from typing import Annotated, Any
 
 import msgspec
 import typer
+from prometheus_client.metrics_core import GaugeMetricFamily
+from prometheus_client.registry import Collector
 from rich.text import Text
 
 from raftstate.cli._shared.common import (
@@ -28,8 +31,8 @@ from raftstate.cli._shared.common import (
     printable,
     short_cell,
 )
+from raftstate.cli._shared.exporter import ListenOption, export
 from raftstate.cli._shared.remote import ClusterOptions
-from raftstate.cli.models.agent_metrics import metrics
 from raftstate.client import Client
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError
 from raftstate.models import AgentStatus, Transition
@@ -49,6 +52,12 @@ DataOption = Annotated[
     str | None,
     typer.Option(metavar="JSON", help="An object to merge into the agent's data.", show_default=False),
 ]
+
+_STATE_GAUGES = {
+    "raftstate_agents": ("agents", "Agents in a state."),
+    "raftstate_agent_idle_seconds": ("idle_s", "The longest time that one of them has had no event."),
+    "raftstate_agent_state_seconds": ("seconds", "Time that agents spent in a state before an event."),
+}
 
 
 @app.command("list")
@@ -238,9 +247,6 @@ def stats(
     print_text(f"refused: {found.refused:,} by a state, {found.invalid:,} by a type")
 
 
-app.command()(metrics)
-
-
 @app.command()
 def delete(options: ClusterOptions, name: NameArgument) -> None:
     """Delete an agent and its history. If this is interrupted, repeat it."""
@@ -297,3 +303,47 @@ def _duration(seconds: float | None) -> str:
         if seconds >= unit_s:
             return f"{seconds / unit_s:,.1f} {unit}"
     return f"{max(0, seconds):.1f} s"
+
+
+# ---- the figures of all agents, for Prometheus
+#
+# All are gauges. A deleted agent leaves the sums, and Prometheus would take a falling counter for a restart.
+
+
+class _Agents(Collector):
+    def __init__(self, client: Client) -> None:
+        self._client = client
+
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        stats = self._client.agent_stats()
+        for metric, (field, meaning) in _STATE_GAUGES.items():
+            family = GaugeMetricFamily(metric, meaning, labels=("state",))
+            for state, figures in stats.states.items():
+                family.add_metric((state,), getattr(figures, field))
+            yield family
+        labels = "source", "event", "target"
+        family = GaugeMetricFamily("raftstate_agent_transitions", "Events that were accepted.", labels=labels)
+        for transition, count in stats.transitions.items():
+            family.add_metric(transition, count)
+        yield family
+        family = GaugeMetricFamily("raftstate_agent_refusals", "Events that were refused.", labels=("by",))
+        family.add_metric(("state",), stats.refused)
+        family.add_metric(("type",), stats.invalid)
+        yield family
+
+
+@app.command()
+def metrics(options: ClusterOptions, listen: ListenOption = None) -> None:
+    """Print the figures of all agents for Prometheus, or serve them.
+
+    Three gauges have the label `state`. `raftstate_agents` counts the agents in it.
+    `raftstate_agent_idle_seconds` is the longest time that one of them has had no event.
+    `raftstate_agent_state_seconds` is the time that agents spent there before an event.
+
+    `raftstate_agent_transitions` counts accepted events by `source`, `event` and `target`.
+    `raftstate_agent_refusals` counts refused ones; its label `by` is "state" or "type".
+    """
+    if options.json:
+        raise typer.BadParameter("`raftstate agent stats --json` has these figures as JSON")
+    with options.reader(waits=listen is not None) as client:
+        export(_Agents(client), listen)

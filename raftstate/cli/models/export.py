@@ -25,7 +25,7 @@ from raftstate.admin.export.files import FileLine
 from raftstate.admin.export.jobs import JobLine, QueueLine
 from raftstate.admin.export.keys import KeyLine
 from raftstate.admin.export.left_out import CHATS, left_out
-from raftstate.admin.export.lines import LeftOut, Thing, Wanted, text_of
+from raftstate.admin.export.lines import LeftOut, ThingLine, Wanted, text_of
 from raftstate.admin.export.memories import MemoriesLine
 from raftstate.admin.export.sessions import SessionLine
 from raftstate.admin.export.workflows import WorkflowLine
@@ -54,7 +54,7 @@ from raftstate.integrations._shared.chats.pydantic_lines import PydanticConversa
 from raftstate.integrations.langgraph.export import ThreadLine
 from raftstate.integrations.langgraph.export_items import ItemLine
 
-MODELS: dict[str, tuple[type[Thing], ...]] = {
+MODELS: dict[str, tuple[type[ThingLine], ...]] = {
     "conversations": (ConversationLine,),
     "threads": (ThreadLine,),
     "items": (ItemLine,),
@@ -148,7 +148,7 @@ def export(
                 if isinstance(line, LeftOut):
                     omitted.add(line.what)
                     continue
-                if isinstance(line, Thing):
+                if isinstance(line, ThingLine):
                     counts[line.kind()] += 1
                     place = f"{line.label}, or at the thing after it"
                 write(f"{without_controls(text_of(line))}\n".encode())
@@ -188,7 +188,7 @@ def export(
         typer.echo(f"Damaged, and left out: {without_controls(each)}", err=True)
 
 
-def _kinds_of(models: list[str], wanted: Wanted, chats: bool | None) -> list[type[Thing]]:
+def _kinds_of(models: list[str], wanted: Wanted, chats: bool | None) -> list[type[ThingLine]]:
     if wanted.since is not None and not wanted.ended:
         raise InvalidArgumentError("--since needs --ended", field="since")
     if wanted.ended or wanted.job is not None:

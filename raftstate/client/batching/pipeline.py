@@ -22,7 +22,7 @@ import secrets
 from collections.abc import Iterable
 from typing import Any
 
-from raftstate._util.tasks import Tasks
+from raftstate._util.tasks import Tasks, mark_error_seen
 from raftstate.client.batching.hedging import hedge
 from raftstate.client.batching.ledger import BATCHES_EAGER, LESS_AT_ONCE, LINGER_S, Advice, Ledger, Write
 from raftstate.client.connection.backoff import SLOW_FACTOR, backoff_s, jitter
@@ -40,7 +40,6 @@ from raftstate.client.connection.errors import (
 from raftstate.client.connection.leader import LATE_S, LeaderTracker
 from raftstate.client.connection.methods import CLOSE, REGISTER, WRITE
 from raftstate.client.connection.silence import BUSY_S, wait_until_lost
-from raftstate.client.connection.status_calls import mark_error_seen
 from raftstate.client.connection.tcp_streams import should_reopen
 from raftstate.client.connection.transport import Stream, Transport
 from raftstate.errors import (

@@ -16,9 +16,8 @@ import grpc.aio
 from raftstate._util.tasks import Tasks
 from raftstate._util.tls import Certificates, Loaded
 from raftstate.client.connection.errors import RpcFailure, StatusCode, TlsFailure
-from raftstate.client.connection.grpc_failures import failure_of, may_be_tls
+from raftstate.client.connection.grpc_failures import failure_of, fault_at, may_be_tls
 from raftstate.client.connection.names import Names
-from raftstate.client.connection.tls_diagnosis import fault_at
 from raftstate.client.connection.token import NO_TOKEN, Token
 from raftstate.client.connection.transport import Metadata, Method, Request, Response, Stream
 from raftstate.client.runtime import fork

@@ -22,8 +22,8 @@ from h2.exceptions import H2Error
 
 from raftstate._util.address import split_address
 from raftstate._util.private_names import PrivateNames, require
+from raftstate._util.tasks import mark_error_seen
 from raftstate.client.connection.errors import TRAILER, RpcFailure, StatusCode, explain_proxy
-from raftstate.client.connection.status_calls import mark_error_seen
 from raftstate.client.connection.transport import LazyStream, Metadata, Method, Request, Response, Stream
 from raftstate.pb.v1 import common_pb2
 

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from raftstate.client.connection.engine import SQLITE
 from raftstate.client.connection.errors import RpcFailure, StatusCode, as_error
-from raftstate.engines.sqlite import hidden_keys, rewrite, upkeep
+from raftstate.engines.sqlite import cleanup, hidden_keys, rewrite
 from raftstate.engines.sqlite.connection import Connection
 from raftstate.engines.sqlite.pins import Pin
 from raftstate.engines.sqlite.snapshot import RefusedError, Snapshot
@@ -92,7 +92,7 @@ class Database:
                         if not self.file.store_id:
                             hidden_keys.check_quickly(state)
                         self.check(state)
-                        is_due = ends_leases and upkeep.are_leases_due(state)
+                        is_due = ends_leases and cleanup.are_leases_due(state)
                         if not is_due or rewrite.is_running(self.file.path):
                             return work(state)
                 except _OvertakenError:
@@ -100,7 +100,7 @@ class Database:
                         raise NoLeaderError("checkpoints keep overtaking this read") from None
                     await asyncio.sleep(0)
                     continue
-                outcome = self.begin_upkeep()
+                outcome = self.begin_cleanup()
                 deadline = min(deadline, self._upkeep_late_at)  # once it is late, no further read waits
                 await asyncio.wait([outcome], timeout=deadline - loop.time())
                 # Reads go on while writes fail, as on a full disk.
@@ -118,7 +118,7 @@ class Database:
             raise WrongClusterError(f"{self.file.path} was replaced by another store; connect again")
         self.file.store_id = state.store
 
-    def begin_upkeep(self) -> asyncio.Future[Exception | None]:
+    def begin_cleanup(self) -> asyncio.Future[Exception | None]:
         """Begin a write without commands, unless one is under way. Return its outcome."""
         if self._upkeep is None or self._upkeep.outcome.done():
             self._upkeep = Job(makes_store=not self.file.store_id)
@@ -138,7 +138,7 @@ class Database:
             raise FailedPreconditionError(
                 f"{self.file.path} has no store yet; a program's first call makes it"
             )
-        outcome = self.begin_upkeep()
+        outcome = self.begin_cleanup()
         await asyncio.wait([outcome], timeout=timeout_s)
         error = outcome.result() if outcome.done() else NoLeaderError("the store was not made in time")
         if error is not None:

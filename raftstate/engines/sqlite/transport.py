@@ -94,7 +94,7 @@ class SqliteTransport:
     def _status(self, request: cluster_pb2.StatusRequest, state: Snapshot) -> cluster_pb2.StatusResponse:
         path = self._database.file.path
         if state.erased > state.cleaned and self._database.file.may_make_store:
-            self._database.begin_upkeep()  # the process that has erased may be gone
+            self._database.begin_cleanup()  # the process that has erased may be gone
         page_bytes = state.one("pragma page_size")
         return cluster_pb2.StatusResponse(
             header=state.header(),

@@ -8,16 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 from bisect import bisect_right
 from collections.abc import Sequence
 from contextlib import suppress
 
 from raftstate.engines.sql.changes import POSITION_BITS, Change, Pairs
 from raftstate.engines.sql.watches import Changes, LogWatches
-from raftstate.engines.sqlite import upkeep
+from raftstate.engines.sqlite import cleanup
 from raftstate.engines.sqlite.commands import clock_ms
 from raftstate.engines.sqlite.database import Database
-from raftstate.engines.sqlite.folder_events import open_events, take_events
 from raftstate.engines.sqlite.snapshot import Row, Snapshot
 from raftstate.pb.v1 import common_pb2
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
@@ -33,6 +33,8 @@ _ROWS_MAX = 2_000
 _BYTES_MAX = 2 << 20
 _BOUNDS_MAX = 200
 """For more, the query reads all keys between the first and the last bound."""
+
+_IN_MODIFY = 2
 
 
 class WatchStream(LogWatches[Snapshot]):
@@ -97,7 +99,7 @@ class WatchStream(LogWatches[Snapshot]):
         self._bounds, self._seen_version = bounds, self._database.reading.data_version()
 
         def work(state: Snapshot) -> Changes[Snapshot]:
-            self._are_leases_due = upkeep.are_leases_due(state)  # later, the connection may be closed
+            self._are_leases_due = cleanup.are_leases_due(state)  # later, the connection may be closed
             return _read_changes(since, bounds, prev_kv, state)
 
         changes = await self._database.read(work, TIMEOUT_S_DEFAULT, ends_leases=False)
@@ -108,7 +110,7 @@ class WatchStream(LogWatches[Snapshot]):
     def _schedule_fetch(self, head: Snapshot) -> None:
         self._revision, self._wait_s = head.revision, LOOK_S
         if self._are_leases_due:
-            self._database.begin_upkeep()
+            self._database.begin_cleanup()
         elif head.due_ms is not None:
             self._wait_s = min(LOOK_S, (head.due_ms - clock_ms() + 1) / 1_000)
         self._stop_polling()
@@ -144,3 +146,33 @@ def _read_changes(
 def _add(row: Row, pairs: Pairs) -> int:
     pairs[row.id] = Change(None if row.value is None else row.fill(common_pb2.KeyValue()), row.prev)
     return row.size_bytes
+
+
+# ---- Linux's inotify for the store's folder, which lets an idle watch sleep
+
+
+def open_events(folder: str) -> int | None:
+    """Return a descriptor that becomes readable when a file in a folder is written. None: this system has no
+    inotify, or this user has reached its limit.
+    """
+    if sys.platform != "linux":
+        return None
+    try:
+        import ctypes
+    except ImportError:  # Python can be built without it
+        return None
+    libc = ctypes.CDLL(None)
+    descriptor: int = libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
+    if descriptor < 0:
+        return None
+    if libc.inotify_add_watch(descriptor, os.fsencode(folder), _IN_MODIFY) < 0:
+        os.close(descriptor)
+        return None
+    return descriptor
+
+
+def take_events(descriptor: int) -> bool:
+    """Return whether a file was written since the last call."""
+    with suppress(BlockingIOError):
+        return bool(os.read(descriptor, 1 << 16))
+    return False

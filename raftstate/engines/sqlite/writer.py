@@ -22,7 +22,7 @@ from raftstate._util.logs import get_logger
 from raftstate._util.permissions import data_opener
 from raftstate._util.threads import OwnThread
 from raftstate.client.runtime import fork
-from raftstate.engines.sqlite import litestream, lock, schema, upkeep
+from raftstate.engines.sqlite import cleanup, litestream, lock, schema
 from raftstate.engines.sqlite.commands import Machine, clock_ms
 from raftstate.engines.sqlite.connection import Connection, error_of, overwritten
 from raftstate.errors import (
@@ -36,12 +36,12 @@ from raftstate.protocol.limits import REVISION_MAX
 
 STALL_MS = 500
 """If no write was possible for this long, leases get some grace."""
-UPKEEP_S = 1.0
+CLEANUP_S = 1.0
 _SWEEP_PAUSE_S = 0.005
 """Other writers get the lock between two parts of a long sweep."""
 _BUSY_S = 0.05
 _RETRY_PAUSES = 10
-"""After a failure, upkeep pauses this many times longer. An attempt holds up the writes of all processes."""
+"""After a failure, cleanup pauses this many times longer. An attempt holds up the writes of all processes."""
 _CLOSE_S = 10.0
 _LOCK_HELD = "an earlier write still holds the file's lock; look for a stopped process or a slow disk"
 
@@ -51,7 +51,7 @@ log = get_logger("raftstate.client")
 class Job:
     """Work for one transaction. `outcome` gets its result after the commit, or an exception as a value.
 
-    `work`: None for upkeep alone. `makes_store`: make the file and its tables if they are missing.
+    `work`: None for cleanup alone. `makes_store`: make the file and its tables if they are missing.
     """
 
     def __init__(self, work: Callable[[Machine], object] | None = None, *, makes_store: bool = False) -> None:
@@ -102,9 +102,9 @@ class Writer:
         self._waits_for_lock = False
         self._first_try_ms: int | None = None
         """When this thread first tried to write since its last commit."""
-        self._upkeep_at = self._clean_at = 0.0
-        self._has_upkeep = False
-        """Whether upkeep must go on even if nobody writes."""
+        self._cleanup_at = self._clean_at = 0.0
+        self._has_cleanup = False
+        """Whether cleanup must go on even if nobody writes."""
         self._erased = self._changes = 0
         self._committed = 0, 0
         """The store's id and its revision after this thread's last commit."""
@@ -124,7 +124,7 @@ class Writer:
 
     def _serve(self) -> None:
         while True:
-            wait_s = max(0, self._upkeep_at - time.monotonic()) if self._has_upkeep else None
+            wait_s = max(0, self._cleanup_at - time.monotonic()) if self._has_cleanup else None
             try:
                 jobs = [self._jobs.get(timeout=wait_s)]
             except Empty:
@@ -152,10 +152,10 @@ class Writer:
                     return
                 machine, outcomes = self._commit(jobs, taken, locked_ms - self._first_try_ms > STALL_MS)
                 self._changes += len(machine.changed)
-                is_due = time.monotonic() >= self._upkeep_at or self._changes > upkeep.SWEEP_ROWS
+                is_due = time.monotonic() >= self._cleanup_at or self._changes > cleanup.SWEEP_ROWS
                 if is_due or machine.erased > self._erased:
-                    self._announce(machine, taken, outcomes)  # upkeep may take long
-                    self._run_upkeep()
+                    self._announce(machine, taken, outcomes)  # cleanup may take long
+                    self._run_cleanup()
                 if clock_ms() - locked_ms > STALL_MS:  # the lock's next holder may not notice this stall
                     self._announce(machine, taken, outcomes)
                     self._commit([], [], was_stalled=True)
@@ -163,7 +163,7 @@ class Writer:
                 lock.release(descriptor)
             self._announce(machine, taken, outcomes)
         except Exception as error:  # noqa: BLE001 - each caller raises it
-            self._has_upkeep = False
+            self._has_cleanup = False
             failure = error
             if isinstance(error, OSError) and not isinstance(error, RaftstateError):
                 failure = error_of(error, self._path)
@@ -205,7 +205,7 @@ class Writer:
                 raise WrongClusterError(overwritten(self._path))
             if makes_store and not machine.revision:
                 machine.add_empty_revision()
-            upkeep.end_leases(machine, was_stalled)
+            cleanup.end_leases(machine, was_stalled)
             taken += filter(Job.take, jobs)
             outcomes = [job.work(machine) if job.work else None for job in taken]
             try:
@@ -226,8 +226,8 @@ class Writer:
         while taken:
             taken.pop().finish(outcomes.pop())
 
-    def _run_upkeep(self) -> None:
-        self._has_upkeep = False
+    def _run_cleanup(self) -> None:
+        self._has_cleanup = False
         try:
             with self.connection as db:
                 db.execute("begin immediate")
@@ -235,19 +235,19 @@ class Writer:
                 if machine.erased > self._erased:
                     self._erased, self._clean_at = machine.erased, 0.0
                 # It deletes more than this process adds, in parts that don't hold the lock for long.
-                has_more = upkeep.sweep(machine, upkeep.SWEEP_ROWS + self._changes)
+                has_more = cleanup.sweep(machine, cleanup.SWEEP_ROWS + self._changes)
                 db.execute("commit")
                 if self.connection.pin and self.connection.pin.overwrites.is_blind:
                     db.execute("pragma wal_checkpoint(passive)").fetchall()  # a complete one ends `is_blind`
-                if time.monotonic() >= self._clean_at and not upkeep.clean(db, self._path):
-                    self._clean_at = time.monotonic() + _RETRY_PAUSES * UPKEEP_S
-                self._has_upkeep = has_more or machine.erased > machine.cleaned
-            pause_s = _SWEEP_PAUSE_S if has_more else UPKEEP_S
+                if time.monotonic() >= self._clean_at and not cleanup.clean(db, self._path):
+                    self._clean_at = time.monotonic() + _RETRY_PAUSES * CLEANUP_S
+                self._has_cleanup = has_more or machine.erased > machine.cleaned
+            pause_s = _SWEEP_PAUSE_S if has_more else CLEANUP_S
         except Exception as error:  # noqa: BLE001 - no caller waits for it
-            pause_s = _RETRY_PAUSES * UPKEEP_S
+            pause_s = _RETRY_PAUSES * CLEANUP_S
             log.warning("old history stays in the file until a later write", reason=str(error))
         self._changes = 0
-        self._upkeep_at = time.monotonic() + pause_s
+        self._cleanup_at = time.monotonic() + pause_s
 
 
 class _Writers:

@@ -19,7 +19,7 @@ import msgspec
 from msgspec.msgpack import Ext
 
 from raftstate.admin.export.checks import require_new
-from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, Thing, Wanted, named
+from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, ThingLine, Wanted, named
 from raftstate.admin.export.staging import BATCH_BYTES, Stamped, apply, sealed_for, stamp_fields
 from raftstate.admin.export.times import Moment, Seconds
 from raftstate.admin.export.values import Data
@@ -104,7 +104,7 @@ class TaskLine(Part, frozen=True, kw_only=True, tag="thread task"):
 ThreadPart = ValueLine | TranscriptLine | CheckpointLine | TaskLine
 
 
-class ThreadLine(Thing, frozen=True, kw_only=True, tag="thread"):
+class ThreadLine(ThingLine, frozen=True, kw_only=True, tag="thread"):
     """A thread. `newest`: the id of the newest checkpoint of each namespace. `runs`: hashes of run ids."""
 
     PARTS = ValueLine, TranscriptLine, CheckpointLine, TaskLine
@@ -118,7 +118,7 @@ class ThreadLine(Thing, frozen=True, kw_only=True, tag="thread"):
 
     @classmethod
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `Thing.export`."""
+        """See `ThingLine.export`."""
         if wanted.owner is not None and store.encryption is None:
             return  # only encrypted threads have owners
         async for name, found in map_in_batches(
@@ -144,7 +144,7 @@ class ThreadLine(Thing, frozen=True, kw_only=True, tag="thread"):
                 yield part
 
     def check(self, parts: Iterable[ThreadPart], store: Store) -> None:
-        """See `Thing.check`."""
+        """See `ThingLine.check`."""
         encoder, keys = _Encoder(self.name, b""), set[bytes]()
         for part in parts:
             key, _ = encoder.row(part)
@@ -155,11 +155,11 @@ class ThreadLine(Thing, frozen=True, kw_only=True, tag="thread"):
                 raise InvalidArgumentError(f'"newest" names the checkpoint {id!r:.80}, which has no line')
 
     async def find(self, store: Store) -> Found | None:
-        """See `Thing.find`."""
+        """See `ThingLine.find`."""
         return await _find_thread(store, self.name)
 
     async def write(self, parts: Iterable[ThreadPart], store: Store, *, replaces: bool) -> bool:
-        """See `Thing.write`. A store without encryption can't keep the owner."""
+        """See `ThingLine.write`. A store without encryption can't keep the owner."""
         expiry = ThreadExpiry(store, self.name)
         if replaces:
             await delete_thread(store, self.name)

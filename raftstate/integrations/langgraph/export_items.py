@@ -48,7 +48,7 @@ class ItemLine(RowThing, frozen=True, kw_only=True, tag="store item"):
 
     @property
     def identity(self) -> tuple[str, ...]:
-        """See `Thing.identity`."""
+        """See `ThingLine.identity`."""
         return *self.namespace, self.name
 
     @property
@@ -58,7 +58,7 @@ class ItemLine(RowThing, frozen=True, kw_only=True, tag="store item"):
 
     @classmethod
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `Thing.export`. A wanted name is a namespace with dots, and includes those below it."""
+        """See `ThingLine.export`. A wanted name is a namespace with dots, and includes those below it."""
         if wanted.owner is not None and store.encryption is None:
             return
         prefix = [] if wanted.name is None else wanted.name.split(".")
@@ -69,7 +69,7 @@ class ItemLine(RowThing, frozen=True, kw_only=True, tag="store item"):
                     yield line
 
     def check(self, parts: Iterable[Part], store: Store) -> None:
-        """See `Thing.check`."""
+        """See `ThingLine.check`."""
         if not isinstance(codec.decode(self.value.raw), dict):
             raise InvalidArgumentError('its "value" must be a JSON object')
         if self.embeddings and any(len(each) % NUMBER_BYTES for each in self.embeddings.base64):

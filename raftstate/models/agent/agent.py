@@ -69,7 +69,7 @@ from raftstate.models.base.store import Store, Timeout
 from raftstate.models.base.ttl import Keep
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import encode_row
-from raftstate.models.codec.notes import split
+from raftstate.models.codec.type_notes import split
 from raftstate.models.conversation.conversation import AsyncConversation
 
 log = get_logger("raftstate.models")

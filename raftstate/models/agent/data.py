@@ -9,22 +9,22 @@ from __future__ import annotations
 import json
 import re
 import typing
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any
 
 import msgspec
+from pydantic_core import SchemaError, SchemaValidator, core_schema
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
-from raftstate.models.agent.patterns import matcher, with_patterns
 from raftstate.models.codec import codec
 from raftstate.models.codec.fields import fields, is_record
 from raftstate.models.codec.note_bytes import apart
-from raftstate.models.codec.notes import Note, Noted, after_change, split, with_noted_parts
 from raftstate.models.codec.plain import DIRECT, is_saved_alike
 from raftstate.models.codec.pydantic_models import by_names, is_model, is_model_class
 from raftstate.models.codec.schemas import FORMATS, from_json, from_text, schema_of_class
+from raftstate.models.codec.type_notes import Note, Noted, after_change, split, with_noted_parts
 from raftstate.models.codec.typed import AmbiguousError, as_type
 
 DATA_BYTES_MAX = 256_000
@@ -227,3 +227,41 @@ def _derive_schema(kind: Any) -> bytes:
         return msgspec.json.encode(schema_of_class(kind), order="sorted")
     except TypeError as error:
         raise InvalidArgumentError(f"{kind} can't be the type of an agent: {error}", field="type") from None
+
+
+# ---- matching a schema's patterns as Pydantic does
+#
+# Python's `re` lacks classes such as \p{L}, and its `$` also matches before a final line feed. Pydantic's
+# engine lacks look-arounds and back-references, so `re` gets the patterns that have these.
+
+
+@lru_cache(maxsize=512)
+def matcher(pattern: str) -> Callable[[str], object]:
+    """Return a function that says whether a text has a match. Raises `re.error`."""
+    try:
+        return SchemaValidator(core_schema.str_schema(pattern=pattern)).isinstance_python
+    except SchemaError:
+        return re.compile(re.sub(r"\(\?<(?=\w)", "(?P<", pattern)).search
+
+
+def with_patterns(kind: Any) -> Any:
+    """Return a validator class of jsonschema that matches by `matcher`."""
+    from jsonschema import ValidationError, validators
+
+    def pattern(_validator: Any, wanted: str, value: object, _schema: Any) -> Iterator[Any]:
+        if isinstance(value, str) and not matcher(wanted)(value):
+            yield ValidationError(f"{value!r} does not match {wanted!r}")
+
+    names = kind.VALIDATORS.keys() & {"patternProperties", "additionalProperties", "unevaluatedProperties"}
+    keywords = {name: partial(_by_names, name, kind.VALIDATORS[name]) for name in names}
+    return validators.extend(kind, keywords | {"pattern": pattern})
+
+
+def _by_names(keyword: str, check: Any, validator: Any, _wanted: Any, value: Any, schema: Any) -> Any:
+    """Run jsonschema's own check, with the names that match in place of the patterns."""
+    patterns = schema.get("patternProperties")
+    if isinstance(value, dict) and patterns:
+        found = {name: [part for text, part in patterns.items() if matcher(text)(name)] for name in value}
+        exact = {rf"^{re.escape(name)}\Z": {"allOf": parts} for name, parts in found.items() if parts}
+        schema = {**schema, "patternProperties": exact}
+    return check(validator, schema[keyword], value, schema)

@@ -10,7 +10,7 @@ hold types that msgspec can convert (sets, dates, Decimals). So is a Pydantic mo
 Everything else is refused when it is saved, with the path to it. That includes sets outside of typed fields,
 because their order is undefined and they would be restored as lists. Nothing is silently turned into None.
 
-A state that a type will restore also gets notes; see `notes`. They don't change its plain form.
+A state that a type will restore also gets notes; see `type_notes`. They don't change its plain form.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ import msgspec
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.codec.datetimes import DATETIMES
 from raftstate.models.codec.note_bytes import MARK, apart, note_in, with_note
-from raftstate.models.codec.notes import Noted, note_of
 from raftstate.models.codec.plain import (
     EXT_NAIVE_DATETIME,
     EXT_UUID,
@@ -36,6 +35,7 @@ from raftstate.models.codec.plain import (
     plain_scalar,
 )
 from raftstate.models.codec.restorable import check
+from raftstate.models.codec.type_notes import Noted, note_of
 from raftstate.models.codec.typed import AmbiguousError, as_type
 
 T = TypeVar("T")

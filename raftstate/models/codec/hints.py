@@ -148,7 +148,7 @@ def bind(hint: Any, bound: dict[Any, Any]) -> Any:
 
 
 def bare_name(hint: Any) -> str:
-    """Return a class's name without its module and type arguments, as `notes` stores it with a value."""
+    """Return a class's name without its module and type arguments, as `type_notes` stores it with a value."""
     name: str = getattr(getattr(hint, "__origin__", hint), "__name__", "")
     return "Path" if name in ("PosixPath", "WindowsPath") else name.partition("[")[0]
 

@@ -1,4 +1,4 @@
-"""Stores a value's `notes` inside its MessagePack, in a way that earlier releases don't notice.
+"""Stores a value's `type_notes` inside its MessagePack, in a way that earlier releases don't notice.
 
 The notes go into the value's first map, as an extra first entry. That entry has the same key as the second
 one, and a decoder keeps only the last entry of a key. So `{"a": 1}` is stored as `{"a": <notes>, "a": 1}`,
@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 from xxhash import xxh3_64_digest
 
-from raftstate.models.codec.notes import Note
+from raftstate.models.codec.type_notes import Note
 
 MARK = b"\xc1notes"
 """The prefix of encoded notes. No valid MessagePack begins with its first byte, 0xC1."""

@@ -14,10 +14,10 @@ import msgspec
 from raftstate.models.codec import typed
 from raftstate.models.codec.fields import is_record_class
 from raftstate.models.codec.hints import UNIONS
-from raftstate.models.codec.notes import UNKNOWN, Noted, note_of
 from raftstate.models.codec.plain import SavedInstance, UnsupportedError, is_plain
 from raftstate.models.codec.pydantic_models import is_simple_model
 from raftstate.models.codec.round_trip import ADVICE, compare
+from raftstate.models.codec.type_notes import UNKNOWN, Noted, note_of
 
 
 def check(record: SavedInstance, decode: Callable[[bytes], object]) -> None:

@@ -20,8 +20,8 @@ import msgspec
 
 from raftstate.models.codec.fields import fields_of, is_record_class
 from raftstate.models.codec.hints import UNIONS, is_named_tuple, is_typed_dict, members_of, unwrap_hint
-from raftstate.models.codec.notes import Noted, split, with_noted_parts
 from raftstate.models.codec.pydantic_models import is_model_class
+from raftstate.models.codec.type_notes import Noted, split, with_noted_parts
 from raftstate.models.codec.typed import hints_of, native_type, sketch_of
 
 Schema = dict[str, Any]

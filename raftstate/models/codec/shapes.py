@@ -1,6 +1,6 @@
 """Stores the values of typed jobs and steps as plain data, and restores them by their annotations.
 
-`notes` say what the plain data drop. Three checks make sure that a value comes back: `annotation_checks`
+`type_notes` say what the plain data drop. Three checks make sure that a value comes back: `annotation_checks`
 looks at the type before there is a value, `round_trip` at each value that is stored, and `typed` at the data
 that are read, which another version of the program may have stored.
 """
@@ -23,13 +23,13 @@ from raftstate.models.codec.annotation_checks import check_annotation
 from raftstate.models.codec.hints import name_of, unwrap_hint
 from raftstate.models.codec.input_schemas import input_schema
 from raftstate.models.codec.note_bytes import note_in, with_note
-from raftstate.models.codec.notes import Note, split
-from raftstate.models.codec.parsed_calls import parse_arguments, tool_classes
 from raftstate.models.codec.plain import SavedInstance, UnsupportedError, encode_plain, is_plain
+from raftstate.models.codec.pydantic_models import is_model, is_model_class
 from raftstate.models.codec.restorable import certainly_comes_back
 from raftstate.models.codec.round_trip import compare
 from raftstate.models.codec.schemas import from_json
 from raftstate.models.codec.signatures import RESULT, annotation_of
+from raftstate.models.codec.type_notes import Note, split
 from raftstate.models.codec.typed import AmbiguousError, as_hint, hint_of
 
 
@@ -154,7 +154,7 @@ class _Annotated(Shape):
 
 
 class _WithTools(_Annotated):
-    """Takes the answer to a request whose tools have classes; see `parsed_calls`."""
+    """Takes the answer to a request whose tools have classes; see `parse_arguments`."""
 
     def __init__(self, shape: _Annotated, classes: dict[str, Any]) -> None:
         vars(self).update(vars(shape))
@@ -241,3 +241,35 @@ def _shape_in(
         return shape_of(annotation_of(function, name, args, named), what)
     except UnsupportedError as error:
         raise InvalidArgumentError(f"the type of {what} is unknown: {error}") from None
+
+
+# ---- `parsed_arguments` in answers of the `parse` methods of OpenAI's SDK
+#
+# The SDK annotates that field as `object`. Only the request's `pydantic_function_tool` knows its class.
+
+
+def tool_classes(named: Mapping[str, object]) -> dict[str, Any]:
+    """Return the classes of the tools among a call's named arguments, by the names of the tools."""
+    tools = named.get("tools")
+    found: dict[str, Any] = {}
+    for tool in tools if isinstance(tools, list | tuple) else ():
+        if isinstance(tool, dict):
+            found |= tool_classes(tool)  # a namespace has further tools
+            function = tool.get("function", tool)
+            kind = getattr(function, "model", None)
+            if isinstance(function, dict) and isinstance(kind, type) and is_model_class(kind):
+                found[function["name"]] = kind
+    return found
+
+
+def parse_arguments(value: Any, classes: dict[str, Any]) -> None:
+    """Give each call within an answer an instance of its tool's class, as the SDK has made it."""
+    if isinstance(value, list):
+        for each in value:
+            parse_arguments(each, classes)
+    elif is_model(value):
+        fields = vars(value)
+        if fields.get("parsed_arguments") is not None and fields.get("name") in classes:
+            fields["parsed_arguments"] = classes[fields["name"]].model_validate_json(fields["arguments"])
+        else:
+            parse_arguments(list(fields.values()), classes)

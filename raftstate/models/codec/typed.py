@@ -12,8 +12,8 @@ So `list[Order]` is read in three steps: `native_type` makes `list[StandIn]`, `s
 sketches, and `_build` makes a list of orders.
 
 Saved data may be `Noted`: they come with a "note", which names the classes that the value and its parts had
-when it was stored (see `notes`). Each stand-in reads the note of its own value, and passes on those of the
-parts. A "hint" is a type annotation, and a "model" is a Pydantic model.
+when it was stored (see `type_notes`). Each stand-in reads the note of its own value, and passes on those of
+the parts. A "hint" is a type annotation, and a "model" is a Pydantic model.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ from raftstate.models.codec.hints import (
     required_keys,
     unwrap_hint,
 )
-from raftstate.models.codec.notes import Note, Noted, note_of, split, with_noted_parts
 from raftstate.models.codec.plain import DIRECT, is_api_class, is_saved_alike
+from raftstate.models.codec.type_notes import Note, Noted, note_of, split, with_noted_parts
 
 AS_THEY_ARE = (bytes, UUID, *DATETIMES)
 """The types that the codec decodes itself, so that msgspec need not parse them from strings."""

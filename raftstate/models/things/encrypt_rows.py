@@ -41,7 +41,7 @@ from raftstate.models.queue.stored.record import JobRecord, group_component, lis
 from raftstate.models.queue.stored.rows import COPIED, RUNNING, JobRows
 from raftstate.models.things.jobs import Jobs
 from raftstate.models.things.kinds import Conversations, Workflows
-from raftstate.models.things.model import Names, RecordModel, Thing
+from raftstate.models.things.model import Names, RecordModel, ThingId
 from raftstate.models.things.things import Things
 from raftstate.models.workflow.expiry import INDEX as WORKFLOW_INDEX
 from raftstate.protocol.compare import where
@@ -141,7 +141,7 @@ class Mover:
             if self._held_owners is None:
                 owners: dict[Names, str | None] = {}
 
-                async def read(thing: Thing) -> None:
+                async def read(thing: ThingId) -> None:
                     model = self._things.models[thing.kind]
                     if prefixes := await model.held(thing.path):
                         owners.update(dict.fromkeys(prefixes, await model.owner(thing.path)))

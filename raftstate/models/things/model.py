@@ -26,8 +26,8 @@ Clear = Callable[[Store, Timeout], Awaitable[int]]
 """Deletes the expired things of one kind, and returns their number. The second argument is the timeout."""
 
 
-class Thing(NamedTuple):
-    """A thing. `path`: its name as it appears in keys, where a long or secret name is a hash."""
+class ThingId(NamedTuple):
+    """Identifies a thing. `path`: its name as it appears in keys, where a long or secret name is a hash."""
 
     kind: str
     path: Names

@@ -17,7 +17,7 @@ from raftstate.models.maintenance.langgraph_expiry import INDEX as THREAD_INDEX
 from raftstate.models.queue.all_queues import queues
 from raftstate.models.things import kinds
 from raftstate.models.things.jobs import Jobs
-from raftstate.models.things.model import Model, Names, Thing
+from raftstate.models.things.model import Model, Names, ThingId
 from raftstate.models.workflow.expiry import INDEX as WORKFLOW_INDEX
 
 log = hiding_logger("raftstate.models")
@@ -50,12 +50,12 @@ class Things:
         self.models = {model.KIND: model(store) for model in MODELS}
         self._by_place = {place: model for model in self.models.values() for place in model.PLACES}
 
-    def thing_of(self, key: bytes) -> Thing | None:
+    def thing_of(self, key: bytes) -> ThingId | None:
         """Return the thing that a key names. This reads nothing; see `holders` for the other keys."""
         kind, path = self._locate(key)
-        return Thing(kind, path) if path else None
+        return ThingId(kind, path) if path else None
 
-    def named(self, text: str) -> Thing:
+    def named(self, text: str) -> ThingId:
         """Return the thing that a user names as KIND:NAME. Raises InvalidArgumentError."""
         kind, _, name = text.partition(":")
         if kind not in NAMED_KINDS or not name:
@@ -63,7 +63,7 @@ class Things:
                 f"{text!r:.80} is not KIND:NAME, such as conversation:trip or job:mail:7; the kinds are"
                 f" {', '.join(NAMED_KINDS)}"
             )
-        return Thing(kind, self.models[kind].path_named(name))
+        return ThingId(kind, self.models[kind].path_named(name))
 
     def stands_alone(self, key: bytes) -> bool:
         """Return whether a row is no part of any thing, like a program's own key."""
@@ -79,10 +79,10 @@ class Things:
                 return "", ()
         return "", None
 
-    async def all(self, only: Collection[str] = ()) -> dict[Thing, set[bytes]]:
+    async def all(self, only: Collection[str] = ()) -> dict[ThingId, set[bytes]]:
         """Return each thing of which there is a row, with the keys that list it. `only`: of these kinds."""
         await load_keys(self._store, None)
-        found: dict[Thing, set[bytes]] = {}
+        found: dict[ThingId, set[bytes]] = {}
         for place, model in self._by_place.items():
             if only and model.KIND not in only:
                 continue
@@ -94,9 +94,9 @@ class Things:
                         listed.add(row.key)
         return found
 
-    async def holders(self, keys: Iterable[bytes]) -> dict[bytes, Thing]:
+    async def holders(self, keys: Iterable[bytes]) -> dict[bytes, ThingId]:
         """Return the things whose own rows these are, or were. Rows of lists are left out."""
-        held: dict[Names, Thing] = {}
+        held: dict[Names, ThingId] = {}
         for each in await self.all():
             held |= dict.fromkeys(await self.models[each.kind].held(each.path), each)
         found = {}
@@ -109,7 +109,7 @@ class Things:
                 found[key] = thing
         return found
 
-    async def flaw(self, thing: Thing) -> str | None:
+    async def flaw(self, thing: ThingId) -> str | None:
         """Return what a thing lacks; None: it is whole, as far as its rows tell."""
         model = self.models[thing.kind]
         try:
@@ -120,12 +120,12 @@ class Things:
             return error.message
         return None
 
-    async def broken(self) -> dict[Thing, str]:
+    async def broken(self) -> dict[ThingId, str]:
         """Return the things that are not whole, each with its `flaw`."""
         flaws = map_in_batches(as_async(await self.all()), self.flaw)
         return {thing: flaw async for thing, flaw in flaws if flaw}
 
-    async def delete(self, thing: Thing) -> None:
+    async def delete(self, thing: ThingId) -> None:
         """Delete what is left of a thing. Call `repair_lists` after the last one."""
         await self.models[thing.kind].delete(thing.path)
 
@@ -133,7 +133,7 @@ class Things:
         """Make all lists, groups and counts agree with the things. Nobody else may write meanwhile."""
         found = await self.all()
 
-        async def repair(thing: Thing) -> None:
+        async def repair(thing: ThingId) -> None:
             try:
                 await self.models[thing.kind].repair_lists(thing.path, found[thing])
             except DataLossError as error:
@@ -146,7 +146,7 @@ class Things:
             await delete_in_batches(self._store, *prefix_range((index,)))
         await self.repair_shared(found)
 
-    async def repair_shared(self, things: Iterable[Thing]) -> None:
+    async def repair_shared(self, things: Iterable[ThingId]) -> None:
         """Repair what connects these things with others. Programs may run meanwhile."""
         paths: dict[str, list[Names]] = {}
         for thing in things:

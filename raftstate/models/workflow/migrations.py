@@ -12,7 +12,7 @@ from typing import Any
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.codec import codec
 from raftstate.models.codec.migrations import Migrations
-from raftstate.models.codec.notes import Noted, after_change, overlay, split
+from raftstate.models.codec.type_notes import Noted, after_change, overlay, split
 from raftstate.models.workflow.rows import Loaded
 
 

@@ -9,24 +9,25 @@ from __future__ import annotations
 
 import asyncio
 import builtins
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from raftstate import models
 from raftstate.errors import (
     ConflictError,
+    DataLossError,
     InvalidArgumentError,
     NotFoundError,
+    OutOfRangeError,
 )
 from raftstate.models.base.arguments import Choice, check_whole, duration_s
 from raftstate.models.base.filters import Period, wanted_metadata
 from raftstate.models.base.follow import AsyncFollower
 from raftstate.models.base.store import Store, Timeout, clocks_of
 from raftstate.models.codec.diff import Difference, Undecided, differences, merge
-from raftstate.models.workflow.branches import CheckpointRef, common_ancestor
 from raftstate.models.workflow.checkpoints import Checkpoint, is_checkpoint_id
 from raftstate.models.workflow.deletion import delete_workflow
 from raftstate.models.workflow.expiry import WorkflowExpiry, owned_workflow
@@ -36,7 +37,7 @@ from raftstate.models.workflow.lists import checkpoints, find
 from raftstate.models.workflow.migrations import state_in
 from raftstate.models.workflow.owner import WorkflowOwner
 from raftstate.models.workflow.pruning import Retention, prune
-from raftstate.models.workflow.rows import CheckpointRows, Damaged
+from raftstate.models.workflow.rows import CheckpointRows, Damaged, Loaded
 from raftstate.models.workflow.runs import Run, read_runs
 from raftstate.models.workflow.states import Restored as Restored  # pickles of earlier releases look here
 from raftstate.models.workflow.states import StateCalls
@@ -363,3 +364,79 @@ class AsyncWorkflow(StateCalls):
         return models.AsyncWorkflowRun(
             self._store, self.name, ttl, timeout, strict, self._migrations, listener, self._expiry, record
         )
+
+
+# ---- the common ancestor of two checkpoints, which may be in forks
+
+
+class CheckpointRef(NamedTuple):
+    """A reference to a checkpoint of a workflow."""
+
+    rows: CheckpointRows
+    id: str
+
+    @property
+    def name(self) -> tuple[str, str]:
+        """A name that is unique in the store."""
+        return self.rows.workflow, self.id
+
+
+async def common_ancestor(ours: CheckpointRef, theirs: CheckpointRef, timeout: Timeout) -> Loaded:
+    """Return the latest common ancestor of two checkpoints.
+
+    Raises:
+        InvalidArgumentError: they have no common ancestor.
+        DataLossError: the common ancestor was deleted or is damaged.
+    """
+    sides = [_ancestors(ours, timeout), _ancestors(theirs, timeout)]
+    seen: list[dict[tuple[str, str], CheckpointRef]] = [{}, {}]
+    unfinished = [0, 1]
+    while unfinished:
+        for side in tuple(unfinished):
+            try:
+                name, ref = await anext(sides[side])
+            except StopAsyncIteration:
+                unfinished.remove(side)
+                continue
+            seen[side][name] = ref
+            if name in seen[1 - side]:
+                return await _load_either(ref, seen[1 - side][name], timeout)
+    raise InvalidArgumentError(
+        f"can't merge checkpoint {theirs.id} of {theirs.rows.workflow!r} into {ours.id} of"
+        f" {ours.rows.workflow!r}: they have no common ancestor, or it was deleted long ago",
+        field="other",
+    )
+
+
+async def _ancestors(
+    ref: CheckpointRef, timeout: Timeout
+) -> AsyncIterator[tuple[tuple[str, str], CheckpointRef]]:
+    """Yield a checkpoint, its parent, and so on: each one's name, and where its state is."""
+    while True:
+        yield ref.name, ref
+        try:
+            checkpoint, _ = await ref.rows.fetch(ref.id, timeout)
+        except OutOfRangeError:
+            return
+        if checkpoint.origin is not None:
+            # The first checkpoint of a fork has the same state as the one it was forked from.
+            workflow, origin_id = checkpoint.origin
+            yield checkpoint.origin, ref
+            ref = CheckpointRef(CheckpointRows(ref.rows.store, workflow), origin_id)
+        elif checkpoint.parent is not None:
+            ref = CheckpointRef(ref.rows, checkpoint.parent)
+        else:
+            return
+
+
+async def _load_either(one: CheckpointRef, other: CheckpointRef, timeout: Timeout) -> Loaded:
+    try:
+        return await one.rows.load(one.id, timeout)
+    except OutOfRangeError:
+        try:
+            return await other.rows.load(other.id, timeout)
+        except OutOfRangeError:
+            raise DataLossError(
+                f"can't merge: checkpoint {one.id} of {one.rows.workflow!r}, which both sides come from, was"
+                " deleted"
+            ) from None

@@ -97,6 +97,6 @@ def _others_serve(service: LocalService, stopping: set[int]) -> bool:
     """Return whether this node can forward, and the cluster keeps a majority without it and these nodes."""
     driver = service.driver
     voters = driver.applied.conf_state.voters
-    staying = driver.upkeep.connected().intersection(voters) - stopping
+    staying = driver.housekeeping.connected().intersection(voters) - stopping
     has_leader = service.leader_silent_ms < LEADER_SILENT_MS_MAX * service.timing.stretch
     return driver.running and has_leader and 2 * len(staying) > len(voters)

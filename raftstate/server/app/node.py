@@ -207,7 +207,7 @@ class Node(DriverPart):
         raw = RawNode(core_config(settings.node_id, storage, timing, machine.applied_index, rng))
         retention_ns = settings.cluster.history_retention_s * 1_000_000_000
         self.driver = Driver(raw, machine, world, timing, history_retention_ns=retention_ns)
-        self.driver.upkeep.late_grace_ms = settings.lease_grace_ms
+        self.driver.housekeeping.late_grace_ms = settings.lease_grace_ms
         self.driver.lag_limit.is_on = settings.contention_pause
         self._directory_watch = DirectoryWatch(self.driver, self._stores.directory)
         LeaderLogging(self.driver)

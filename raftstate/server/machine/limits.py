@@ -83,8 +83,8 @@ SORT_KEYS_MAX = 100_000
 need no sort. Neither do descending keys, if a node reads them outside a transaction.
 """
 LEASE_TTL_MS_MIN = 1_000
-"""An idle leader writes its lease clock to the log once a second (`upkeep.TICK_NS`), so the other nodes know
-a lease's age only to about a second. In the leader's memory, the clock advances in smaller steps.
+"""An idle leader writes its lease clock to the log once a second (`housekeeping.TICK_NS`), so the other nodes
+know a lease's age only to about a second. In the leader's memory, the clock advances in smaller steps.
 """
 LEASE_TTL_MS_MAX = 86_400_000
 """A day, as for sessions."""

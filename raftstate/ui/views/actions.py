@@ -18,7 +18,7 @@ from raftstate.errors import ConflictError, InvalidArgumentError
 from raftstate.ui.arguments import Input, from_json
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
-from raftstate.ui.views.notes import Note, Subject, noted
+from raftstate.ui.views.audit_log import Note, Subject, noted
 
 
 class Plan(msgspec.Struct, frozen=True):

@@ -21,8 +21,8 @@ from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import lists
 from raftstate.ui.views.actions import Action
+from raftstate.ui.views.audit_log import Subject
 from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Since, Until
-from raftstate.ui.views.notes import Subject
 
 KEYS = lists.named("agent")
 _STATES_MAX = 20

@@ -15,9 +15,9 @@ from raftstate.models.interface.jobs import answer_wait
 from raftstate.ui import formats, schema_forms
 from raftstate.ui.arguments import Input
 from raftstate.ui.logins import Visitor
+from raftstate.ui.views.audit_log import Note
 from raftstate.ui.views.jobs import OnJob, open_job
 from raftstate.ui.views.lists import Name
-from raftstate.ui.views.notes import Note
 
 
 class _OnWait(OnJob, frozen=True):

@@ -25,8 +25,8 @@ from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
 from raftstate.ui.views import lists
 from raftstate.ui.views.actions import Action
+from raftstate.ui.views.audit_log import Subject
 from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Prefix, Since, Until
-from raftstate.ui.views.notes import Subject
 
 KEYS = lists.named("conversation")
 

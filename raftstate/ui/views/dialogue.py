@@ -9,7 +9,7 @@ import msgspec
 from raftstate.admin.agent_steps import agent_result
 from raftstate.models import Wait
 from raftstate.models.queue.timeline.dialogue import ModelTurn, ToolCall
-from raftstate.ui.views.notes import Note
+from raftstate.ui.views.audit_log import Note
 from raftstate.ui.views.picture import Picture
 
 

@@ -22,9 +22,9 @@ from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import picture
 from raftstate.ui.views.actions import Action
+from raftstate.ui.views.audit_log import Subject, notes_about, span_about
 from raftstate.ui.views.dialogue import Dialogue, dialogue_in
 from raftstate.ui.views.lists import Name, named
-from raftstate.ui.views.notes import Subject, notes_about, span_about
 from raftstate.ui.views.picture import ROWS, Picture, Rows
 from raftstate.ui.views.timeline import Entry, timeline
 

@@ -28,8 +28,8 @@ from raftstate.ui.views import (
     workflows,
 )
 from raftstate.ui.views.actions import Action
+from raftstate.ui.views.audit_log import Subject
 from raftstate.ui.views.lists import Limit, Name, Page
-from raftstate.ui.views.notes import Subject
 
 KEYS = (
     *(conversations.KEYS, threads.KEYS, memories.KEYS, queues.KEYS),

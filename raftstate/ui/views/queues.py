@@ -27,8 +27,8 @@ from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
 from raftstate.ui.views import lists
 from raftstate.ui.views.actions import Action
+from raftstate.ui.views.audit_log import Subject
 from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Since, Until
-from raftstate.ui.views.notes import Subject
 
 T = TypeVar("T")
 LabelText = Annotated[str, Meta(description='Only jobs with all these labels: plan=pro city="New York"')]

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from raftstate.ui.views.notes import Note
+from raftstate.ui.views.audit_log import Note
 
 
 class Entry(msgspec.Struct, frozen=True):

@@ -30,8 +30,8 @@ from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
 from raftstate.ui.views import indexed, lists, picture
 from raftstate.ui.views.actions import Action
+from raftstate.ui.views.audit_log import Subject, notes_about, span_about
 from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Prefix, Since, Until
-from raftstate.ui.views.notes import Subject, notes_about, span_about
 from raftstate.ui.views.picture import ROWS, Picture, Rows
 from raftstate.ui.views.timeline import Entry, timeline
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from raftstate._connect import connect, connect_async
-from raftstate.admin.backup import chain_writer, part_writer, writer
+from raftstate.admin.backup import chain_writer, writer
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain, Part
 from raftstate.admin.backup.locations import Files, open_place
@@ -512,7 +512,7 @@ async def test_a_stalled_write_does_not_change_the_next_backup(
 async def test_a_change_is_rewritten_only_a_few_times_if_changes_are_stored_often(
     client: AsyncClient, files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    written, pack = [], part_writer.pack
+    written, pack = [], chain_writer.pack
 
     def count(part: Part) -> bytes:
         written.append(len(part.records))
@@ -520,7 +520,7 @@ async def test_a_change_is_rewritten_only_a_few_times_if_changes_are_stored_ofte
 
     async with begin_backup(client, files) as backup:
         await backup.take()
-        monkeypatch.setattr(part_writer, "pack", count)
+        monkeypatch.setattr(chain_writer, "pack", count)
         for _ in range(64):
             chain = await backup.take()  # each has two changes: the previous one's note, and its own mark
     assert sum(part.records for part in chain.changes) == 128

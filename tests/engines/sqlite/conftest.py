@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftstate.engines.sqlite import upkeep, writer
+from raftstate.engines.sqlite import cleanup, writer
 
 
 @pytest.fixture
@@ -21,5 +21,5 @@ def url(path: Path) -> str:
 
 @pytest.fixture
 def _quick_upkeep(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upkeep, "SWEEP_DELAY_MS", 0)
-    monkeypatch.setattr(writer, "UPKEEP_S", 0.01)
+    monkeypatch.setattr(cleanup, "SWEEP_DELAY_MS", 0)
+    monkeypatch.setattr(writer, "CLEANUP_S", 0.01)

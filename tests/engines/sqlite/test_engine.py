@@ -16,7 +16,7 @@ import pytest
 
 import raftstate
 from raftstate import Delete, Keyring, Put, Range, where
-from raftstate.engines.sqlite import database, snapshot, upkeep, watches, writer
+from raftstate.engines.sqlite import cleanup, database, snapshot, watches, writer
 from raftstate.engines.sqlite.commands import Machine, clock_ms
 from raftstate.protocol import wrapped_keys
 from raftstate.server.machine import limits
@@ -117,13 +117,13 @@ async def test_a_writer_that_has_held_the_lock_for_long_gives_grace_before_it_le
 
     def run_for_an_hour(*arguments):
         run(*arguments)
-        for module in (writer, upkeep):
+        for module in (writer, cleanup):
             monkeypatch.setattr(module, "clock_ms", lambda: now_ms + 3_600_000)
 
     await store.lease(600, id=7).grant()
     monkeypatch.setattr(Machine, "run", run_for_an_hour)
     await store.put("a", b"")
-    assert sql(path, "select due_ms from leases") == [(now_ms + 3_600_000 + upkeep.GRACE_MS,)]
+    assert sql(path, "select due_ms from leases") == [(now_ms + 3_600_000 + cleanup.GRACE_MS,)]
 
 
 async def test_only_the_first_read_waits_for_a_lease_that_cant_be_ended(store, path, monkeypatch):
@@ -168,12 +168,12 @@ def test_an_erase_ends_after_the_clock_was_set_back(url):
 
 
 def test_a_reader_that_stays_does_not_hold_up_each_round_of_upkeep(url, path, monkeypatch):
-    outcomes, clean = [], upkeep.clean
+    outcomes, clean = [], cleanup.clean
     monkeypatch.setattr(
-        upkeep, "clean", lambda *arguments: outcomes.append(clean(*arguments)) or outcomes[-1]
+        cleanup, "clean", lambda *arguments: outcomes.append(clean(*arguments)) or outcomes[-1]
     )
-    monkeypatch.setattr(upkeep, "SWEEP_ROWS", 0)  # upkeep follows each write
-    monkeypatch.setattr(writer, "UPKEEP_S", 3_600)
+    monkeypatch.setattr(cleanup, "SWEEP_ROWS", 0)  # cleanup follows each write
+    monkeypatch.setattr(writer, "CLEANUP_S", 3_600)
     with raftstate.connect(url, timeout=60) as store:
         store.put("a", b"")
         with closing(sqlite3.connect(path, timeout=60, isolation_level=None)) as reader:
@@ -188,7 +188,7 @@ def test_a_reader_that_stays_does_not_hold_up_each_round_of_upkeep(url, path, mo
 @pytest.mark.gate
 @pytest.mark.usefixtures("_quick_upkeep")
 def test_the_wal_is_truncated_although_some_reader_is_always_busy(url, path, monkeypatch):
-    monkeypatch.setattr(upkeep, "WAL_BYTES_MAX", 1 << 20, raising=False)
+    monkeypatch.setattr(cleanup, "WAL_BYTES_MAX", 1 << 20, raising=False)
     is_done, sizes = threading.Event(), [0]
 
     def read_in_relay():
@@ -290,7 +290,7 @@ def test_forget_removes_the_owners_key_from_the_files(url, path):
 
 @pytest.mark.gate
 def test_old_history_is_deleted_in_parts_and_the_present_stays(url, path, monkeypatch):
-    monkeypatch.setattr(upkeep, "SWEEP_ROWS", 5)
+    monkeypatch.setattr(cleanup, "SWEEP_ROWS", 5)
     with clock_shifted(-7_200), raftstate.connect(url, timeout=60) as store:
         store.put("stays", b"1")
         for number in range(20):

@@ -23,7 +23,7 @@ import raftstate
 from raftstate._util.mounts import Mount
 from raftstate.admin.doctor.sqlite import diagnose
 from raftstate.client.connection.url import parse_url
-from raftstate.engines.sqlite import pins, place
+from raftstate.engines.sqlite import connection, pins
 from raftstate.engines.sqlite.commands import Machine
 from raftstate.engines.sqlite.connection import Connection
 from raftstate.engines.sqlite.writes import WriteStream
@@ -76,7 +76,7 @@ def test_a_wrong_place_is_refused_and_stays_empty(url, tmp_path, monkeypatch):
         (Path("/"), "fakeowner", "network file system"),
         (tmp_path / "state.db", "ext4", "mount its folder"),
     ):
-        monkeypatch.setattr(place, "read_mounts", partial(list, [Mount(point, kind, frozenset())]))
+        monkeypatch.setattr(connection, "read_mounts", partial(list, [Mount(point, kind, frozenset())]))
         refuses(url, raftstate.ConfigError, words)
     assert list(tmp_path.iterdir()) == []
 
@@ -96,11 +96,11 @@ def test_macos_is_asked_for_the_kind_of_file_system(path, monkeypatch, symbol):
         found.raw = struct.pack("=Ii5Q2i4I16s", *range(1, 14), kinds.pop())
 
     kinds = [b"smbfs", b"apfs"]
-    monkeypatch.setattr(place, "sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setattr(connection, "sys", SimpleNamespace(platform="darwin"))
     monkeypatch.setattr(ctypes, "CDLL", lambda name: SimpleNamespace(**{symbol: statfs}))
-    place.check_place(path)
+    connection.check_place(path)
     with pytest.raises(raftstate.ConfigError, match="smbfs"):
-        place.check_place(path)
+        connection.check_place(path)
 
 
 def test_tables_that_others_add_later_are_refused_too(url, path):

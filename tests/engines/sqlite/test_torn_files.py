@@ -21,7 +21,7 @@ import pytest
 
 import raftstate
 from raftstate.admin.doctor.sqlite import diagnose
-from raftstate.engines.sqlite import upkeep, writer
+from raftstate.engines.sqlite import cleanup, writer
 from tests.engines.sqlite.test_kills import answers
 from tests.support.small_disk import small_disk
 
@@ -63,7 +63,7 @@ def after_each_write(callback):
 
 def write_until_killed(path, logs, name):
     draw, ends_commit = random.Random(name), False
-    upkeep.SWEEP_DELAY_MS, writer.UPKEEP_S = 0, 0.01
+    cleanup.SWEEP_DELAY_MS, writer.CLEANUP_S = 0, 0.01
     chances = {"commit": draw.choice([0.01, 0.05, 0.5]), "frame": 0.0005, "restart": 0.1, "checkpoint": 0.001}
 
     def maybe_die(file, content):

@@ -17,8 +17,8 @@ from raftstate.models.base.middleware import MiddlewareStore
 from raftstate.models.queue import job as job_module
 from raftstate.models.queue.diagnosis.hints import hints_for_job, hints_for_queue
 from raftstate.models.queue.run import slow_steps
-from raftstate.models.queue.run.arguments import describe_arguments
 from raftstate.models.queue.run.claim import JobClaim
+from raftstate.models.queue.run.steps import describe_arguments
 from raftstate.models.queue.stored.wait_keys import below
 from tests.models.queue import test_waits
 from tests.models.queue.test_waits import settle

@@ -26,7 +26,7 @@ MUTANTS = (
     Mutant(
         155,
         "a missed check is not made up for",
-        Edit("raftstate/server/node/consensus/upkeep.py", "if self._is_check_missed:", "if False:"),
+        Edit("raftstate/server/node/consensus/housekeeping.py", "if self._is_check_missed:", "if False:"),
         caught_by="test_a_leader_makes_up_for_checks_that_fell_while_a_thread_applied",
     ),
     Mutant(

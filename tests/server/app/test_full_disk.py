@@ -12,7 +12,7 @@ import pytest
 
 import raftstate
 from raftstate.server.machine.types import MACHINE_VERSION
-from raftstate.server.node.consensus import upkeep
+from raftstate.server.node.consensus import housekeeping
 from raftstate.server.node.files import applier, checkpoints, disk_space, erase
 from raftstate.server.node.members import member_cache
 from raftstate.server.storage import claim, files
@@ -192,9 +192,9 @@ async def test_a_folder_of_an_older_release_is_read_on_a_full_disk_and_upgraded_
         monkeypatch.setattr(disk_space, "file_system", lambda path: full if disk.is_full else measure(path))
     disk.count_write()
     async with raftstate.connect_async(f"embedded:{folder}", timeout=30) as store:
-        for _ in range(10):  # over several checks of the leader's upkeep
+        for _ in range(10):  # over several checks of the leader's housekeeping
             assert await store.get("missing") is None
-            await asyncio.sleep(upkeep.CHECK_NS / 4e9)
+            await asyncio.sleep(housekeeping.CHECK_NS / 4e9)
         disk.free()
         await until_async(is_upgraded)
 

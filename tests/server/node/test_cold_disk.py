@@ -179,8 +179,8 @@ async def test_a_leader_makes_up_for_checks_that_fell_while_a_thread_applied(
 ) -> None:
     checks: list[int] = []
     monkeypatch.setattr(type(rig.applier), "is_busy", True)
-    monkeypatch.setattr(rig.driver.upkeep, "check", lambda _, index: checks.append(index))
-    rig.driver.upkeep.ticked(rig.driver.ticked_ns)
+    monkeypatch.setattr(rig.driver.housekeeping, "check", lambda _, index: checks.append(index))
+    rig.driver.housekeeping.ticked(rig.driver.ticked_ns)
     await rig.put(b"a")
     assert checks
 

@@ -465,7 +465,7 @@ async def test_while_a_thread_applies_entries_the_node_reports_the_state_before_
         await rig.write(puts(*keys[at : at + 500]))
     digest, revision, applied_index = rig.node.status().digest, rig.node.revision, rig.node.applied_index
     looked: list[bool] = []
-    rig.driver.upkeep.check = lambda _now_ns, _index: looked.append(  # type: ignore[method-assign]
+    rig.driver.housekeeping.check = lambda _now_ns, _index: looked.append(  # type: ignore[method-assign]
         rig.applier.is_busy
     )
     apply = rig.machine.apply

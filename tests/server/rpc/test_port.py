@@ -20,10 +20,10 @@ from h2.settings import SettingCodes
 from raftstate.pb.v1 import common_pb2, kv_pb2, kv_pb2_grpc, watch_pb2
 from raftstate.server.rpc.budgets.memory import STREAM_BYTES
 from raftstate.server.rpc.budgets.reservations import COPIES
-from raftstate.server.rpc.port import core, public, serving, turns
+from raftstate.server.rpc.port import call_queue, core, public, serving
+from raftstate.server.rpc.port.call_queue import STARTS_A_TURN, CallQueue
 from raftstate.server.rpc.port.core import Call
 from raftstate.server.rpc.port.cork import Corks
-from raftstate.server.rpc.port.turns import STARTS_A_TURN, Turns
 from raftstate.server.rpc.server import RpcServer
 from tests.server.rpc.errors import refusal
 from tests.server.rpc.fake_node import FakeNode, Gate, take
@@ -150,7 +150,7 @@ async def test_a_large_request_does_not_wait_for_the_whole_burst_of_another_conn
 
 
 async def test_a_full_port_refuses_definitely_and_still_answers_health_checks(served, monkeypatch):
-    monkeypatch.setattr(turns, "CALLS_MAX", 10 - turns.FEW_CALLS_MAX)
+    monkeypatch.setattr(call_queue, "CALLS_MAX", 10 - call_queue.FEW_CALLS_MAX)
     gate = served.node.on_write = Gate()
     request = kv_pb2.PutRequest(key=b"k")
     held = [served.kv.Put(request) for _ in range(10)]
@@ -172,7 +172,7 @@ async def test_a_full_port_refuses_definitely_and_still_answers_health_checks(se
 
 
 async def test_a_full_port_serves_a_connection_that_makes_one_call_at_a_time(served, monkeypatch):
-    monkeypatch.setattr(turns, "CALLS_MAX", 10 - turns.FEW_CALLS_MAX)
+    monkeypatch.setattr(call_queue, "CALLS_MAX", 10 - call_queue.FEW_CALLS_MAX)
     gate = served.node.on_write = Gate()
     held = [served.kv.Put(kv_pb2.PutRequest(key=b"k")) for _ in range(10)]
     await until_async(lambda: sum(served.node.commands) == 10 and not served.server._server.unwatched)
@@ -304,7 +304,7 @@ async def test_the_end_of_an_answered_call_wakes_nobody_and_is_handled_later(ser
         port._watch_calls()
     else:
         await served.server.stop(0)
-    await until_async(lambda: not served.server.handlers._turns._open_calls)
+    await until_async(lambda: not served.server.handlers._queue._open_calls)
 
 
 async def test_the_port_goes_on_if_the_end_of_a_call_fails(served):
@@ -322,10 +322,10 @@ class Port:
 
     def __init__(self):
         self.started, self.refused, self.now_s = [], [], 0.0
-        self._turns = Turns(
+        self._queue = CallQueue(
             lambda call: self.started.append(call.name), lambda call, _: self.refused.append(call.name)
         )
-        self._turns._loop = SimpleNamespace(time=lambda: self.now_s, call_soon=lambda _: None)
+        self._queue._loop = SimpleNamespace(time=lambda: self.now_s, call_soon=lambda _: None)
 
     def add(self, peer, name, *, timeout_s=10.0, is_urgent=False):
         deadline_s = self.now_s + timeout_s
@@ -336,11 +336,11 @@ class Port:
             remaining_s=lambda: deadline_s - self.now_s,
             until_spent_s=lambda fraction: deadline_s - timeout_s * (1 - fraction) - self.now_s,
         )
-        self._turns.add(call, is_urgent=is_urgent)
+        self._queue.add(call, is_urgent=is_urgent)
 
     def next_turn(self):
         self.started.clear()
-        self._turns._next_turn()
+        self._queue._next_turn()
 
 
 async def test_a_flood_delays_neither_other_connections_nor_its_own_urgent_calls():

@@ -21,7 +21,7 @@ from raftstate.server.node.consensus.flow.renewals import renewed_leases
 from raftstate.server.node.consensus.write_gate import UNLIMITED, Writes
 from raftstate.server.rpc import access, call_groups, plain_writes
 from raftstate.server.rpc.methods import call, methods_of
-from raftstate.server.rpc.port.turns import FEW_CALLS_MAX
+from raftstate.server.rpc.port.call_queue import FEW_CALLS_MAX
 from tests.server.node.members.rig import follower_of
 from tests.server.rpc.fake_node import FakeNode, Gate, take
 from tests.server.rpc.guarded import token_of

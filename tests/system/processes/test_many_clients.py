@@ -14,7 +14,7 @@ import pytest
 
 import raftstate
 from raftstate._util.address import split_address
-from raftstate.admin.doctor.clients import judge_clients
+from raftstate.admin.doctor.cluster import judge_clients
 from raftstate.admin.doctor.finding import Verdict
 from raftstate.cli.cluster import certs
 from raftstate.server.rpc.budgets.rlimit import as_count

@@ -26,8 +26,8 @@ from raftstate.admin.doctor.finding import Verdict
 from raftstate.cli.cluster import certs, make_certificates
 from raftstate.client.connection import channels
 from raftstate.client.connection.errors import RpcFailure
+from raftstate.client.connection.grpc_failures import fault_at
 from raftstate.client.connection.methods import STATUS
-from raftstate.client.connection.tls_diagnosis import fault_at
 from raftstate.config.folder import keep_settings
 from raftstate.config.owner_token import owner_token
 from raftstate.errors import ConfigError, PermissionDeniedError, UnauthenticatedError

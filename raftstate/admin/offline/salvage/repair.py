@@ -19,7 +19,7 @@ from raftstate.models.base.tuples import format_key
 from raftstate.models.queue.stored.wait_record import JobLink
 from raftstate.models.things import held_jobs
 from raftstate.models.things.jobs import Jobs
-from raftstate.models.things.model import Thing
+from raftstate.models.things.model import ThingId
 from raftstate.models.things.things import Things
 from raftstate.protocol.wrapped_keys import PREFIX
 
@@ -72,7 +72,7 @@ class Losses(msgspec.Struct):
 async def _repair(store: Store, losses: Losses) -> list[str]:
     things = Things(store)
     holders = await things.holders(losses.keys)
-    lost = defaultdict[Thing, list[bytes]](list)
+    lost = defaultdict[ThingId, list[bytes]](list)
     for key, thing in holders.items():
         lost[thing].append(key)
     affected = set(lost)
@@ -92,7 +92,7 @@ async def _repair(store: Store, losses: Losses) -> list[str]:
     return [*sorted(sentences.values()), *_describe_keys(things, others)]
 
 
-async def _keep_or_delete(things: Things, thing: Thing, flaw: str | None) -> str:
+async def _keep_or_delete(things: Things, thing: ThingId, flaw: str | None) -> str:
     """Delete the rest of a damaged thing, such as a job, if it is useless. Return a sentence for the user."""
     model = things.models[thing.kind]
     if flaw is None:
@@ -105,8 +105,8 @@ async def _keep_or_delete(things: Things, thing: Thing, flaw: str | None) -> str
 
 
 async def _hold_jobs(
-    model: Jobs, all_jobs: list[Thing], lost: dict[Thing, list[bytes]], losses: Losses
-) -> dict[Thing, str]:
+    model: Jobs, all_jobs: list[ThingId], lost: dict[ThingId, list[bytes]], losses: Losses
+) -> dict[ThingId, str]:
     """Stop the jobs that could repeat a step. Return a sentence for each."""
     records = map_in_batches(as_async(all_jobs), lambda thing: model.record(thing.path))
     jobs = {thing: job async for thing, job in records if job is not None}

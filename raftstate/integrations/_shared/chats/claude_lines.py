@@ -57,12 +57,12 @@ class ClaudeTranscriptLine(ChatLine, frozen=True, kw_only=True, tag="claude tran
 
     @property
     def identity(self) -> tuple[str, ...]:
-        """See `Thing.identity`."""
+        """See `ThingLine.identity`."""
         return self.project, *filter(None, [self.subpath]), self.name
 
     @property
     def lane(self) -> object:
-        """See `Thing.lane`. The first transcript sets the session's owner."""
+        """See `ThingLine.lane`. The first transcript sets the session's owner."""
         return self.kind(), self.project, self.name
 
     def _open(self, store: Store) -> Transcript:
@@ -102,7 +102,7 @@ class ClaudeTranscriptLine(ChatLine, frozen=True, kw_only=True, tag="claude tran
         return json.dumps({"subpath": self.subpath, "summary": summary}).encode()
 
     def check(self, parts: Iterable[ClaudeEntryLine], store: Store) -> None:
-        """See `Thing.check`."""
+        """See `ThingLine.check`."""
         require_size(len(self._summary()), ITEM_BYTES_MAX - PART_BYTES, "its summary")
         ids: set[str] = set()
         is_empty = True
@@ -115,13 +115,13 @@ class ClaudeTranscriptLine(ChatLine, frozen=True, kw_only=True, tag="claude tran
             raise InvalidArgumentError("it has no entry; remove the line")
 
     async def find(self, store: Store) -> Found | None:
-        """See `Thing.find`."""
+        """See `ThingLine.find`."""
         transcript = self._open(store)
         row = await store.get(transcript.summary_key)
         return None if row is None or await transcript.log.head() is None else Found(owner_in(row))
 
     async def write(self, parts: Iterable[ClaudeEntryLine], store: Store, *, replaces: bool) -> bool:
-        """See `Thing.write`."""
+        """See `ThingLine.write`."""
         transcript = self._open(refusing_others(store, self.owner, self.label))
         if await transcript.log.head() is not None:
             if not replaces and await self.find(store) is not None:

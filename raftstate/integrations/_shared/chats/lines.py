@@ -7,7 +7,7 @@ import re
 from collections.abc import AsyncIterator
 from typing import Any
 
-from raftstate.admin.export.lines import LeftOut, Line, Name, Thing, Wanted
+from raftstate.admin.export.lines import LeftOut, Line, Name, ThingLine, Wanted
 from raftstate.admin.export.values import Data
 from raftstate.errors import DataLossError, InvalidArgumentError, PermissionDeniedError
 from raftstate.models.base.arguments import name_component
@@ -18,7 +18,7 @@ from raftstate.models.codec import codec
 _HASH = re.compile(r"(\$+)hash:((?:[0-9a-f]{2}){1,64})")
 
 
-class ChatLine(Thing, frozen=True, kw_only=True):
+class ChatLine(ThingLine, frozen=True, kw_only=True):
     """A chat of a framework. Only encrypted chats have owners."""
 
     name: Name
@@ -26,7 +26,7 @@ class ChatLine(Thing, frozen=True, kw_only=True):
 
     @classmethod
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `Thing.export`."""
+        """See `ThingLine.export`."""
         if wanted.owner is not None and store.encryption is None:
             return
         has_begun = False

@@ -73,17 +73,17 @@ class OpenAISessionLine(ChatLine, frozen=True, kw_only=True, tag="openai session
                     yield OpenAIItemLine(of=line.name, item=to_field(item))
 
     def check(self, parts: Iterable[OpenAIItemLine], store: Store) -> None:
-        """See `Thing.check`."""
+        """See `ThingLine.check`."""
         for part in parts:
             require_size(len(part.encoded()), ITEM_BYTES_MAX, "the item")
 
     async def find(self, store: Store) -> Found | None:
-        """See `Thing.find`."""
+        """See `ThingLine.find`."""
         row = await read_newest(store, self.prefix)
         return None if row is None else Found(owner_in(row))
 
     async def write(self, parts: Iterable[OpenAIItemLine], store: Store, *, replaces: bool) -> bool:
-        """See `Thing.write`."""
+        """See `ThingLine.write`."""
         if replaces:
             await clear(refusing_others(store, self.owner, self.label), self.prefix)
         owner, is_written = await sealed_for(store, self.owner), False

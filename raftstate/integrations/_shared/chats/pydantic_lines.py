@@ -58,7 +58,7 @@ class PydanticConversationLine(ChatLine, frozen=True, kw_only=True, tag="pydanti
 
     @property
     def lane(self) -> object:
-        """See `Thing.lane`. Any two may share entries."""
+        """See `ThingLine.lane`. Any two may share entries."""
         return self.kind()
 
     @classmethod
@@ -111,7 +111,7 @@ class PydanticConversationLine(ChatLine, frozen=True, kw_only=True, tag="pydanti
         return _encode(object_in(self.record) | {"conversation_id": self.name})
 
     def check(self, parts: Iterable[PydanticEntryLine], store: Store) -> None:
-        """See `Thing.check`."""
+        """See `ThingLine.check`."""
         require_size(len(self._encoded()), ITEM_BYTES_MAX, "its record")
         ids: set[str] = set()
         needed = set(self._ends())
@@ -130,12 +130,12 @@ class PydanticConversationLine(ChatLine, frozen=True, kw_only=True, tag="pydanti
             )
 
     async def find(self, store: Store) -> Found | None:
-        """See `Thing.find`."""
+        """See `ThingLine.find`."""
         row = await store.get(key_of("conversation", self.name))
         return None if row is None else Found(owner_in(row))
 
     async def write(self, parts: Iterable[PydanticEntryLine], store: Store, *, replaces: bool) -> bool:
-        """See `Thing.write`."""
+        """See `ThingLine.write`."""
         owner, lines = await sealed_for(store, self.owner), {part.id: part for part in parts}
         record = NewRecord(self._ends(), lambda _: self._encoded())
         entries = {id: NewEntry(id, line.parent_id, line.encoded) for id, line in lines.items()}

@@ -65,7 +65,7 @@ class Drop(NamedTuple):
         """Return the topics whose unread messages and ids go with these waits.
 
         Those of `send_or_add` are left out: the job must read each of their messages, and only once.
-        `put_back` returns the ones that it had taken.
+        `dropping` returns the ones that it had taken.
         """
         keys = rows.keys_of(job)
         topics = sorted({call.wait.topic for call in self.calls if call.wait and call.wait.topic is not None})

@@ -70,8 +70,8 @@ from raftstate.models.queue.stored.labels import (
 from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_keys import JobKeys, StepRow, below
+from raftstate.models.queue.timeline.call_order import CallOrder
 from raftstate.models.queue.timeline.events import TimelineRow
-from raftstate.models.queue.timeline.notes import CallOrder
 from raftstate.protocol.clocks import without_deadlines
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.operations import Delete, Put

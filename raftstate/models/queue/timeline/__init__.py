@@ -1,1 +1,1 @@
-"""What has happened in a job. People read its `events`. A retry reads its `history`, which needs `notes`."""
+"""A job's past. People read its `events`. A retry reads its `history`, which needs `call_order`."""

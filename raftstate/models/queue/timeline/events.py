@@ -99,7 +99,7 @@ class TimelineRow(msgspec.Struct, frozen=True, omit_defaults=True):
     child: JobLink | None = None
     arguments: str | None = None
     began: int | None = None
-    """The run's counter when the call began. `notes` writes this field and the next five."""
+    """The run's counter when the call began. `call_order` writes this field and the next five."""
     outer: str | None = None
     """The step that the call runs in."""
     joined: tuple[str, ...] | None = None

@@ -1,7 +1,7 @@
 """Rebuilds the order of a job's calls (steps, waits and children) from its timeline.
 
 `retry(from_step=)` and `strict=True` need to know when each call began and ended. An entry of the timeline
-can carry *notes* about that; see `notes`.
+can carry *notes* about that; see `call_order`.
 
 The order in which their rows were created orders the runs, and a run's counter orders what happened in it.
 Clocks decide in two cases only. An import writes several runs in one commit, if their times are in order. And
@@ -29,8 +29,8 @@ from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX, StepRow, below
 from raftstate.models.queue.stored.wait_record import RunningStep, WaitRecord
+from raftstate.models.queue.timeline.call_order import ENDS_MAX
 from raftstate.models.queue.timeline.events import TimelineRow
-from raftstate.models.queue.timeline.notes import ENDS_MAX
 
 NAMES_SHOWN = 5
 _PAUSE = re.compile(r"(.*): before attempt \d+( of call \d+)?", re.DOTALL)

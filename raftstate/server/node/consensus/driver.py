@@ -26,6 +26,7 @@ from raftstate.server.node.clock import LeaseClock
 from raftstate.server.node.consensus.disk_meter import DiskMeter
 from raftstate.server.node.consensus.driver_part import DriverPart, Parts
 from raftstate.server.node.consensus.flow.lag_limit import LagLimit
+from raftstate.server.node.consensus.housekeeping import Housekeeping
 from raftstate.server.node.consensus.inbox import Inbox
 from raftstate.server.node.consensus.lag import LagMeter
 from raftstate.server.node.consensus.leadership import Leadership
@@ -38,7 +39,6 @@ from raftstate.server.node.consensus.requests import Requests
 from raftstate.server.node.consensus.round_trips import RoundTrips
 from raftstate.server.node.consensus.stalls import StallDetector
 from raftstate.server.node.consensus.ticker import Ticker
-from raftstate.server.node.consensus.upkeep import Upkeep
 from raftstate.server.node.consensus.votes import PendingVote
 from raftstate.server.node.environment import Timing, World
 from raftstate.server.node.health import Health
@@ -104,8 +104,8 @@ class Driver:
         self.pending_vote = PendingVote(raw.raft)
         self.leadership = Leadership(self)
         self.requests = Requests(self)
-        self.upkeep = Upkeep(self)
-        self.round_trips = RoundTrips(raw, world.clock.monotonic_ns, self.upkeep.connected)
+        self.housekeeping = Housekeeping(self)
+        self.round_trips = RoundTrips(raw, world.clock.monotonic_ns, self.housekeeping.connected)
         nonce = world.random.getrandbits(64).to_bytes(8, "big")
         self.reads = Reads(raw, world.clock.boot_ns, nonce, self.leadership.describe_leader)
         self.applied_index = raw.raft.raft_log.applied
@@ -134,7 +134,7 @@ class Driver:
             cluster_id=machine.cluster_id,
             applied_index=lambda: self.applied_index,
             is_blank=lambda: self.applied.is_blank,
-            can_read=self.upkeep.can_read_state,
+            can_read=self.housekeeping.can_read_state,
             step=self._step_snapshot,
             on_damaged=self._snapshot_damaged,
         )
@@ -362,7 +362,7 @@ class Driver:
 
     def link_made(self, peer: int, machine_version: int) -> None:
         """Handle a new connection to or from `peer`, whose code supports this machine version."""
-        self.upkeep.note_version(peer, machine_version)
+        self.housekeeping.note_version(peer, machine_version)
         self.guard(self.raw.send_heartbeats)
         self.schedule_turn()
 
@@ -373,7 +373,7 @@ class Driver:
         if not self.running:
             return
         self.requests.link_lost(peer)
-        self.upkeep.forget_version(peer)
+        self.housekeeping.forget_version(peer)
         self.guard(self.raw.report_unreachable, peer)
         for part in self.parts:
             self.guard(part.link_lost, peer)
@@ -526,7 +526,7 @@ class Driver:
         now_ns = self._clock.monotonic_ns()
         self.leadership.began_to_lead()
         self.lease_clock.raise_to(max(self.applied.lease_clock_ms, self.requests.last_log_stamp_ms()))
-        self.upkeep.began_to_lead(now_ns)
+        self.housekeeping.began_to_lead(now_ns)
         self.log_ages.clear()
         self.log_ages.note(now_ns, self.raw.raft.raft_log.last_index())
 

@@ -82,7 +82,7 @@ class Handover(DriverPart):
         """
         raft, applied = self._driver.raw.raft, self._driver.applied
         candidates = {target_id} if target_id else {*applied.conf_state.voters} - {raft.id}
-        if raft.state is not Role.LEADER or candidates & self._driver.upkeep.connected():
+        if raft.state is not Role.LEADER or candidates & self._driver.housekeeping.connected():
             return ""
         names = ", ".join(member.name for member in applied.members if member.id in candidates)
         if not names:

@@ -37,7 +37,7 @@ class LeaderLogging(DriverPart):
         not_reached = [
             member.name
             for member in driver.applied.members
-            if member.id != node_id and not driver.upkeep.version_of(member.id)
+            if member.id != node_id and not driver.housekeeping.version_of(member.id)
         ]
         log.warning(f"no leader for {silent_s} s", node=node_id, not_reached=not_reached)
 

@@ -262,7 +262,7 @@ class ReadyWork:
         )
         driver.reads.applied(driver.applied_index)
         if self._raw.raft.state is Role.LEADER:
-            driver.upkeep.applied(self._world.clock.monotonic_ns(), driver.applied_index)
+            driver.housekeeping.applied(self._world.clock.monotonic_ns(), driver.applied_index)
 
     # -- the membership
 

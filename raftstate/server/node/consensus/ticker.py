@@ -62,10 +62,10 @@ class Ticker:
         if not driver.running:
             return
         driver.ticked_ns = self._clock.monotonic_ns()
-        driver.upkeep.ticked(driver.ticked_ns)
+        driver.housekeeping.ticked(driver.ticked_ns)
         driver.check_log_damage()
         if not driver.world.applier.is_busy:
-            driver.upkeep.note_revision(driver.ticked_ns)
+            driver.housekeeping.note_revision(driver.ticked_ns)
         driver.disk.tick()
         driver.stalls.judge()
         driver.pending_vote.hold_timer()
@@ -102,7 +102,7 @@ class Ticker:
         if not driver.leadership.check():
             return
         if not driver.world.applier.is_busy:
-            driver.guard(driver.upkeep.check, now_ns, driver.applied_index)
+            driver.guard(driver.housekeeping.check, now_ns, driver.applied_index)
         elif not self._is_check_queued:
             self._is_check_queued = True
             driver.world.applier.between_transactions(self._make_up_for_check)
@@ -115,7 +115,7 @@ class Ticker:
         self._is_check_queued = False
         driver = self._driver
         if driver.running and self._raw.raft.state is Role.LEADER and not driver.world.applier.is_busy:
-            driver.guard(driver.upkeep.applied, self._clock.monotonic_ns(), driver.applied_index)
+            driver.guard(driver.housekeeping.applied, self._clock.monotonic_ns(), driver.applied_index)
             driver.turn()
 
     def _send_stamp(self) -> None:

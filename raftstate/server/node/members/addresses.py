@@ -121,7 +121,7 @@ class Addresses(DriverPart):
     def _recipients(self) -> list[int]:
         """Return the other members, and peers that this node has met before it knew the members."""
         raft = self.driver.raw.raft
-        return sorted((self.driver.upkeep.connected() | raft.tracker.progress.keys()) - {raft.id})
+        return sorted((self.driver.housekeeping.connected() | raft.tracker.progress.keys()) - {raft.id})
 
     def _announce_to_silent(self) -> None:
         """Send this leader's address to members whose answers don't arrive.

@@ -337,7 +337,7 @@ class Membership(DriverPart):
             message = f"node {raft.id} does not lead; {self._driver.leadership.describe_leader()}"
             waiting.answer(refused(Code.NO_LEADER, message))
             return
-        if self._driver.upkeep.version_of(leader):
+        if self._driver.housekeeping.version_of(leader):
             timeout_ms = max(1, (waiting.deadline_ns - self._clock.monotonic_ns()) // 1_000_000)
             id = next(self._ids)
             if self._network.send(

@@ -91,7 +91,7 @@ class Integrity(DriverPart):
             world.network,
             world.clock,
             lambda: driver.health.may_read,
-            driver.upkeep.can_read_state,
+            driver.housekeeping.can_read_state,
         )
         self._fetch = RepairFetch(
             world.snapshot_disk.build,
@@ -317,7 +317,9 @@ class Integrity(DriverPart):
     def _peers(self) -> list[int]:
         """Return the other members that are connected."""
         raft = self._driver.raw.raft
-        return sorted((raft.tracker.conf_state().all_ids() - {raft.id}) & self._driver.upkeep.connected())
+        return sorted(
+            (raft.tracker.conf_state().all_ids() - {raft.id}) & self._driver.housekeeping.connected()
+        )
 
     def _draw_life(self) -> int:
         return self._random.getrandbits(63)

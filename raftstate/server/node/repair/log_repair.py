@@ -221,7 +221,9 @@ class Refill(DriverPart):
         raft = self._driver.raw.raft
         # `version_of` is 0 for a peer that is not connected.
         untried = [
-            peer for peer in raft.peers if peer not in self._tried and self._driver.upkeep.version_of(peer)
+            peer
+            for peer in raft.peers
+            if peer not in self._tried and self._driver.housekeeping.version_of(peer)
         ]
         if raft.lead in untried:
             return raft.lead

@@ -5,7 +5,7 @@
                                  Groups      gives them to the watches that want them and have room;
                                              the others are behind, and get them later
                                  Stream      holds the events that its client has yet to get
-                                 Watches     hands them out when the client's service asks, in turns (`Turns`)
+                                 Watches     hands them out when the client's service asks (`EventBudget`)
 
 A pass reads the state only if the recent changes don't suffice: a watch is behind or wants a previous value,
 the changes were too large to keep, or a key was erased.
@@ -31,11 +31,11 @@ from raftstate.server.machine.rows.hot_rows import read_meta
 from raftstate.server.machine.rows.tables import ReadTables
 from raftstate.server.node.environment import Clock, Timer
 from raftstate.server.node.service import WatchEnd, WatchSpec
+from raftstate.server.node.watch.event_budget import EventBudget
 from raftstate.server.node.watch.groups import Groups
 from raftstate.server.node.watch.pending import Group, PendingMemory, Stream, WatchLimits
 from raftstate.server.node.watch.recent import NotRecentError, Recent
 from raftstate.server.node.watch.scan import Slice, read_slice
-from raftstate.server.node.watch.turns import Turns
 from raftstate.server.node.watch.waiting import finder
 from raftstate.server.storage.waits import ColdError, WaitBudget
 
@@ -86,7 +86,7 @@ class WatchHub:
         self._streams: dict[Stream, None] = {}
         self.memory = PendingMemory(self.limits, self.give_room)
         self.groups = Groups(self._streams, self.memory, self.limits, clock, on_damage)
-        self.turns = Turns(self.limits, clock, self.end)
+        self.event_budget = EventBudget(self.limits, clock, self.end)
         self._recent: Recent | None = None
         """The changes since the last pass, up to the newest. None: there are none, or they were not kept."""
         self._pass_timer: Timer | None = None
@@ -136,7 +136,7 @@ class WatchHub:
         """
         self._closed = True
         self._close_streams()
-        self.turns.close()
+        self.event_budget.close()
         if self._pass_timer is not None:
             self._pass_timer.cancel()
 

@@ -27,7 +27,7 @@ from raftstate._util.logs import get_logger
 from raftstate.errors import ResourceExhaustedError
 from raftstate.protocol.limits import MEMORY_FIELD
 from raftstate.server.node.eager import need_task
-from raftstate.server.node.watch.turns import WAIT_NS_MAX
+from raftstate.server.node.watch.event_budget import WAIT_NS_MAX
 from raftstate.server.rpc.budgets.memory import Account, ClientMemory
 
 SMALL_BYTES_MAX = 16 << 10

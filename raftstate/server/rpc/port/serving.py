@@ -39,9 +39,9 @@ from raftstate.server.rpc.meter import CallKind, Meter
 from raftstate.server.rpc.methods import PACKAGE, Method, StreamMethod, UnaryMethod
 from raftstate.server.rpc.port.arrivals import Arrivals, CrowdedOutError
 from raftstate.server.rpc.port.call import Metadata, PortCall, Received
+from raftstate.server.rpc.port.call_queue import START_WAIT_FRACTION, CallQueue
 from raftstate.server.rpc.port.core import Call
 from raftstate.server.rpc.port.streams import CallStream, WriteStream
-from raftstate.server.rpc.port.turns import START_WAIT_FRACTION, Turns
 from raftstate.server.rpc.refusals import TRAILER, Refusal, RefusedError, refusal_of_error, status_text
 
 log = get_logger("raftstate.server.rpc")
@@ -137,7 +137,7 @@ class Handlers:
     ) -> None:
         self._meter = meter
         self._gate = gate
-        self._turns = Turns(self._start, self._refuse_overload)
+        self._queue = CallQueue(self._start, self._refuse_overload)
         self._large_requests = LoopBudget(LARGE_BYTES_A_TURN)
         self._large_lines: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._arrivals = Arrivals(lambda: gate.heap_room())
@@ -177,7 +177,7 @@ class Handlers:
             self._refuse_unread(call, refusal_of_error(self._gate.files.refuse(), write=True))
             return
         call.on_closed = partial(self._closed, call)
-        self._turns.add(call, is_urgent=route.is_urgent)
+        self._queue.add(call, is_urgent=route.is_urgent)
 
     def _why_unknown(self, path: str) -> str:
         if path.startswith(ETCD_PATHS) and not any(each.startswith(ETCD_PATHS) for each in self._routes):
@@ -252,7 +252,7 @@ class Handlers:
         served.running.step()
 
     def _closed(self, call: PortCall, is_cancelled: bool) -> None:
-        self._turns.remove(call)
+        self._queue.remove(call)
         served = self._open.get(call)
         if is_cancelled and served is not None:
             served.is_cancelled = True

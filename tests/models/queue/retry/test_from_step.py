@@ -15,7 +15,7 @@ from raftstate.models.base.change import Change
 from raftstate.models.queue.run import claim
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import below
-from raftstate.models.queue.timeline.notes import CallOrder
+from raftstate.models.queue.timeline.call_order import CallOrder
 from raftstate.protocol.operations import Delete
 from tests.models.queue import test_owners
 from tests.models.queue.test_waits import DAY, fail, settle, waits_of

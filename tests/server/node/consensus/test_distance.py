@@ -23,7 +23,7 @@ from raftstate.server.node.environment import Timing
 from raftstate.server.node.peers.messages import PeerBody
 from raftstate.server.node.service import ReadConsistency
 from raftstate.server.raft.types import Message, MessageType
-from tests.server.node.consensus.test_upkeep import LEASE, done, ended_ms, has_lease
+from tests.server.node.consensus.test_housekeeping import LEASE, done, ended_ms, has_lease
 
 DEFAULT, FAR = Timing(80, 400), Timing(80, 1_000)
 

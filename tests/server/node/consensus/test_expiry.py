@@ -6,7 +6,7 @@ import pytest
 
 from chaos.sim.world.clock import MS
 from chaos.sim.world.cluster import SimCluster
-from tests.server.node.consensus.test_upkeep import done, granted
+from tests.server.node.consensus.test_housekeeping import done, granted
 
 LEASES, COST_NS = 4_000, 50_000
 

@@ -8,7 +8,7 @@ from chaos.sim.world.clock import MS
 from chaos.sim.world.cluster import SimCluster
 from raftstate.server.node.consensus.flow.renewals import GATHERED_MAX
 from tests.server.node.consensus.test_backlog import puts, renewal, submit
-from tests.server.node.consensus.test_upkeep import done, granted, has_lease
+from tests.server.node.consensus.test_housekeeping import done, granted, has_lease
 
 AT_ONCE_MS = 12
 """A write that is not held takes less."""

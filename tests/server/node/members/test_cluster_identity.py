@@ -92,7 +92,7 @@ def test_a_node_that_begins_alone_ends_no_other(id: int, machine_version: int) -
         for node in cluster.nodes.values():
             node.knows = machine_version
             for other in cluster.nodes.values():
-                node.driver.upkeep.note_version(other.id, machine_version)
+                node.driver.housekeeping.note_version(other.id, machine_version)
     cluster.run_for(1)
     if id in cluster.nodes:
         cluster.crash(id)
@@ -178,11 +178,11 @@ def test_an_older_release_gets_no_state_that_it_would_misread() -> None:
     cluster.run_until(lambda: leader.driver.applied.birth)
     for version, installed in ((BIRTH_SINCE - 1, False), (MACHINE_VERSION, True)):
         for node in cluster.nodes.values():
-            node.driver.upkeep.note_version(4, version)
+            node.driver.housekeeping.note_version(4, version)
         if not installed:
             added = cluster.add(4)
             for node in cluster.nodes.values():
-                node.driver.upkeep.note_version(4, version)
+                node.driver.housekeeping.note_version(4, version)
         cluster.run_for(15)
         assert (not added.driver.applied.is_blank) is installed
 
@@ -205,7 +205,7 @@ def test_without_a_birth_only_a_majority_can_tell_a_node_that_it_was_removed() -
     nodes = cluster.nodes
     for node in nodes.values():  # each takes the others for nodes of an older release
         for other in nodes.values():
-            node.driver.upkeep.note_version(other.id, BIRTH_SINCE - 1)
+            node.driver.housekeeping.note_version(other.id, BIRTH_SINCE - 1)
     leader = cluster.elect()
     gone, other = (node for node in nodes.values() if node is not leader)
     cluster.isolate(gone.id)

@@ -133,7 +133,7 @@ def test_a_node_acknowledges_nothing_at_or_above_its_first_damaged_entry() -> No
     sent = acknowledgements(follower)
     # The follower gets no records, because it takes its peers for not connected.
     for peer in (leader, other):
-        follower.driver.upkeep.forget_version(peer.id)
+        follower.driver.housekeeping.forget_version(peer.id)
     outcomes = [cluster.put(leader.id, f"more{number}") for number in range(10)]
     cluster.run_until(lambda: all(map(was_applied, outcomes)))
     cluster.run_for(0.5)
@@ -147,7 +147,7 @@ def test_a_node_acknowledges_nothing_at_or_above_its_first_damaged_entry() -> No
     assert max(sent) <= 8
     assert follower.driver.applied_index == 8
     for peer in (leader, other):
-        follower.driver.upkeep.note_version(peer.id, 3)
+        follower.driver.housekeeping.note_version(peer.id, 3)
     cluster.run_until(is_repaired(follower), 20)
     cluster.cut.clear()
     write_keys(cluster, 3, "after")

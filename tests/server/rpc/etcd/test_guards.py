@@ -18,7 +18,7 @@ from raftstate.server.machine.rows.user_records import PutRole, Right
 from raftstate.server.rpc import validation
 from raftstate.server.rpc.etcd import serving, txn
 from raftstate.server.rpc.etcd.methods import Form
-from raftstate.server.rpc.port import turns
+from raftstate.server.rpc.port import call_queue
 from tests.server.rpc.etcd.doors import OPTIONS, Refused, running, under
 from tests.support.waiting import until_async
 
@@ -112,7 +112,7 @@ async def test_a_stream_beyond_the_memory_is_broken_so_that_its_client_resumes(r
 @pytest.mark.parametrize("cause", ["no leader", "bad request"])
 async def test_a_message_that_is_not_read_counts_even_if_its_stream_ends(rig, monkeypatch, cause):
     """The status waits behind the message, and gRPC keeps both for as long as the call is open."""
-    gate, calls, value = rig.server.gate, rig.server.handlers._turns._open_calls, bytes(1_000_000)
+    gate, calls, value = rig.server.gate, rig.server.handlers._queue._open_calls, bytes(1_000_000)
     create = {"key": b"k", "start_revision": (await rig.grpc.put(b"k", value)).header.revision}
     monkeypatch.setattr(type(rig.service), "leader_silent_ms", 1_990)
     small_window = [*OPTIONS, ("grpc.http2.bdp_probe", 0)]
@@ -133,8 +133,8 @@ async def test_overload_and_size_are_refused_before_a_write_and_counted(rig, doo
     await door.put(b"k")
     with refused(door, "^INVALID_ARGUMENT", "^INVALID_ARGUMENT: etcdserver: request is too large$"):
         await door.put(b"k", bytes(VALUE_BYTES_MAX + 1))
-    monkeypatch.setattr(turns, "FEW_CALLS_MAX", 0)
-    monkeypatch.setattr(turns, "CALLS_MAX", -1)
+    monkeypatch.setattr(call_queue, "FEW_CALLS_MAX", 0)
+    monkeypatch.setattr(call_queue, "CALLS_MAX", -1)
     with refused(door, "^RESOURCE_EXHAUSTED", "^RESOURCE_EXHAUSTED: etcdserver: too many requests$"):
         await door.put(b"k")
     assert rig.service.revision == 2

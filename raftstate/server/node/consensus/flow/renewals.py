@@ -8,7 +8,7 @@ a loop. Any write that goes at once takes the gathered renewals along.
 A *crowd* gathers, too, but only for a moment: many clients that have just started, or whose renewals are
 late. Otherwise each would get its own syncs just when the nodes have least time.
 
-Gathered renewals stay in the backlog, so no expiry overtakes them (`upkeep`).
+Gathered renewals stay in the backlog, so no expiry overtakes them (`housekeeping`).
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class Gathering:
         self._forget_clients(request.arrived_ns - GATHER_NS_MAX)
         self._clients.add(request.client)
         self._renewals += len(leases) or 1
-        is_new_or_late = not leases or self._driver.upkeep.note_renewal(leases[0], request.arrived_ns)
+        is_new_or_late = not leases or self._driver.housekeeping.note_renewal(leases[0], request.arrived_ns)
         is_in_crowd = is_new_or_late and self._joins_crowd(request)
         may_wait = self._pays and (is_first or self.is_waiting) and self._renewals < GATHERED_MAX
         wait_ns = 0

@@ -29,7 +29,7 @@ START_WAIT_FRACTION = 0.75
 """A call is refused if its waits in the port add up to more than this fraction of its time."""
 
 
-class Turns:
+class CallQueue:
     """The calls of one port. Each one goes either to `start`, or to `refuse` with the reason."""
 
     def __init__(self, start: Callable[[PortCall], None], refuse: Callable[[PortCall, str], None]) -> None:

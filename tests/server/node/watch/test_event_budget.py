@@ -9,9 +9,9 @@ import pytest
 
 from raftstate.errors import ClosedError, ResourceExhaustedError
 from raftstate.server.node.service import WatchNews
+from raftstate.server.node.watch.event_budget import WAIT_NS_MAX
 from raftstate.server.node.watch.pending import WatchLimits
 from raftstate.server.node.watch.stream import Watches
-from raftstate.server.node.watch.turns import WAIT_NS_MAX
 from raftstate.server.node.watch.waiting import Later
 from tests.server.node.watch.rig import WatchRig, created, spec
 

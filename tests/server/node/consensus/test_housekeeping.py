@@ -17,9 +17,9 @@ from raftstate.server.machine.types import (
     ExpireLease,
     Item,
 )
-from raftstate.server.node.consensus import upkeep
+from raftstate.server.node.consensus import housekeeping
 from raftstate.server.node.consensus.flow.expiry import LEASE_KEYS_AT_ONCE_MAX
-from raftstate.server.node.consensus.upkeep import (
+from raftstate.server.node.consensus.housekeeping import (
     GRACE_MS_MAX,
     GRACE_NS,
 )
@@ -154,7 +154,7 @@ def test_a_jump_of_the_wall_clock_moves_no_lease(offset_s: int) -> None:
 def test_many_due_leases_end_in_entries_of_bounded_size_and_each_ends_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(upkeep, "CHECK_NS", 0)  # the leader looks for due leases with each heartbeat
+    monkeypatch.setattr(housekeeping, "CHECK_NS", 0)  # the leader looks for due leases with each heartbeat
     cluster = SimCluster(3, 3)
     leader = cluster.elect()
     ids = range(1, 2_501)
@@ -481,7 +481,7 @@ def test_leases_wait_after_trouble_if_many_renewals_arrive_late_or_the_setting_i
 ) -> None:
     cluster = SimCluster(3, 3)
     for node in cluster.nodes.values():
-        node.driver.upkeep.late_grace_ms = setting_ms
+        node.driver.housekeeping.late_grace_ms = setting_ms
     leader = cluster.elect()
     cluster.run_for(31)
     asked_ms = granted(cluster, leader.id, 10_000, ids=range(1, 100))

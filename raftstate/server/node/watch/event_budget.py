@@ -28,7 +28,7 @@ WAIT_NS_MAX = 10_000_000_000
 _Queue = dict[Stream, asyncio.Future[None]]
 
 
-class Turns:
+class EventBudget:
     """Lets streams take their news in order, as many at once as there is room for.
 
     Args:

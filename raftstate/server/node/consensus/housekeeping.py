@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 GRACE_NS = 2_000_000_000
 """Nothing expires for this long after an election or a stall, because renewals may still be waiting in the
-sockets. The exceptions are in `Upkeep._after_grace_ms`.
+sockets. The exceptions are in `Housekeeping._after_grace_ms`.
 """
 GRACE_MS_MAX = 4_000
 """All the grace that one lease gets, so that repeated stalls or elections don't keep it for ever. Only ticks
@@ -44,7 +44,7 @@ LATE_FRACTION, LATE_RENEWALS, TROUBLE_NS = 0.6, 8, 30_000_000_000
 `GRACE_MS_MAX`, others are still on their way. Then leases get that grace. Holders that die together send
 nothing, and get none. This holds only so long after an election or a stall: some programs always renew late.
 
-A raised `Upkeep.late_grace_ms` holds for all that time. It is for nodes that are too busy to accept the
+A raised `Housekeeping.late_grace_ms` holds for all that time. It is for nodes that are too busy to accept the
 clients that have moved, so it can't wait for their renewals.
 """
 CHECK_NS = 250_000_000
@@ -97,7 +97,7 @@ class RevisionAges:
         return samples[0].revision if samples and samples[0].monotonic_ns <= kept_ns else None
 
 
-class Upkeep:
+class Housekeeping:
     """Makes the leader's own proposals. The methods that use the machine must not be called while a thread is
     applying entries: `note_revision`, `check` and `applied`.
     """

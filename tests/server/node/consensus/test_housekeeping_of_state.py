@@ -13,11 +13,11 @@ from raftstate.server.machine.types import (
     CompactTo,
     MoveTo,
 )
-from raftstate.server.node.consensus.upkeep import (
+from raftstate.server.node.consensus.housekeeping import (
     SAMPLES_MAX,
     RevisionAges,
 )
-from tests.server.node.consensus.test_upkeep import done, proposed
+from tests.server.node.consensus.test_housekeeping import done, proposed
 
 # -- compaction by age
 
@@ -100,7 +100,7 @@ def test_a_cluster_moves_to_a_new_machine_version_once_all_members_know_it() -> 
     old = cluster.nodes[3]
     old.knows = 3
     for node in cluster.nodes.values():
-        node.driver.upkeep.note_version(3, 3)
+        node.driver.housekeeping.note_version(3, 3)
     cluster.elect()
     cluster.run_for(5)
     assert versions(cluster) == [3, 3, 3]
@@ -117,7 +117,7 @@ def test_a_cluster_moves_to_a_new_machine_version_once_all_members_know_it() -> 
 def test_a_leader_that_has_not_heard_from_all_members_keeps_the_machine_version() -> None:
     cluster = SimCluster(3, 15, machine_version=3)
     for node in cluster.nodes.values():
-        node.driver.upkeep.forget_version(3)
+        node.driver.housekeeping.forget_version(3)
     cluster.nodes[3].crash()
     cluster.elect()
     cluster.run_for(5)
