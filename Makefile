@@ -41,6 +41,7 @@ $(VENV)/.python:
 
 $(VENV)/.run: $(VENV)/.python pyproject.toml constraints.txt
 	@echo "installing raftstate into $(VENV)"
+	@rm -rf raftstate.egg-info  # left by installs of 0.6.0 and earlier, whose version Python would report
 	@$(PY) -m pip install $(PIP_FLAGS) -c constraints.txt -e .
 	@touch $@
 

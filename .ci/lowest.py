@@ -120,13 +120,9 @@ with tempfile.TemporaryDirectory() as name:
     folder = Path(name)
     python = folder / "venv" / "bin" / "python"
     (folder / "constraints.txt").write_text(constraints())
-    # pip writes into the folder that it builds from, and other steps use the clone meanwhile.
-    shutil.copytree(ROOT / "raftstate", folder / "source" / "raftstate")
-    for file in ("pyproject.toml", "README.md", "LICENSE", "NOTICE"):
-        shutil.copy(ROOT / file, folder / "source")
     run(oldest_python(), "-m", "venv", "--without-pip", "venv", folder=folder)
     pip = (sys.executable, "-m", "pip", "--python", python, "--quiet", "--disable-pip-version-check")
-    packages = (f"./source[{','.join(EXTRAS)}]", *TEST_PACKAGES)
+    packages = (f"{ROOT}[{','.join(EXTRAS)}]", *TEST_PACKAGES)
     run(*pip, "install", "--no-compile", "-c", "constraints.txt", *packages, folder=folder)
     run(python, "-c", IMPORT_ALL, folder=folder)
     run(python.with_name("raftstate"), "demo", folder=folder)

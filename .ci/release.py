@@ -39,20 +39,37 @@ def check_version(version: str) -> None:
 
 
 def check_contents(wheel: Path) -> None:
-    """Exit unless the wheel holds exactly the files of the package."""
+    """Exit unless the wheel holds exactly the files of the package, without its design pages."""
     files = (path for path in (ROOT / "raftstate").rglob("*") if path.is_file())
     wanted = {
         path.relative_to(ROOT).as_posix()
         for path in files
-        if "__pycache__" not in path.parts and not path.name.startswith(".")
+        if "__pycache__" not in path.parts and not path.name.startswith(".") and path.name != "DESIGN.md"
     }
     with zipfile.ZipFile(wheel) as archive:
         found = {name for name in archive.namelist() if ".dist-info/" not in name}
     if wanted - found:
-        sys.exit(f"the wheel lacks {sorted(wanted - found)}; list them as package-data in pyproject.toml")
+        sys.exit(f"the wheel lacks {sorted(wanted - found)}; do pyproject.toml or .gitignore exclude them?")
     if found - wanted:
         sys.exit(f"the wheel has files that are not in the package: {sorted(found - wanted)}")
     print(f"== the wheel holds all {len(found)} files of the package")
+
+
+def check_used_clone() -> None:
+    """Exit if a module that was deleted after one build gets into the next, as in an upgrade from a clone."""
+    with tempfile.TemporaryDirectory(prefix="raftstate-release-") as name:
+        clone, wheels = Path(name, "clone"), Path(name, "wheels")
+        shutil.copytree(ROOT / "raftstate", clone / "raftstate")
+        for file in ("pyproject.toml", "README.md", "LICENSE", "NOTICE"):
+            shutil.copy(ROOT / file, clone)
+        pip = (sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check")
+        deleted = clone / "raftstate" / "deleted.py"
+        deleted.touch()
+        run(*pip, "wheel", "--no-deps", "--wheel-dir", wheels / "first", ".", folder=clone)
+        deleted.unlink()
+        run(*pip, "wheel", "--no-deps", "--wheel-dir", wheels / "second", ".", folder=clone)
+        [wheel] = (wheels / "second").iterdir()
+        check_contents(wheel)
 
 
 def try_out(wheel: Path) -> None:
@@ -76,6 +93,7 @@ def main() -> None:
     sdist, wheel = DIST / f"raftstate-{version}.tar.gz", DIST / f"raftstate-{version}-py3-none-any.whl"
     run(sys.executable, "-m", "twine", "check", "--strict", sdist, wheel)
     check_contents(wheel)
+    check_used_clone()
     try_out(wheel)
     print(f"== ready: {sdist.relative_to(ROOT)} and {wheel.relative_to(ROOT)}")
 

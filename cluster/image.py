@@ -118,14 +118,9 @@ def _default_base() -> str:
 def _put_wheels(folder: Path, target: _Python) -> None:
     """Put the wheels of raftstate and of all its dependencies into a folder."""
     pip: list[str | Path] = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]
-    with tempfile.TemporaryDirectory(prefix="raftstate-wheel-") as copy:
-        # A build leaves files beside the code, and would include long deleted modules from them.
-        for name in ("pyproject.toml", "README.md", "LICENSE", "NOTICE"):
-            shutil.copy(ROOT / name, copy)
-        shutil.copytree(ROOT / "raftstate", Path(copy) / "raftstate")
-        # With the current time in it, every wheel would be different, and docker would rebuild everything.
-        timeless = {"SOURCE_DATE_EPOCH": "315532800"}  # 1980: the earliest time in a zip file
-        run([*pip, "wheel", "--no-deps", "--wheel-dir", folder, copy], settings=timeless)
+    # With the current time in it, every wheel would be different, and docker would rebuild everything.
+    timeless = {"SOURCE_DATE_EPOCH": "315532800"}  # 1980: the earliest time in a zip file
+    run([*pip, "wheel", "--no-deps", "--wheel-dir", folder, ROOT], settings=timeless)
     platforms = [f"--platform={platform}" for platform in _platforms(target)]
     fitting = ["--only-binary=:all:", f"--python-version={target.python}", *platforms]
     pinned: list[str | Path] = ["--constraint", ROOT / "constraints.txt"]

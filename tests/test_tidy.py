@@ -116,7 +116,6 @@ IN_THE_ROOT = {
     "CHANGELOG.md",
     "CONTRIBUTING.md",
     "LICENSE",
-    "MANIFEST.in",
     "Makefile",
     "NOTICE",
     "README.md",

@@ -158,12 +158,7 @@ def install(name: str, *packages: str) -> Path:
     if not python.exists():
         venv.create(folder, symlinks=True)
     pins = ("-c", str(ROOT / "constraints.txt"))
-    # pip writes into the folder that it builds from, and several runs may install at once.
-    with tempfile.TemporaryDirectory() as source:
-        shutil.copytree(ROOT / "raftstate", Path(source, "raftstate"))
-        for file in ("pyproject.toml", "README.md", "LICENSE", "NOTICE"):
-            shutil.copy(ROOT / file, source)
-        _pip(python, "install", "--no-compile", *pins, f"{source}[{name}]", *TEST_PACKAGES, *packages)
+    _pip(python, "install", "--no-compile", *pins, f"{ROOT}[{name}]", *TEST_PACKAGES, *packages)
     return python
 
 

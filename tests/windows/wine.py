@@ -13,7 +13,7 @@ from zlib import crc32
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDER = Path.home() / ".cache" / "raftstate-wine" / f"{crc32(bytes(ROOT)):08x}"
-"""Each clone has its own, but outside: Wine makes a link to /, and setuptools would search all of that."""
+"""Each clone has its own, but outside: Wine makes a link to /, and a search of the clone could follow it."""
 PYTHON = FOLDER / "python" / "python.exe"
 PYTHON_VERSION = "3.11"
 """Later ones ask WMI for the platform, by a function that Wine 8 lacks."""
