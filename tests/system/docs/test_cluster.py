@@ -204,6 +204,7 @@ def test_the_commands_of_the_pages_give_the_shown_output(machines: dict[str, Mac
     need("haproxy")
     app = machines["app"]
     follow(machines, sections("cluster.md", "## Install", "## Add a machine"))
+    follow(machines, sections("../upgrading.md", "## Upgrade a cluster", "## Upgrade a program"))
     assert machines["n1"].type("stat -c %a app.token alice.token") == (0, "600\n600\n")
     assert [app.reaches("10.0.0.1", port) for port in (7001, 7101, 7201)] == [True, False, True]
 
