@@ -1,4 +1,4 @@
 """The scenario `discovery`: a service registry, an election and mirrored settings, through outages.
 
-`member` is the program under test, `play` does the faults, `verdict` judges, and `command` writes the report.
+`member` is the program under test, `play` does the faults, and `verdict` judges.
 """

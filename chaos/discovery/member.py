@@ -17,27 +17,23 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
-from typing import BinaryIO, Literal
+from pathlib import Path
+from typing import Literal
 
 import msgspec
 
 import raftstate
+from chaos.runner.notes import noting
+from chaos.runner.tolerance import TIMEOUT_S, tolerating_outages
 from raftstate import Delete, Put
 
 MIRRORED = b"app/"
 SERVICES, SETTINGS, ELECTION = MIRRORED + b"services/", MIRRORED + b"settings/", MIRRORED + b"election"
 WRITER = SETTINGS + b"writer"
 """Each fenced write puts its leader's token here."""
-TTL_S, TIMEOUT_S = 3.0, 30.0
+TTL_S = 3.0
 _SETTINGS_COUNT = 100
 _WRITE_PAUSE_S, _VIEW_PAUSE_S = 0.1, 0.003
-_PASSING_ERRORS = (
-    raftstate.NoLeaderError,
-    raftstate.DeadlineError,
-    raftstate.IndefiniteError,
-    raftstate.LockLostError,
-)
 
 log = logging.getLogger(__name__)
 
@@ -73,15 +69,6 @@ def _changes(token: int) -> Iterator[list[Put | Delete]]:
         yield operations
 
 
-@contextmanager
-def tolerating_outages(*others: type[Exception]) -> Iterator[None]:
-    """Log an error that an outage explains, or one of the `others`, and go on after the block."""
-    try:
-        yield
-    except _PASSING_ERRORS + others as error:
-        log.info("going on after %r", error)
-
-
 def _start_thread(work: Callable[..., None], *arguments: object) -> None:
     """Start a thread whose failure ends the process, so that the run notices it."""
 
@@ -96,14 +83,11 @@ def _start_thread(work: Callable[..., None], *arguments: object) -> None:
 
 
 class Member:
-    """`number`: the member's. `notes`: an unbuffered file, so a kill loses none."""
+    """`number`: the member's. `note` appends to its notes."""
 
-    def __init__(self, number: int, notes: BinaryIO) -> None:
+    def __init__(self, number: int, note: Callable[[View | Refused], object]) -> None:
         self._number = number
-        self._notes = notes
-
-    def _note(self, note: View | Refused) -> None:
-        self._notes.write(msgspec.json.encode(note) + b"\n")
+        self._note = note
 
     def _note_views(self, mirror: raftstate.Mirror | raftstate.AsyncMirror) -> None:
         """Note each view that differs from the one before it."""
@@ -193,17 +177,17 @@ class Member:
             os._exit(0)  # the run has died, and its nodes with it: there is nothing to close
 
 
-def _main(url: str, number: int, notes: BinaryIO) -> None:
+def _main(url: str, number: int, notes: Path) -> None:
     logging.basicConfig(level=logging.INFO, format=f"%(asctime)s member {number}: %(message)s")
     # With the default of 5 ms, a reader would hardly ever interrupt a mirror that applies a transaction.
     sys.setswitchinterval(1e-5)
-    member = Member(number, notes)
-    if number % 2:
-        asyncio.run(member.run_tasks(url))
-    else:
-        member.run_threads(url)
+    with noting(notes) as note:
+        member = Member(number, note)
+        if number % 2:
+            asyncio.run(member.run_tasks(url))
+        else:
+            member.run_threads(url)
 
 
 if __name__ == "__main__":
-    with open(sys.argv[3], "ab", buffering=0) as file:
-        _main(sys.argv[1], int(sys.argv[2]), file)
+    _main(sys.argv[1], int(sys.argv[2]), Path(sys.argv[3]))

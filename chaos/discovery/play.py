@@ -5,30 +5,19 @@ from __future__ import annotations
 import itertools
 import random
 import signal
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-import msgspec
-
 import raftstate
-from chaos.discovery.faults import node_fault
-from chaos.discovery.member import (
-    ELECTION,
-    MIRRORED,
-    SERVICES,
-    TIMEOUT_S,
-    TTL_S,
-    WRITER,
-    Refused,
-    View,
-    digest,
-)
-from chaos.discovery.verdict import RECOVERY_S_MAX, Look, Outage, Run, Write
-from chaos.live.released import ROOT
+from chaos.discovery.member import ELECTION, MIRRORED, SERVICES, TTL_S, WRITER, Refused, View, digest
+from chaos.discovery.verdict import RECOVERY_S_MAX, Look, Outage, Run, Write, judge, summary
+from chaos.runner.members import Members
+from chaos.runner.notes import read_notes
+from chaos.runner.outages import node_fault, three_nodes
+from chaos.runner.scenario import Scenario
+from chaos.runner.tolerance import TIMEOUT_S
 from cluster.local import LocalServices
 
 MEMBERS, SERVICES_EACH = 5, 10
@@ -44,52 +33,35 @@ _OUTAGE_S_MAX = 3 * TTL_S
 _POLL_S = 0.1
 
 
-class _Members:
-    """The processes by their numbers, and the process of each live service."""
+class _Members(Members):
+    """Also knows the member of each live service."""
 
     def __init__(self, url: str, folder: Path, errors: list[str]) -> None:
-        self.processes: dict[int, subprocess.Popen[bytes]] = {}
+        super().__init__(folder, errors)
         self.services: dict[str, int] = {}
         self._url = url
         self._folder = folder
-        self._errors = errors
         self._numbers, self._service_numbers = itertools.count(), itertools.count()
 
-    def start(self) -> None:
+    def add(self) -> None:
         number = next(self._numbers)
-        arguments = self._url, str(number), str(self._folder / f"{number}.jsonl")
-        command = [sys.executable, "-m", "chaos.discovery.member", *arguments]
-        with (self._folder / "members.log").open("ab") as log:
-            process = subprocess.Popen(command, bufsize=0, stdin=subprocess.PIPE, stderr=log, cwd=ROOT)
-        self.processes[number] = process
+        self.start(number, "chaos.discovery.member", self._url, number, self._folder / f"{number}.jsonl")
         for _ in range(SERVICES_EACH):
             self._start_service(number)
 
     def replace_service(self, name: str) -> None:
         number = self.services.pop(name)
-        self._send(number, name)
+        self.send(number, name)
         self._start_service(number)
 
     def kill(self, number: int) -> None:
-        with self.processes.pop(number) as process:
-            process.kill()
-        if process.returncode != -signal.SIGKILL:
-            self._errors.append(f"member {number} ended with exit code {process.returncode}")
+        super().kill(number)
         self.services = {name: member for name, member in self.services.items() if member != number}
-
-    def close(self) -> None:
-        for number in list(self.processes):
-            self.kill(number)
 
     def _start_service(self, number: int) -> None:
         name = f"{number}-{next(self._service_numbers)}"
         self.services[name] = number
-        self._send(number, name)
-
-    def _send(self, number: int, name: str) -> None:
-        pipe = self.processes[number].stdin
-        assert pipe is not None
-        pipe.write(f"{name}\n".encode())
+        self.send(number, name)
 
 
 def play(
@@ -97,23 +69,17 @@ def play(
 ) -> Run:
     """Play the faults in turns until time is up, and the first two in any case."""
     run = Run(seed)
-    with closing(LocalServices(folder / "nodes", behind=behind)) as cluster:
-        cluster.start()
-        url = "raftstate://" + ",".join(cluster.endpoints.values())
-        with raftstate.connect(url, timeout=TIMEOUT_S) as store:
-            first_revision = store.put("begun", b"").revision
-            with closing(_Members(cluster.balancer or url, folder, run.errors)) as members:
-                stage = _Stage(cluster, store, members, random.Random(seed))
-                try:
-                    for outage in stage.outages(seconds):
-                        run.outages.append(outage)
-                        tell(f"{outage.fault}, for {outage.length_s:g} s")
-                except (raftstate.RaftstateError, TimeoutError, BrokenPipeError) as error:
-                    run.errors.append(f"the run broke off: {error!r}")
-            _read_revisions(store, first_revision, run)
-    # The part after the last newline is empty, or was being written at a kill.
-    lines = (line for file in folder.glob("*.jsonl") for line in file.read_bytes().split(b"\n")[:-1])
-    run.notes = list(map(msgspec.json.Decoder(View | Refused).decode, lines))
+    with three_nodes(folder, behind) as (cluster, store, url):
+        first_revision = store.put("begun", b"").revision
+        with closing(_Members(url, folder, run.errors)) as members:
+            try:
+                for outage in _Stage(cluster, store, members, random.Random(seed)).outages(seconds):
+                    run.outages.append(outage)
+                    tell(f"{outage.fault}, for {outage.length_s:g} s")
+            except (raftstate.RaftstateError, TimeoutError, BrokenPipeError) as error:
+                run.errors.append(f"the run broke off: {error!r}")
+        _read_revisions(store, first_revision, run)
+    run.notes = read_notes(folder, View | Refused)
     return run
 
 
@@ -131,7 +97,7 @@ class _Stage:
     def outages(self, seconds: float) -> Iterator[Outage]:
         members, draw = self._members, self._draw
         for _ in range(MEMBERS):
-            members.start()
+            members.add()
         if all(look.missing for look in self._looks(2 * TIMEOUT_S)):
             raise TimeoutError("the services did not register at the start")
         end_s = time.monotonic() + seconds
@@ -147,7 +113,7 @@ class _Stage:
                     members.replace_service(name)
                 if count % 2:
                     members.kill(draw.choice(list(members.processes)))
-                    members.start()
+                    members.add()
                 time.sleep(length_s / 2)
             yield Outage(fault, length_s, list(members.processes), list(self._looks(RECOVERY_S_MAX)))
 
@@ -194,3 +160,13 @@ def _read_revisions(store: raftstate.Client, first_revision: int, run: Run) -> N
             elif pair.key.startswith(SERVICES):
                 created.add((pair.key, pair.create_revision))
     run.restored = len(created) - len({key for key, _ in created})
+
+
+SCENARIO = Scenario(
+    help="make outages of up to three TTLs under 50 registered services, an election and mirrors",
+    title="Service discovery through outages",
+    play=play,
+    judge=judge,
+    summary=summary,
+    notes=lambda run: [*run.outages, *run.writes, *run.notes],
+)

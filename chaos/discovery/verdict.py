@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator
 from itertools import pairwise
 from typing import NamedTuple
@@ -10,7 +9,7 @@ from typing import NamedTuple
 import msgspec
 
 from chaos.discovery.member import TTL_S, Refused, View
-from chaos.folder.verdict import REASONS_MAX
+from chaos.runner.verdict import REASONS_MAX, WORDS, count_faults
 
 RECOVERY_S_MAX = 2 * TTL_S + 10
 
@@ -106,13 +105,12 @@ def judge(run: Run) -> Verdict:
         "view by items()": any(view.call == "items" for view in views),
     }
     gaps = [f"the run had no {what}" for what, happened in exercised.items() if not happened]
-    faults = Counter(outage.fault for outage in run.outages)
     return Verdict(
         seed=run.seed,
         valid=False if found or run.errors else None if gaps else True,
         violations=len(found),
         errors=len(run.errors),
-        faults={kind: {"installed": n, "skipped": 0, "indeterminate": 0} for kind, n in faults.items()},
+        faults=count_faults(outage.fault for outage in run.outages),
         recoveries=[_recovery(outage) for outage in run.outages],
         restored=run.restored,
         leaders=leaders,
@@ -173,3 +171,26 @@ def _wrong_views(views: list[View], digests: dict[int, str]) -> Iterator[str]:
             yield what
         if view.call == "items" and last_revisions.get(view.digest, -1) < view.revision:
             yield f"{what}, and at each later one"
+
+
+def summary(verdict: Verdict) -> str:
+    """Return the verdict as a few lines of text."""
+    lines = [
+        f"{WORDS[verdict.valid]}: {len(verdict.recoveries)} outages, {verdict.violations} violations,"
+        f" {verdict.errors} errors",
+        *verdict.reasons,
+        f"{verdict.leaders} leaders made {verdict.writes:,} fenced writes; {verdict.refused} were refused",
+        f"{verdict.views:,} views of mirrors were compared with the store",
+        f"{verdict.restored} registrations were lost and came back",
+        f"the registry after each heal (limit: {RECOVERY_S_MAX:g} s):",
+    ]
+    lines += [
+        f"  {each.fault}, for {each.outage_s:g} s:"
+        f" {_describe('complete', each.complete_s)}, {_describe('exact', each.exact_s)}"
+        for each in verdict.recoveries
+    ]
+    return "\n  ".join(lines)
+
+
+def _describe(state: str, after_s: float | None) -> str:
+    return f"not {state}" if after_s is None else f"{state} after {after_s:.1f} s"

@@ -15,13 +15,15 @@ import sys
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
-from typing import Any, BinaryIO, TypeVar
+from pathlib import Path
+from typing import Any, TypeVar
 
 import msgspec
 import uvloop
 
 import raftstate
-from chaos.discovery.member import tolerating_outages
+from chaos.runner.notes import noting
+from chaos.runner.tolerance import tolerating_outages
 
 SERVICES, ANSWERS, WRITTEN = "services/", "answers/", "written/"
 """Each key under `WRITTEN` is put at most once, so the store's last state tells its whole history."""
@@ -85,12 +87,12 @@ def lock_of(service: int) -> str | None:
 
 
 class Service:
-    """`notes`: an unbuffered file, so a kill loses none."""
+    """`note` appends to the notes of its process."""
 
-    def __init__(self, url: str, number: int, notes: BinaryIO) -> None:
+    def __init__(self, url: str, number: int, note: Callable[[Note], object]) -> None:
         self._store = raftstate.connect_async(url)
         self._number = number
-        self._notes = notes
+        self._note = note
         self._roll_calls: asyncio.Queue[int] = asyncio.Queue()
 
     async def run(self) -> None:
@@ -103,9 +105,6 @@ class Service:
         if lock is not None:
             work.append(self._contend(lock))
         await asyncio.gather(*work)
-
-    def _note(self, note: Note) -> None:
-        self._notes.write(msgspec.json.encode(note) + b"\n")
 
     async def _follow(self, watch: raftstate.AsyncWatch) -> None:
         async for event in watch:
@@ -169,15 +168,15 @@ async def _or_exit(work: Coroutine[Any, Any, None]) -> None:
         os._exit(1)
 
 
-async def _main(url: str, notes: BinaryIO, numbers: list[int]) -> None:
+async def _main(url: str, note: Callable[[Note], object], numbers: list[int]) -> None:
     async with asyncio.TaskGroup() as group:
         for number in numbers:
-            group.create_task(_or_exit(Service(url, number, notes).run()))
+            group.create_task(_or_exit(Service(url, number, note).run()))
         await asyncio.to_thread(sys.stdin.read)
         os._exit(0)  # the run has died, and its nodes with it: there is nothing to close
 
 
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO, format="%(asctime)s process %(process)d: %(message)s")
-    with open(sys.argv[2], "ab", buffering=0) as file:
-        uvloop.run(_main(sys.argv[1], file, list(map(int, sys.argv[3:]))))
+    with noting(Path(sys.argv[2])) as append:
+        uvloop.run(_main(sys.argv[1], append, list(map(int, sys.argv[3:]))))

@@ -5,22 +5,16 @@ from __future__ import annotations
 import itertools
 import random
 import re
-import signal
-import subprocess
-import sys
+import resource
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
-import msgspec
-
 import raftstate
-from chaos.discovery.faults import node_fault
-from chaos.discovery.member import TIMEOUT_S, tolerating_outages
 from chaos.fleet.member import (
     ANSWERS,
     BUSY,
@@ -34,11 +28,15 @@ from chaos.fleet.member import (
     lock_of,
 )
 from chaos.fleet.quota import cpu_s, limited
-from chaos.fleet.verdict import RECOVERY_S_MAX, Outage, Run, Stored
-from chaos.live.released import ROOT
+from chaos.fleet.verdict import RECOVERY_S_MAX, Outage, Run, Stored, judge, summary
+from chaos.runner.members import Members
+from chaos.runner.notes import read_notes
+from chaos.runner.outages import node_fault, three_nodes
+from chaos.runner.scenario import Scenario
+from chaos.runner.tolerance import TIMEOUT_S, tolerating_outages
 from cluster.local import LocalServices
 
-PROCESSES = 3
+SERVICES_DEFAULT, PROCESSES = 300, 3
 _LONG_S = TTL_S + 2
 """A lease that is not renewed ends within this time."""
 ROLLING = "restart all nodes in turn, with a CPU quota"
@@ -55,6 +53,7 @@ FAULTS = (
     ("stop all nodes", 0.0),
 )
 _REQUIRED_FAULTS = 3
+_FILES_MIN = 4_096
 _CHANGE_PAUSE_S, _POLL_S = 1.0, 0.25
 _STATUS_CALLS = re.compile(r'(?m)^grpc_server_started_total\{.*grpc_method="Status".*\} (\S+)$')
 
@@ -64,49 +63,28 @@ def play(
     *,
     seed: int,
     seconds: float,
-    services: int,
     tell: Callable[[str], None],
+    services: int = SERVICES_DEFAULT,
     behind: str | None = None,
 ) -> Run:
     """Play the faults in turns until time is up, and the first three in any case."""
     run = Run(seed, services)
-    with closing(LocalServices(folder / "nodes", behind=behind)) as cluster:
-        cluster.start()
-        url = "raftstate://" + ",".join(cluster.endpoints.values())
-        with raftstate.connect(url, timeout=TIMEOUT_S) as store:
-            try:
-                stage = _Stage(cluster, store, run)
-                with ExitStack() as members:
-                    for number in range(PROCESSES):
-                        members.enter_context(_member(cluster.balancer or url, folder, number, run))
-                    stage.play(seconds, tell)
-                pairs = store.scan(prefix=WRITTEN)
-                run.stored = {pair.key.decode(): Stored(pair.mod_revision, pair.version) for pair in pairs}
-            except (raftstate.RaftstateError, OSError) as error:
-                run.errors.append(f"the run broke off: {error!r}")
-    # The part after the last newline is empty, or was being written at the kill.
-    lines = (line for file in folder.glob("*.jsonl") for line in file.read_bytes().split(b"\n")[:-1])
-    run.notes += map(msgspec.json.Decoder(Note).decode, lines)
-    return run
-
-
-@contextmanager
-def _member(url: str, folder: Path, number: int, run: Run) -> Iterator[None]:
-    services = map(str, range(number, run.services, PROCESSES))
-    command = [sys.executable, "-m", "chaos.fleet.member", url, str(folder / f"{number}.jsonl"), *services]
-    with (
-        (folder / "members.log").open("ab") as log,
-        # Linux may share the cores out by session, and each node has one.
-        subprocess.Popen(
-            command, stdin=subprocess.PIPE, stderr=log, cwd=ROOT, start_new_session=True
-        ) as process,
-    ):
+    with three_nodes(folder, behind) as (cluster, store, url):
         try:
-            yield
-        finally:
-            process.kill()
-            if process.wait() != -signal.SIGKILL:
-                run.errors.append(f"member {number} ended with exit code {process.returncode}")
+            stage = _Stage(cluster, store, run)
+            with closing(Members(folder, run.errors, own_sessions=True)) as members:  # each node has one, too
+                for number in range(PROCESSES):
+                    its_services = range(number, services, PROCESSES)
+                    members.start(
+                        number, "chaos.fleet.member", url, folder / f"{number}.jsonl", *its_services
+                    )
+                stage.play(seconds, tell)
+            pairs = store.scan(prefix=WRITTEN)
+            run.stored = {pair.key.decode(): Stored(pair.mod_revision, pair.version) for pair in pairs}
+        except (raftstate.RaftstateError, OSError) as error:
+            run.errors.append(f"the run broke off: {error!r}")
+    run.notes += read_notes(folder, Note)
+    return run
 
 
 class _Stage:
@@ -254,3 +232,23 @@ class _Stage:
             ) as answer:
                 calls[node] = round(sum(map(float, _STATUS_CALLS.findall(answer.read().decode()))))
         return calls
+
+
+def _raise_limit_of_files() -> str:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 <= hard < _FILES_MIN:
+        return f"fleet needs {_FILES_MIN:,} open files, but `ulimit -Hn` is {hard:,}: raise it"
+    if 0 <= soft < _FILES_MIN:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (_FILES_MIN, hard))
+    return ""
+
+
+SCENARIO = Scenario(
+    help=f"kill, cut off and restart nodes under {SERVICES_DEFAULT} services, each with a client of its own",
+    title="A fleet through outages",
+    play=play,
+    judge=judge,
+    summary=summary,
+    notes=lambda run: [*run.outages, *run.notes],
+    prepare=_raise_limit_of_files,
+)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator
 from itertools import pairwise, zip_longest
 from typing import NamedTuple, TypeVar
@@ -10,7 +10,7 @@ from typing import NamedTuple, TypeVar
 import msgspec
 
 from chaos.fleet.member import SETTINGS, TTL_S, Fenced, Held, Lost, Note, Seen, Written
-from chaos.folder.verdict import REASONS_MAX
+from chaos.runner.verdict import REASONS_MAX, WORDS, count_faults
 
 RECOVERY_S_MAX = 2 * TTL_S + 10
 HARMLESS_S_MAX = TTL_S / 3
@@ -95,13 +95,12 @@ def judge(run: Run) -> Verdict:
         "second holder of a lock": len(holders) > len({lock for lock, _ in holders}),
     }
     gaps = [f"the run had no {what}" for what, happened in exercised.items() if not happened]
-    faults = Counter(outage.fault for outage in run.outages)
     return Verdict(
         seed=run.seed,
         valid=False if found or run.errors else None if gaps else True,
         violations=len(found),
         errors=len(run.errors),
-        faults={kind: {"installed": n, "skipped": 0, "indeterminate": 0} for kind, n in faults.items()},
+        faults=count_faults(outage.fault for outage in run.outages),
         services=run.services,
         outages=run.outages,
         acknowledged=len(run.of_kind(Written)),
@@ -164,3 +163,22 @@ def _wrong_watches(run: Run, stored: dict[str, Stored]) -> Iterator[str]:
             if got != due:
                 yield f"the watch of service {service} delivered {got}, when {due} was next"
                 break
+
+
+def summary(verdict: Verdict) -> str:
+    """Return the verdict as a few lines of text."""
+    lines = [
+        f"{WORDS[verdict.valid]}: {verdict.services} services, {len(verdict.outages)} outages,"
+        f" {verdict.violations} violations, {verdict.errors} errors",
+        *verdict.reasons,
+        f"{verdict.acknowledged:,} writes were acknowledged; watches delivered {verdict.watched:,} changes",
+        f"locks had {verdict.lock_holders:,} holders; {verdict.locks_lost} locks or places were lost",
+        f"the fleet after each heal (limit: {RECOVERY_S_MAX:g} s):",
+    ]
+    lines += [
+        f"  {each.fault}: {'not back' if each.absent else 'back'} after {each.back_s:.1f} s;"
+        f" elections: {each.elections};"
+        f" status calls: {each.status_calls:,} in {each.ended_s - each.began_s:.0f} s"
+        for each in verdict.outages
+    ]
+    return "\n  ".join(lines)

@@ -3,5 +3,4 @@
 member    one of the processes: what it does, and the notes that it keeps outside the store
 play      starts, kills and replaces the members, and reads the store at the end
 verdict   compares the notes with the store
-command   runs the scenario, and writes the report
 """

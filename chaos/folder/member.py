@@ -12,7 +12,7 @@ import os
 import random
 import signal
 import time
-from typing import BinaryIO
+from collections.abc import Callable
 
 import msgspec
 
@@ -88,18 +88,18 @@ AnyNote = Wrote | Watching | Saw | Held | Added | Ran | Failed
 
 
 class Member:
-    """`notes`: an unbuffered file."""
+    """`append` adds a note to the member's file."""
 
-    def __init__(self, number: int, notes: BinaryIO, seed: int) -> None:
+    def __init__(self, number: int, append: Callable[[Note], object], seed: int) -> None:
         self._number = number
-        self._notes = notes
+        self._append = append
         self._random = random.Random(f"{seed}/{number}")
         self._names = (f"{number}/{count}" for count in itertools.count())
         self._seen = 0
 
     def note(self, kind: type[Note], **fields: object) -> None:
         """Append a note to the file."""
-        self._notes.write(msgspec.json.encode(kind(self._number, time.monotonic_ns(), **fields)) + b"\n")
+        self._append(kind(self._number, time.monotonic_ns(), **fields))
 
     async def run(self, url: str, parent: int) -> None:
         """Work until the signal `CLOSE` comes, or the process `parent` is gone. Raises at the first error."""

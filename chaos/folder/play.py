@@ -18,8 +18,6 @@ from collections.abc import Callable, Sequence
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 
-import msgspec
-
 import raftstate.engines.embedded.transport  # imported here once, and not in each member
 from chaos.folder.member import (
     CLOSE,
@@ -35,7 +33,9 @@ from chaos.folder.member import (
     Ran,
     Wrote,
 )
-from chaos.folder.verdict import Fault, Run, Stored
+from chaos.folder.verdict import Fault, Run, Stored, judge, summary
+from chaos.runner.notes import noting, read_notes
+from chaos.runner.scenario import Scenario
 from raftstate.errors import RaftstateError
 from raftstate.models import Job
 from raftstate.server.storage.directory import holder_of
@@ -69,8 +69,8 @@ class _Members:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def _live(self, number: int, parent: int) -> None:
-        with (self._folder / f"{number}.jsonl").open("ab", buffering=0) as notes:
-            member = Member(number, notes, self._seed)
+        with noting(self._folder / f"{number}.jsonl") as append:
+            member = Member(number, append, self._seed)
             try:
                 asyncio.run(member.run(self.url, parent))
             except Exception as error:
@@ -111,12 +111,7 @@ class _Members:
                 process.join()
 
     def notes(self) -> list[AnyNote]:
-        decoder = msgspec.json.Decoder(AnyNote)
-        # The part after the last newline is empty, or a note that is being written.
-        lines = (
-            line for file in self._folder.glob("*.jsonl") for line in file.read_bytes().split(b"\n")[:-1]
-        )
-        return sorted(map(decoder.decode, lines), key=lambda note: note.at_ns)
+        return sorted(read_notes(self._folder, AnyNote), key=lambda note: note.at_ns)
 
 
 def _send(process: BaseProcess, number: int) -> None:
@@ -186,3 +181,14 @@ def _read_store(url: str, run: Run) -> None:
             _wait(lambda: not any(any(queue.jobs(status=status)) for status in ("running", "waiting")))
         run.results = {job.id: job.result() for job in queue.jobs(status="done")}
         store.lock(LOCK).acquire(TIMEOUT_S).release()
+
+
+SCENARIO = Scenario(
+    help="kill one of eight processes that share a folder, every second",
+    title="Eight processes on one folder",
+    play=play,
+    judge=judge,
+    summary=summary,
+    notes=lambda run: run.notes,
+    has_logs=False,
+)

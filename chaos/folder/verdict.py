@@ -11,10 +11,10 @@ from typing import Literal, NamedTuple, TypeVar
 import msgspec
 
 from chaos.folder.member import Added, AnyNote, Failed, Held, Note, Ran, Saw, Watching, Wrote
+from chaos.runner.verdict import REASONS_MAX, WORDS, count_faults, describe_faults
 
 STALL_MS = 30_000
 """If the lock or a job stands still for this long, ten times the TTL, a dead holder's lease did not end."""
-REASONS_MAX = 20
 
 N = TypeVar("N", bound=Note)
 
@@ -120,7 +120,7 @@ def judge(run: Run) -> Verdict:
         duplicated=len(doubled),
         violations=len(violations),
         errors=len(errors),
-        faults={it: {"installed": kinds.count(it), "skipped": 0, "indeterminate": 0} for it in sorted(kinds)},
+        faults=count_faults(sorted(kinds)),
         unavailable_ms=_waits(run),
         watched=len(run.noted(Saw)),
         lock_holders=len({each.token for each in held}),
@@ -193,3 +193,21 @@ def _waits(run: Run) -> dict[str, float]:
         name: round(ordered[min(len(ordered) - 1, int(share * len(ordered)))] / 1e6, 1)
         for name, share in shares.items()
     }
+
+
+def summary(verdict: Verdict) -> str:
+    """Return the verdict as a few lines of text."""
+    word = WORDS[verdict.valid]
+    waits = verdict.unavailable_ms
+    lines = [
+        f"{word}: {verdict.acknowledged:,} acknowledged writes, {verdict.lost} lost,"
+        f" {verdict.duplicated} duplicated, {verdict.violations} violations, {verdict.errors} errors",
+        *verdict.reasons,
+        describe_faults(verdict.faults),
+        f"at a change of host, others waited {waits['p50']:.0f} ms (median), at most {waits['max']:.0f} ms",
+        f"watches delivered {verdict.watched:,} changes",
+        f"the lock had {verdict.lock_holders:,} holders, and none for at most {verdict.lock_pause_ms:,} ms",
+        f"{verdict.jobs:,} jobs are done, {verdict.jobs_repeated} of them after a worker had gone;"
+        f" the longest wait was {verdict.job_wait_ms:,} ms",
+    ]
+    return "\n  ".join(lines)

@@ -16,9 +16,9 @@ import msgspec
 
 from chaos import recorded
 from chaos.arguments import positive_float, why_not_written
-from chaos.discovery import command as discovery
-from chaos.fleet import command as fleet
-from chaos.folder import command as shared_folder
+from chaos.discovery import play as discovery
+from chaos.fleet import play as fleet
+from chaos.folder import play as shared_folder
 from chaos.history import write_history
 from chaos.live.freshness import NodeReads
 from chaos.live.phases import Phase
@@ -31,7 +31,9 @@ from chaos.live.stage import FailedStartError
 from chaos.live.timeline import milliseconds, percent
 from chaos.live.verdict import Cut, Run, Verdict, judge
 from chaos.logs import keeping_logs
-from chaos.models import command as models
+from chaos.models import play as models
+from chaos.runner import scenario as runner
+from chaos.runner.verdict import EXIT_CODES, WORDS
 from cluster.balancer import KINDS, find_program
 from cluster.docker import DockerNodes
 from cluster.image import build
@@ -48,10 +50,15 @@ hour.
 """
 HELP = "run real nodes under faults, and judge what their clients saw; exit 0: valid, 1: not, 2: unknown"
 LIST_HELP = "list the scenarios"
-_WITH_NOTES = {"folder": shared_folder, "models": models, "discovery": discovery, "fleet": fleet}
+_WITH_NOTES: dict[str, runner.Scenario[Any, Any]] = {
+    "folder": shared_folder.SCENARIO,
+    "models": models.SCENARIO,
+    "discovery": discovery.SCENARIO,
+    "fleet": fleet.SCENARIO,
+}
 """These scenarios have a store, a load and a verdict of their own."""
 ABOUT: dict[str, str] = {name: each.help for name, each in SCENARIOS.items()} | {
-    name: each.HELP for name, each in _WITH_NOTES.items()
+    name: each.help for name, each in _WITH_NOTES.items()
 }
 """All scenarios."""
 
@@ -143,7 +150,7 @@ def run(options: argparse.Namespace) -> int:
     options.out.mkdir(parents=True, exist_ok=True)
     if (own := _WITH_NOTES.get(options.scenario)) is not None:
         behind = {"behind": options.behind} if options.behind else {}
-        return int(own.run(options.out, seed=seed, seconds=options.seconds, tell=_tell, **behind))
+        return own.run(options.out, seed=seed, seconds=options.seconds, tell=_tell, **behind)
     rate = RELEASE_RATE if _begins_with_oldest(options) else 1.0
     try:
         with tempfile.TemporaryDirectory(prefix="raftstate-chaos-") as folder:
@@ -188,7 +195,7 @@ def run(options: argparse.Namespace) -> int:
         recorded.replace(options.ledger, figures(found, verdict), commit)
         print(f"recorded: {options.ledger}")
     print(f"report: {options.out / 'report.html'}")
-    return {True: 0, False: 1, None: 2}[verdict.valid]
+    return EXIT_CODES[verdict.valid]
 
 
 def _judge_abort(error: Exception) -> tuple[bool | None, str]:
@@ -300,7 +307,7 @@ def figures(found: Run, verdict: Verdict) -> dict[str, Any]:
 
 def summary(verdict: Verdict) -> str:
     """Return the verdict as a few lines of text."""
-    word = {True: "VALID", False: "NOT VALID", None: "UNKNOWN"}[verdict.valid]
+    word = WORDS[verdict.valid]
     lines = [
         f"{word}: {verdict.operations:,} operations, {verdict.acknowledged:,} acknowledged writes,"
         f" {verdict.lost} lost, {verdict.duplicated} duplicated, {verdict.violations} violations"

@@ -20,12 +20,13 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO, Literal, TypeVar
+from typing import Literal, TypeVar
 
 import msgspec
 
 import raftstate
 from chaos.models import clocks
+from chaos.runner.notes import noting
 from raftstate.models import AsyncJob
 
 T = TypeVar("T")
@@ -72,21 +73,23 @@ class Effect(msgspec.Struct, tag=True):
 
 
 class Member:
-    """`name`: the member's. `notes`: an unbuffered file, so a kill loses none."""
+    """`name`: the member's. `append` adds a note to its file."""
 
-    def __init__(self, store: raftstate.AsyncClient, name: str, notes: BinaryIO, seed: str) -> None:
+    def __init__(
+        self, store: raftstate.AsyncClient, name: str, append: Callable[[Note | Effect], object], seed: str
+    ) -> None:
         self._store = store
         self._name = name
-        self._notes = notes
+        self._append = append
         self._random = random.Random(seed)
         self.queue = store.queue(QUEUE, retries=1_000, wait=_RETRY_S, limit=LIMIT, fair=True)
 
     def _note(self, kind: Kind, person: str, question: str = "", value: str = "") -> None:
-        self._notes.write(msgspec.json.encode(Note(kind, person, question, value)) + b"\n")
+        self._append(Note(kind, person, question, value))
 
     def _note_effect(self, kind: EffectKind, job: AsyncJob | None = None) -> None:
         effect = Effect(kind, self._name) if job is None else Effect(kind, self._name, job.data, job.token)
-        self._notes.write(msgspec.json.encode(effect) + b"\n")
+        self._append(effect)
 
     @contextmanager
     def noting_excuses(self) -> Iterator[None]:
@@ -188,9 +191,9 @@ async def _ask(person: str, question: str, t: raftstate.AsyncTogether) -> AsyncJ
     return await t.queue(QUEUE).add(question, owner=person)
 
 
-async def _main(url: str, number: str, seed: str, notes: BinaryIO) -> None:
+async def _main(url: str, number: str, seed: str, append: Callable[[Note | Effect], object]) -> None:
     async with raftstate.connect_async(url, timeout=TIMEOUT_S, keys=KEYS) as store:
-        member = Member(store, number, notes, f"{seed}/{number}")
+        member = Member(store, number, append, f"{seed}/{number}")
         worker = partial(member.queue.worker, member.answer, tasks=4, ttl=TTL_S)
         async with AsyncExitStack() as stack:
             # With a wrong clock, a worker does not start. One that has started waits for the right time.
@@ -204,5 +207,5 @@ async def _main(url: str, number: str, seed: str, notes: BinaryIO) -> None:
 
 if __name__ == "__main__":
     clocks.follow(Path(sys.argv[3]))
-    with Path(sys.argv[3], NOTES).open("ab", buffering=0) as file:
-        asyncio.run(_main(sys.argv[1], sys.argv[2], sys.argv[4], file))
+    with noting(Path(sys.argv[3], NOTES)) as note:
+        asyncio.run(_main(sys.argv[1], sys.argv[2], sys.argv[4], note))

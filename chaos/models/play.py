@@ -6,8 +6,6 @@ import asyncio
 import itertools
 import os
 import random
-import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -16,14 +14,14 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TypeVar
 
-import msgspec
-
 import raftstate
-from chaos.live.released import ROOT
 from chaos.models.clocks import JUMP_S
 from chaos.models.keeper import ARCHIVE
 from chaos.models.member import GO, KEYS, NOTES, TIMEOUT_S, TTL_S, Effect, Member, Note
-from chaos.models.verdict import Jump, Person, Run, StoredJob
+from chaos.models.verdict import Jump, Person, Run, StoredJob, judge, summary
+from chaos.runner.members import Members
+from chaos.runner.notes import noting, read_notes
+from chaos.runner.scenario import Scenario
 from cluster.balancer import balancer, wait_until_hidden
 from cluster.shifted import CLOCK, shift
 from raftstate.models import AsyncConversation, Message
@@ -85,24 +83,14 @@ def play(
 ) -> Run:
     """Kill a member or the leader every two seconds, in turns, and replace it. Then clocks jump."""
     draw, numbers, run = random.Random(seed), itertools.count(), Run(seed, Counter())
-    members: dict[subprocess.Popen[bytes], str] = {}
+    members = Members(folder, run.errors)
     clocks = _Clocks(folder, run, draw)
 
     def start(program: str, *, is_wrong: bool) -> None:
-        number = str(next(numbers))
-        clocks.add(number, program, is_wrong=is_wrong)
-        arguments = url, number, str(folder / number), str(seed)
+        number = next(numbers)
+        clocks.add(str(number), program, is_wrong=is_wrong)
         env = os.environ | {OFFSET_VARIABLE: _LIMITS[program]}
-        with (folder / "members.log").open("ab") as log:
-            command = [sys.executable, "-m", f"chaos.models.{program}", *arguments]
-            members[subprocess.Popen(command, stdin=subprocess.PIPE, stderr=log, cwd=ROOT, env=env)] = number
-
-    def end(member: subprocess.Popen[bytes], expected: int) -> None:
-        member.communicate(timeout=4 * TIMEOUT_S)
-        del members[member]
-        if member.returncode != expected:
-            last = (folder / "members.log").read_text(errors="replace").strip().splitlines()[-1:]
-            run.errors.append(f"a member ended with exit code {member.returncode}: {''.join(last)}")
+        members.start(number, f"chaos.models.{program}", url, number, folder / str(number), seed, env=env)
 
     cluster = LocalCluster(folder / "nodes", port=0)
     with balancer(behind, cluster) if behind else nullcontext(cluster.url) as url, cluster:
@@ -118,13 +106,10 @@ def play(
                 if time.monotonic() > end_s:
                     break
                 if fault == "kill a member":
-                    victim = draw.choice(
-                        [each for each in members if clocks.programs[members[each]] == "member"]
-                    )
-                    run.effects.append(Effect("killed", members[victim]))
-                    del clocks.programs[members[victim]]
-                    victim.kill()
-                    end(victim, -9)
+                    victim = draw.choice([each for each, its in clocks.programs.items() if its == "member"])
+                    run.effects.append(Effect("killed", victim))
+                    del clocks.programs[victim]
+                    members.kill(int(victim))
                     start("member", is_wrong=draw.random() < 0.5)
                 else:
                     cluster.kill(leader := cluster.wait_for_leader())
@@ -133,26 +118,17 @@ def play(
                 tell(fault)
                 clocks.turn()
             clocks.turn(is_last=True)
-            while members:
-                end(next(iter(members)), 0)
+            for number in list(members.processes):
+                members.finish(number, timeout_s=4 * TIMEOUT_S)
         except raftstate.RaftstateError as error:
             run.errors.append(f"the run broke off: {error!r}")
         finally:
-            for member in members:
-                member.kill()
-                member.communicate()
+            members.close()
         try:
             asyncio.run(_read_store(cluster.url, folder, run))
         except (raftstate.RaftstateError, TimeoutError) as error:
             run.errors.append(f"working off the jobs, and reading the store: {error!r}")
     return run
-
-
-def logs(folder: Path) -> dict[str, str]:
-    """Return the log of each node that `play` ran in a folder, and that of the members."""
-    files = {file.parent.name: file for file in folder.glob("nodes/*/node.log")}
-    files |= {file.stem: file for file in folder.glob("members.log")}
-    return {name: file.read_text("utf-8", errors="replace") for name, file in files.items()}
 
 
 async def contents(chat: AsyncConversation) -> list[str]:
@@ -164,17 +140,14 @@ async def contents(chat: AsyncConversation) -> list[str]:
 
 
 def _notes(folder: Path, kind: type[T]) -> list[T]:
-    # The part after the last newline is empty, or was being written at a kill.
-    lines = (line for file in folder.glob(f"*/{NOTES}") for line in file.read_bytes().split(b"\n")[:-1])
-    notes = (msgspec.json.decode(line, type=Note | Effect) for line in lines)
-    return [note for note in notes if isinstance(note, kind)]
+    return [note for note in read_notes(folder, Note | Effect, f"*/{NOTES}") if isinstance(note, kind)]
 
 
 async def _read_store(url: str, folder: Path, run: Run) -> None:
     async with raftstate.connect_async(url, timeout=TIMEOUT_S, keys=KEYS) as store:
         (folder / "last").mkdir()
-        with (folder / "last" / NOTES).open("ab", buffering=0) as notes:
-            last = Member(store, "last", notes, "last")
+        with noting(folder / "last" / NOTES) as append:
+            last = Member(store, "last", append, "last")
 
             async def work_off() -> None:
                 with last.noting_excuses():
@@ -207,3 +180,15 @@ async def _read_store(url: str, folder: Path, run: Run) -> None:
             ]
             sessions = [str(session.get("name")) async for session in store.sessions(owner=name)]
             run.stored[name] = Person(messages, jobs, sessions)
+
+
+SCENARIO = Scenario(
+    help=(
+        "kill leaders and programs, and shift clocks, under jobs, chats, sessions and forgets with encryption"
+    ),
+    title="The models under kills and wrong clocks",
+    play=play,
+    judge=judge,
+    summary=summary,
+    notes=lambda run: [*run.notes, *run.effects, *run.jumps],
+)

@@ -10,8 +10,8 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from chaos.folder.verdict import REASONS_MAX
 from chaos.models.member import GO, Effect, Note, sleep_s
+from chaos.runner.verdict import REASONS_MAX, WORDS, count_faults, describe_faults
 
 Finding = tuple[Literal["lost", "duplicated", "violations"], str]
 
@@ -120,7 +120,7 @@ def judge(run: Run) -> Verdict:
         duplicated=counts["duplicated"],
         violations=counts["violations"],
         errors=len(run.errors),
-        faults={kind: {"installed": n, "skipped": 0, "indeterminate": 0} for kind, n in run.faults.items()},
+        faults=count_faults(run.faults.elements()),
         jobs=len(jobs),
         jobs_repeated=sum(job.tries > 1 for job in jobs),
         steps_begun=begun.total(),
@@ -220,3 +220,22 @@ def _findings(name: str, notes: list[Note], stored: Person) -> Iterator[Finding]
             yield "lost", f"question {job.question} has no answer"
         elif answers != {job.answer}:
             yield "duplicated", f"the step of {job.question} has had the results {sorted(answers)}"
+
+
+def summary(verdict: Verdict) -> str:
+    """Return the verdict as a few lines of text."""
+    lines = [
+        f"{WORDS[verdict.valid]}: {verdict.acknowledged:,} acknowledged logins, questions and forgets,"
+        f" {verdict.lost} lost, {verdict.duplicated} duplicated, {verdict.violations} violations,"
+        f" {verdict.errors} errors",
+        *verdict.reasons,
+        describe_faults(verdict.faults),
+        f"{verdict.jobs:,} jobs are kept; {verdict.jobs_repeated} of them took more than one try",
+        f"steps began {verdict.steps_begun:,} times and returned {verdict.steps_returned:,} times;"
+        f" {verdict.steps_repeated} were repeats",
+        f"{verdict.forgotten:,} people were forgotten",
+        f"clocks jumped {verdict.jumps['ahead'] + verdict.jumps['behind']} times: "
+        + ", ".join(f"{count} {kind}" for kind, count in verdict.jumps.items()),
+        f"{verdict.refused:,} calls were refused for a clock; the keeper wrote {verdict.kept:,} entries",
+    ]
+    return "\n  ".join(lines)

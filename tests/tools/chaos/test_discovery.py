@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from chaos.discovery import command
 from chaos.discovery.member import Refused, View
-from chaos.discovery.verdict import Look, Outage, Recovery, Run, Write, judge
+from chaos.discovery.play import SCENARIO
+from chaos.discovery.verdict import Look, Outage, Recovery, Run, Write, judge, summary
 
 FIRST, LAST = Look(0.5, 3, [], []), Look(16.1, 6, [], [])
 SNAPSHOT, ITEMS, REFUSED = View(0, "snapshot", 4, "b"), View(0, "items", 4, "c"), Refused(0, token=1)
@@ -58,7 +58,7 @@ def test_a_registry_has_recovered_from_the_moment_at_which_it_stays_right() -> N
 def test_a_bad_history_is_not_valid(changes: dict[str, Any], reason: str) -> None:
     verdict = judge(replace(GOOD, **changes))
     assert (verdict.valid, len(verdict.reasons)) == (False, 1)
-    assert reason in command.summary(verdict)
+    assert reason in summary(verdict)
 
 
 @pytest.mark.parametrize(
@@ -81,5 +81,5 @@ def test_a_run_that_leaves_a_check_unused_is_unknown(changes: dict[str, Any], ga
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_the_shortest_run_is_valid(tmp_path: Path) -> None:
-    assert command.run(tmp_path, seed=1, seconds=1, tell=print) == 0
+    assert SCENARIO.run(tmp_path, seed=1, seconds=1, tell=print) == 0
     assert "2 outages, 0 violations" in (tmp_path / "report.html").read_text()

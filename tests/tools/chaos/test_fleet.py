@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from chaos.fleet import command
 from chaos.fleet.member import SETTINGS, Fenced, Held, Lost, Note, Seen, Written
-from chaos.fleet.verdict import Outage, Run, Stored, judge
+from chaos.fleet.play import SCENARIO
+from chaos.fleet.verdict import Outage, Run, Stored, judge, summary
 
 A, B = SETTINGS + "a", SETTINGS + "b"
 KILL = Outage(
@@ -49,9 +49,7 @@ def long_outage(**changes: object) -> dict[str, Any]:
 def test_a_good_history_is_valid_and_shows_elections_and_status_calls() -> None:
     verdict = judge(GOOD)
     assert (verdict.valid, verdict.reasons, verdict.lock_holders, verdict.locks_lost) == (True, [], 3, 1)
-    assert "kill the leader: back after 1.0 s; elections: 1; status calls: 40 in 15 s" in command.summary(
-        verdict
-    )
+    assert "kill the leader: back after 1.0 s; elections: 1; status calls: 40 in 15 s" in summary(verdict)
 
 
 @pytest.mark.parametrize(
@@ -80,7 +78,7 @@ def test_a_good_history_is_valid_and_shows_elections_and_status_calls() -> None:
 def test_a_bad_history_is_not_valid(changes: dict[str, Any], reason: str) -> None:
     verdict = judge(replace(GOOD, **changes))
     assert (verdict.valid, len(verdict.reasons)) == (False, 1)
-    assert reason in command.summary(verdict)
+    assert reason in summary(verdict)
 
 
 @pytest.mark.parametrize(
@@ -101,7 +99,7 @@ def test_a_low_limit_of_files_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (256, 1_024))
-    assert command.run(tmp_path, seed=1, seconds=1, tell=print) == 2
+    assert SCENARIO.run(tmp_path, seed=1, seconds=1, tell=print) == 2
     assert "needs 4,096 open files, but `ulimit -Hn` is 1,024" in capsys.readouterr().err
 
 
@@ -109,7 +107,7 @@ def test_a_low_limit_of_files_is_named(
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_the_shortest_run_of_a_small_fleet_is_valid(tmp_path: Path) -> None:
-    assert command.run(tmp_path, seed=1, seconds=1, tell=print, services=22) == 0
+    assert SCENARIO.run(tmp_path, seed=1, seconds=1, tell=print, services=22) == 0
     assert "22 services, 3 outages, 0 violations" in (tmp_path / "report.html").read_text()
     verdict = json.loads((tmp_path / "verdict.json").read_text())
     assert verdict["locks_lost"] >= 2  # the kept locks, while all nodes were dead

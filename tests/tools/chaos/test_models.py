@@ -10,10 +10,9 @@ from typing import Any
 import pytest
 
 import raftstate
-from chaos.models import command
 from chaos.models.member import Effect, Note, sleep_s
-from chaos.models.play import contents
-from chaos.models.verdict import Jump, Person, Run, StoredJob, judge
+from chaos.models.play import SCENARIO, contents
+from chaos.models.verdict import Jump, Person, Run, StoredJob, judge, summary
 
 NOTES = [
     Note("logged in", "ann"),
@@ -110,7 +109,7 @@ def test_the_verdict_on_wrong_clocks(
 
 def test_the_summary_counts_the_jumps() -> None:
     jumps = [Jump("0", 9, True, True), Jump("0", -9, True, False), Jump("4", 9, False, False)]
-    text = command.summary(judge(run_with(jumps=jumps)))
+    text = summary(judge(run_with(jumps=jumps)))
     assert "clocks jumped 3 times: 2 ahead, 1 behind, 2 with a limit, 1 without, 1 at a start" in text
 
 
@@ -118,7 +117,7 @@ def test_the_summary_counts_the_jumps() -> None:
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_a_short_run_finds_nothing(tmp_path: Path) -> None:
-    assert command.run(tmp_path, seed=1, seconds=10, tell=print) != 1
+    assert SCENARIO.run(tmp_path, seed=1, seconds=10, tell=print) != 1
     assert "0 lost, 0 duplicated" in (tmp_path / "report.html").read_text()
 
 

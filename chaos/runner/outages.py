@@ -1,14 +1,30 @@
-"""Faults of nodes that last as long as a block. The scenario `fleet` uses them, too."""
+"""Three nodes, and faults of theirs that last as long as a block."""
 
 from __future__ import annotations
 
 import random
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from pathlib import Path
 
+import raftstate
+from chaos.runner.tolerance import TIMEOUT_S
 from cluster.interface import around, between
 from cluster.local import LocalServices
+
+
+@contextmanager
+def three_nodes(folder: Path, behind: str | None) -> Iterator[tuple[LocalServices, raftstate.Client, str]]:
+    """Run a cluster. Yield it, a client that knows all nodes, and the URL for members.
+
+    `behind`: members know only a load balancer of this kind.
+    """
+    with closing(LocalServices(folder / "nodes", behind=behind)) as cluster:
+        cluster.start()
+        url = "raftstate://" + ",".join(cluster.endpoints.values())
+        with raftstate.connect(url, timeout=TIMEOUT_S) as store:
+            yield cluster, store, cluster.balancer or url
 
 
 @contextmanager
