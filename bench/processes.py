@@ -18,10 +18,7 @@ _STOP_TIMEOUT_S = 2.0
 
 @contextmanager
 def servers(
-    commands: Mapping[str, Sequence[str]],
-    folder: Path,
-    environment: Mapping[str, str] | None = None,
-    user: str | None = None,
+    commands: Mapping[str, Sequence[str]], folder: Path, environment: Mapping[str, str] | None = None
 ) -> Iterator[dict[str, int]]:
     """Run servers, and stop them at the end, even if they are paused.
 
@@ -29,7 +26,6 @@ def servers(
         commands: name of each server -> its command.
         folder: gets the output of each server, as NAME.log.
         environment: the environment variables; None: those of this process.
-        user: the user that runs the servers; None: this process's.
 
     Yields their process ids by name.
     """
@@ -43,8 +39,6 @@ def servers(
                     stdout=log,
                     stderr=log,
                     env=environment,
-                    user=user,
-                    group=user,
                     # So a Ctrl-C at the terminal reaches only this process.
                     start_new_session=True,
                 )

@@ -1,4 +1,4 @@
-"""Starts real PostgreSQL servers for tests, also standbys and PgBouncer. As root, they run as `postgres`."""
+"""Real PostgreSQL servers for tests, also standbys and PgBouncer."""
 
 from __future__ import annotations
 
@@ -6,32 +6,22 @@ import os
 import secrets
 import shutil
 import signal
-import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import reduce
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import pytest
 
-from raftstate._util.permissions import is_root
+from bench.postgres_server import Postgres, find_programs
 from raftstate.supervisor import free_ports
 from tests.support.waiting import until
 
-_USER = "postgres" if is_root() else None
 _PGBOUNCER = shutil.which("pgbouncer", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
-
-
-def _programs() -> Path | None:
-    found = shutil.which("initdb")
-    installed = [Path(found)] if found else sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
-    return installed[-1].resolve().parent if installed else None
-
-
-PROGRAMS = _programs()
+PROGRAMS = find_programs()
 MISSING = (
     "there is no PostgreSQL; on Debian: apt-get install postgresql"
     if PROGRAMS is None
@@ -52,56 +42,32 @@ def marked(marks: list[pytest.MarkDecorator]) -> Callable[[Any], Any]:
     return lambda test: reduce(lambda its, mark: mark(its), marks, test)
 
 
-class PostgresServer:
+class PostgresServer(Postgres):
     """A server on a free loopback port, with the database `app` of the ordinary role `app`.
 
     It runs within its `with` block. `primary`: make it a standby of that server. `settings`: for the server.
     """
 
-    def __init__(self, primary: PostgresServer | None = None, port: int = 0, **settings: object) -> None:
-        self._primary = primary
-        self.port = port or free_ports(1)[0]
-        # Every user of the machine can reach the port, and a superuser can run programs.
-        self.password: str = primary.password if primary else secrets.token_hex()
-        self._settings = {"shared_buffers": "64MB", "max_connections": 200, **settings}
-        self._process: subprocess.Popen[bytes] | None = None
+    authentication = "md5"
+    setup_options = ("--no-sync",)
+    has_own_session = False  # so it ends with the process group of a test run that is killed
 
-    def __enter__(self) -> Self:
+    def __init__(self, primary: PostgresServer | None = None, port: int = 0, **settings: object) -> None:
         # Not in pytest's folders, which the user `postgres` can't enter.
-        self.folder = Path(tempfile.mkdtemp(prefix="raftstate-postgres-"))
-        self._data = self.folder / "data"
-        try:
-            if _USER:
-                shutil.chown(self.folder, _USER)
-            if self._primary is None:
-                self._make()
-            else:
-                copying = f"--dbname={self._primary.admin_url}", f"--pgdata={self._data}", "--checkpoint=fast"
-                self.run("pg_basebackup", *copying, "--write-recovery-conf", "--no-sync")
-                self.start()
-        except BaseException:
-            self.__exit__()
-            raise
-        return self
+        folder = Path(tempfile.mkdtemp(prefix="raftstate-postgres-"))
+        super().__init__(
+            folder, primary, port, **{"shared_buffers": "64MB", "max_connections": 200} | settings
+        )
 
     def __exit__(self, *exception: object) -> None:
-        self._end(signal.SIGQUIT)
+        super().__exit__()
         if any(exception) and (self.folder / "log").exists():
             print("PostgreSQL logged:", (self.folder / "log").read_text(errors="replace")[-20_000:])
         shutil.rmtree(self.folder)
 
     @property
-    def admin_url(self) -> str:
-        return f"postgresql://admin:{self.password}@127.0.0.1:{self.port}/postgres"
-
-    @property
     def database_url(self) -> str:
         return f"postgresql://app:{self.password}@127.0.0.1:{self.port}/app"
-
-    @property
-    def pid(self) -> int:
-        assert self._process is not None
-        return self._process.pid
 
     def new_url(self) -> str:
         """Return the URL of a new, empty store."""
@@ -138,22 +104,6 @@ class PostgresServer:
             )
         )
 
-    def run(self, program: str, *arguments: str) -> None:
-        """Run one of PostgreSQL's programs."""
-        assert PROGRAMS is not None
-        command = [PROGRAMS / program, *arguments]
-        done = subprocess.run(
-            command, user=_USER, cwd=self.folder, capture_output=True, text=True, check=False
-        )
-        assert done.returncode == 0, done.stderr
-
-    def start(self) -> None:
-        assert PROGRAMS is not None
-        settings = {"listen_addresses": "127.0.0.1", "port": self.port, "unix_socket_directories": ""}
-        options = [f"--{name}={value}" for name, value in (settings | self._settings).items()]
-        self._process = self._spawn(PROGRAMS / "postgres", "-D", self._data, *options)
-        self._wait_for(self._process, self.admin_url)
-
     def kill(self) -> None:
         """Kill all processes of the server with SIGKILL. What it has not written to its files is lost."""
         os.kill(self.pid, signal.SIGSTOP)  # so that it starts no more of them
@@ -164,10 +114,7 @@ class PostgresServer:
             with suppress(ProcessLookupError):
                 os.kill(child, signal.SIGKILL)
         until(lambda: all(map(_is_dead, children)), "the server's processes have ended")
-        self._end(signal.SIGKILL)
-
-    def stop(self) -> None:
-        self._end(signal.SIGINT)
+        self.stop(signal.SIGKILL)
 
     def promote(self) -> None:
         assert self.sql("select pg_promote()", admin=True) == [(True,)]
@@ -190,36 +137,11 @@ class PostgresServer:
             finally:
                 process.kill()
 
-    def _make(self) -> None:
-        (self.folder / "password").write_text(self.password)
-        options = "--username=admin", "--auth=md5", "--pwfile=password", "--encoding=UTF8", "--no-locale"
-        self.run("initdb", f"--pgdata={self._data}", "--no-sync", *options)
-        self.start()
-        self.sql(f"create role app login createdb password '{self.password}'", admin=True)
-        self.sql("create database app owner app", admin=True)
-
-    def _spawn(self, *command: Any) -> subprocess.Popen[bytes]:
-        with (self.folder / "log").open("ab") as log:
-            return subprocess.Popen(command, user=_USER, cwd=self.folder, stdout=log, stderr=log)
-
-    def _wait_for(self, process: subprocess.Popen[bytes], url: str) -> None:
-        import psycopg
-
-        def serves() -> bool:
-            assert process.poll() is None, (self.folder / "log").read_text()[-2_000:]
-            try:
-                psycopg.connect(url).close()
-            except psycopg.OperationalError:
-                return False
-            return True
-
-        until(serves, "the server serves")
-
-    def _end(self, how: signal.Signals) -> None:
-        process, self._process = self._process, None
-        if process is not None:
-            process.send_signal(how)
-            process.wait()
+    def _set_up(self) -> None:
+        super()._set_up()
+        if self._primary is None:
+            self.sql(f"create role app login createdb password '{self.password}'", admin=True)
+            self.sql("create database app owner app", admin=True)
 
 
 def _is_dead(pid: int) -> bool:

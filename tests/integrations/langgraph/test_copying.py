@@ -4,10 +4,6 @@ from __future__ import annotations
 
 import itertools
 import operator
-import os
-import shutil
-import subprocess
-import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -29,8 +25,8 @@ from typing_extensions import TypedDict
 
 from raftstate.integrations.langgraph import RaftSaver, copy_threads, copying
 from tests.integrations.langgraph.test_saver import Masked
+from tests.support.postgres_server import MISSING, PostgresServer
 
-POSTGRES = "/usr/lib/postgresql/*/bin"
 THREADS = 6
 
 
@@ -56,24 +52,10 @@ def thread(number: int) -> dict[str, Any]:
 @pytest.fixture(scope="module")
 def saver_database() -> Iterator[str]:
     """The address of a server of PostgreSQL that runs for these tests alone."""
-    found = shutil.which("initdb") or next(map(str, Path("/").glob(f"{POSTGRES[1:]}/initdb")), None)
-    if found is None:
-        pytest.skip("no PostgreSQL is installed")
-    # It refuses to run as root, and a socket's path must be short.
-    user = {"user": "nobody", "group": "nogroup", "extra_groups": []} if os.getuid() == 0 else {}
-    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
-        if user:
-            shutil.chown(folder, "nobody")
-        data = f"{folder}/data"
-        new = [found, "-D", data, "-U", "test", "--auth=trust", "--no-sync", "--locale=C", "-E", "UTF8"]
-        subprocess.run(new, check=True, stdout=subprocess.DEVNULL, cwd=folder, **user)
-        options = f"-k {folder} -c listen_addresses= -c fsync=off"
-        control = [str(Path(found).with_name("pg_ctl")), "-D", data, "-w", "-l", f"{folder}/log"]
-        subprocess.run([*control, "-o", options, "start"], check=True, cwd=folder, **user)
-        try:
-            yield f"postgresql://test@/postgres?host={folder}"
-        finally:
-            subprocess.run([*control, "-m", "immediate", "stop"], check=True, cwd=folder, **user)
+    if MISSING:
+        pytest.skip(MISSING)
+    with PostgresServer(fsync="off") as server:
+        yield server.database_url
 
 
 @pytest.fixture(params=["memory", "sqlite", "postgres"])

@@ -34,7 +34,7 @@ def test_only_whole_threads_are_timed_and_the_first_is_warm_up() -> None:
 
 
 def test_the_error_about_a_missing_postgresql_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(savers, "_postgres_programs", lambda: None)
+    monkeypatch.setattr(savers, "find_programs", lambda: None)
     with pytest.raises(UnavailableError, match=r"not installed \(Debian: apt-get install postgresql\)"):
         parse_peers(savers.POSTGRES, savers.PEERS, savers.missing)
 
