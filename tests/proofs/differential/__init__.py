@@ -4,7 +4,7 @@ difference counts as a fault.
     operations.py   the operations that a program consists of, and their answers
     generator.py    makes a program from a seed
     store.py        what the clients of both stores share: gRPC requests and watches
-    etcd_messages.py, etcd.py    a client for etcd
+    etcd.py         a client for etcd
     ours.py         a client for our node
     pipelined.py    another client for our node: it sends writes in batches within a session
     comparison.py   decides whether two answers are equivalent

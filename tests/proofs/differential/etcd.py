@@ -7,7 +7,7 @@ from typing import Any
 
 import grpc
 
-from tests.proofs.differential.etcd_messages import message
+from raftstate.pb.etcd import rpc_pb2
 from tests.proofs.differential.operations import (
     Compact,
     CompactAnswer,
@@ -50,17 +50,17 @@ class Etcd:
 
     def __init__(self, address: str) -> None:
         self._channel = grpc.insecure_channel(address)
-        self._put = self._unary("KV/Put", "PutResponse")
-        self._delete = self._unary("KV/DeleteRange", "DeleteResponse")
-        self._range = self._unary("KV/Range", "RangeResponse")
-        self._txn = self._unary("KV/Txn", "TxnResponse")
-        self._compact = self._unary("KV/Compact", "CompactResponse")
-        self._grant = self._unary("Lease/LeaseGrant", "GrantResponse")
-        self._revoke = self._unary("Lease/LeaseRevoke", "RevokeResponse")
-        self._time_to_live = self._unary("Lease/LeaseTimeToLive", "TimeToLiveResponse")
-        self._leases = self._unary("Lease/LeaseLeases", "LeasesResponse")
-        self._keep_alive = self._stream("Lease/LeaseKeepAlive", "KeepAliveResponse")
-        self._watch = self._stream("Watch/Watch", "WatchResponse")
+        self._put = self._unary("KV/Put", rpc_pb2.PutResponse)
+        self._delete = self._unary("KV/DeleteRange", rpc_pb2.DeleteResponse)
+        self._range = self._unary("KV/Range", rpc_pb2.RangeResponse)
+        self._txn = self._unary("KV/Txn", rpc_pb2.TxnResponse)
+        self._compact = self._unary("KV/Compact", rpc_pb2.Done)
+        self._grant = self._unary("Lease/LeaseGrant", rpc_pb2.LeaseResponse)
+        self._revoke = self._unary("Lease/LeaseRevoke", rpc_pb2.Done)
+        self._time_to_live = self._unary("Lease/LeaseTimeToLive", rpc_pb2.LeaseResponse)
+        self._leases = self._unary("Lease/LeaseLeases", rpc_pb2.LeasesResponse)
+        self._keep_alive = self._stream("Lease/LeaseKeepAlive", rpc_pb2.LeaseResponse)
+        self._watch = self._stream("Watch/Watch", rpc_pb2.WatchResponse)
 
     def ask(self, request: Request) -> Reply:
         """Send a request in which all references are resolved; return its reply."""
@@ -71,15 +71,14 @@ class Etcd:
     def watch(self, watch: Watch, start: int) -> StreamWatch:
         """Open a watch at revision `start`, and wait until etcd confirms it."""
         filters = [_NO_PUT] * watch.no_put + [_NO_DELETE] * watch.no_delete
-        create = _message(
-            "WatchCreate",
+        create = rpc_pb2.WatchCreate(
             key=watch.key,
             range_end=watch.range_end,
             start_revision=start,
             filters=filters,
             prev_kv=watch.prev_kv,
         )
-        return StreamWatch(self._watch, _message("WatchRequest", create=create), _news)
+        return StreamWatch(self._watch, rpc_pb2.WatchRequest(create_request=create), _news)
 
     def close(self) -> None:
         """Close the connection."""
@@ -98,28 +97,26 @@ class Etcd:
             case Txn():
                 return Call(self._txn, _txn_request(request), lambda got: _reply(got, _txn_answer(got)))
             case Compact(revision):
-                asked = _message("CompactRequest", revision=revision)
+                asked = rpc_pb2.CompactRequest(revision=revision)
                 return Call(self._compact, asked, lambda got: _reply(got, CompactAnswer()))
             case Grant(lease, ttl_s):
-                asked = _message("GrantRequest", id=lease, ttl=ttl_s)
-                return Call(self._grant, asked, lambda got: _reply(got, LeaseAnswer(got.id, got.ttl, [])))
+                asked = rpc_pb2.GrantRequest(ID=lease, TTL=ttl_s)
+                return Call(self._grant, asked, lambda got: _reply(got, LeaseAnswer(got.ID, got.TTL, [])))
             case Revoke(lease):
-                asked = _message("RevokeRequest", id=lease)
+                asked = rpc_pb2.LeaseRequest(ID=lease)
                 return Call(self._revoke, asked, lambda got: _reply(got, LeaseAnswer(lease, 0, [])))
             case TimeToLive(lease, keys):
-                return Call(
-                    self._time_to_live, _message("TimeToLiveRequest", id=lease, keys=keys), _time_to_live
-                )
+                return Call(self._time_to_live, rpc_pb2.LeaseRequest(ID=lease, keys=keys), _time_to_live)
             case Leases():
                 return Call(
                     self._leases,
-                    _message("LeasesRequest"),
-                    lambda got: _reply(got, LeasesAnswer(sorted(lease.id for lease in got.leases))),
+                    rpc_pb2.Empty(),
+                    lambda got: _reply(got, LeasesAnswer(sorted(lease.ID for lease in got.leases))),
                 )
         raise AssertionError(f"{request} is not a unary request")
 
     def _renew(self, request: Renew) -> Reply:
-        asked = _message("KeepAliveRequest", id=request.id)
+        asked = rpc_pb2.LeaseRequest(ID=request.id)
         call = self._keep_alive(iter([asked]), timeout=REQUEST_TIMEOUT_S)
         try:
             got = next(call)
@@ -127,19 +124,19 @@ class Etcd:
             return refused(error)
         call.cancel()
         # etcd answers with this if the lease does not exist.
-        if got.ttl <= 0:
+        if got.TTL <= 0:
             return Reply(None, _NO_SUCH_LEASE)
-        return _reply(got, LeaseAnswer(got.id, got.ttl, []))
+        return _reply(got, LeaseAnswer(got.ID, got.TTL, []))
 
-    def _unary(self, path: str, response: str) -> Callable[..., Any]:
+    def _unary(self, path: str, response: Any) -> Callable[..., Any]:
         made: Callable[..., Any] = self._channel.unary_unary(
-            f"/etcdserverpb.{path}", _serialized, message(response).FromString
+            f"/etcdserverpb.{path}", _serialized, response.FromString
         )
         return made
 
-    def _stream(self, path: str, response: str) -> Callable[..., Any]:
+    def _stream(self, path: str, response: Any) -> Callable[..., Any]:
         made: Callable[..., Any] = self._channel.stream_stream(
-            f"/etcdserverpb.{path}", _serialized, message(response).FromString
+            f"/etcdserverpb.{path}", _serialized, response.FromString
         )
         return made
 
@@ -149,24 +146,19 @@ def _serialized(asked: Any) -> bytes:
     return raw
 
 
-def _message(name: str, **fields: object) -> Any:
-    return message(name)(**fields)
-
-
 # ---- requests
 
 
 def _put_request(put: Put) -> Any:
-    return _message("PutRequest", key=put.key, value=put.value, lease=put.lease, prev_kv=put.prev_kv)
+    return rpc_pb2.PutRequest(key=put.key, value=put.value, lease=put.lease, prev_kv=put.prev_kv)
 
 
 def _delete_request(delete: Delete) -> Any:
-    return _message("DeleteRequest", key=delete.key, range_end=delete.range_end, prev_kv=delete.prev_kv)
+    return rpc_pb2.DeleteRequest(key=delete.key, range_end=delete.range_end, prev_kv=delete.prev_kv)
 
 
 def _range_request(asked: Range) -> Any:
-    return _message(
-        "RangeRequest",
+    return rpc_pb2.RangeRequest(
         key=asked.key,
         range_end=asked.range_end,
         limit=asked.limit,
@@ -179,8 +171,7 @@ def _range_request(asked: Range) -> Any:
 
 
 def _txn_request(txn: Txn) -> Any:
-    return _message(
-        "TxnRequest",
+    return rpc_pb2.TxnRequest(
         compare=list(map(_compare, txn.compares)),
         success=list(map(_operation, txn.success)),
         failure=list(map(_operation, txn.failure)),
@@ -188,8 +179,7 @@ def _txn_request(txn: Txn) -> Any:
 
 
 def _compare(compare: Compare) -> Any:
-    return _message(
-        "Compare",
+    return rpc_pb2.Compare(
         key=compare.key,
         range_end=compare.range_end,
         target=_TARGETS[compare.target],
@@ -201,11 +191,11 @@ def _compare(compare: Compare) -> Any:
 def _operation(operation: Put | Delete | Range) -> Any:
     match operation:
         case Put():
-            return _message("RequestOp", put=_put_request(operation))
+            return rpc_pb2.RequestOp(request_put=_put_request(operation))
         case Delete():
-            return _message("RequestOp", delete=_delete_request(operation))
+            return rpc_pb2.RequestOp(request_delete_range=_delete_request(operation))
         case Range():
-            return _message("RequestOp", range=_range_request(operation))
+            return rpc_pb2.RequestOp(request_range=_range_request(operation))
 
 
 # ---- answers
@@ -236,17 +226,17 @@ def _txn_answer(got: Any) -> TxnAnswer:
 
 
 def _response(got: Any) -> PutAnswer | DeleteAnswer | RangeAnswer:
-    if got.HasField("put"):
-        return _put_answer(got.put)
-    if got.HasField("delete"):
-        return _delete_answer(got.delete)
-    return _range_answer(got.range)
+    if got.HasField("response_put"):
+        return _put_answer(got.response_put)
+    if got.HasField("response_delete_range"):
+        return _delete_answer(got.response_delete_range)
+    return _range_answer(got.response_range)
 
 
 def _time_to_live(got: Any) -> Reply:
-    if got.ttl < 0:
+    if got.TTL < 0:
         return Reply(None, _NO_SUCH_LEASE)
-    return _reply(got, LeaseAnswer(got.id, got.granted_ttl, sorted(got.keys)))
+    return _reply(got, LeaseAnswer(got.ID, got.grantedTTL, sorted(got.keys)))
 
 
 def _news(got: Any) -> News:
