@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
 from collections.abc import Sequence
-from contextlib import ExitStack, closing, redirect_stdout, suppress
+from contextlib import closing, redirect_stdout, suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
 import raftstate
+from bench.etcd_members import Members
 from bench.fleet.etcd_program import EtcdProgram
 from bench.fleet.program import Program, RaftstateProgram, Target
 from bench.fleet.tasks import STORE_ERRORS, Tasks
-from bench.processes import servers
 from bench.systems import OURS, UnavailableError, etcd
 from raftstate.cli.cluster import certs
 from raftstate.pb.etcd import rpc_pb2
-from raftstate.supervisor import LocalCluster, free_ports
+from raftstate.supervisor import LocalCluster
 
 ETCD, NODES = "etcd", 3
 
@@ -107,17 +106,12 @@ class _Raftstate:
 
 class _Etcd:
     def __init__(self, folder: Path, command: Sequence[str], tls: Path | None) -> None:
-        addresses = [f"127.0.0.1:{port}" for port in free_ports(2 * NODES)]
-        self._target = Target(ETCD, addresses[:NODES], str(tls) if tls else None)
-        self._peers = {f"n{node}": address for node, address in enumerate(addresses[NODES:])}
-        self._folder = folder
-        self._command = command
-        self._pids: dict[int, int] = {}
-        self._running = ExitStack()
+        options = (*etcd.QUIET, "--client-cert-auth") if tls else etcd.QUIET
+        self._members = Members([folder / f"n{node}" for node in range(NODES)], (*command, *options), tls)
+        self._target = Target(ETCD, self._members.addresses, str(tls) if tls else None)
 
     def start(self) -> Target:
-        for node in range(NODES):
-            self.restart(node)
+        self._members.start_all()
         if self._target.tls:
             # The user is the name in the certificate, which spares etcd the slow hash of a password.
             self._control("role", "add", "root")
@@ -128,22 +122,13 @@ class _Etcd:
         return self._target
 
     def pids(self) -> dict[int, int]:
-        return dict(self._pids)
+        return {node: process.pid for node, process in self._members.processes.items()}
 
     def stop(self, node: int, how: signal.Signals) -> None:
-        os.kill(self._pids[node], how)
-        os.waitid(os.P_PID, self._pids[node], os.WEXITED | os.WNOWAIT)  # `servers` reaps it
-        del self._pids[node]
+        self._members.stop(node, how)
 
     def restart(self, node: int) -> None:
-        name, address, tls = f"n{node}", self._target.addresses[node], self._target.tls
-        scheme = "https" if tls else "http"
-        _, *options = etcd.member_command(name, self._folder / name, address, self._peers, scheme)
-        if tls:
-            options += [f"--cert-file={tls}/tls.crt", f"--key-file={tls}/tls.key"]
-            options += [f"--trusted-ca-file={tls}/ca.crt", "--client-cert-auth"]
-        member = servers({name: [*self._command, *options, "--log-level=error"]}, self._folder)
-        self._pids[node] = self._running.enter_context(member)[name]
+        self._members.start(node)
 
     async def leaders(self, program: Program) -> list[Leader]:
         found = []
@@ -158,9 +143,7 @@ class _Etcd:
         return found
 
     def close(self) -> None:
-        with self._running:
-            for pid in self.pids().values():
-                os.kill(pid, signal.SIGKILL)
+        self._members.close()
 
     def _control(self, *words: str) -> None:
         tls = self._target.tls

@@ -3,24 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import re
 import shutil
-import signal
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
 from pathlib import Path
 
 import grpc.aio
 
+from bench.etcd_members import Members, environment
 from bench.large.cluster import NODES, Cluster, channel
 from bench.large.data import Data, Pairs, prefix_end, prefixes
-from bench.processes import servers
 from bench.systems import etcd
 from raftstate.pb.etcd import rpc_pb2
-from raftstate.supervisor import free_ports
 
-RESTORED = "restored"
 SCAN_RANGE_BYTES_MAX = 64 << 20
 SNAPSHOT_EVERY_PUTS = 100_000
 """etcd's default, if each put is a request."""
@@ -43,24 +38,22 @@ class EtcdCluster(Cluster):
     def __init__(self, root: Path, data: Data) -> None:
         super().__init__(root, data)
         self.batch_puts = data.fitting(etcd.BATCH_PUTS_MAX, 1 << 20)  # a request may have 1.5 MiB
-        self._names = [f"n{node}" for node in range(NODES)]
-        addresses = [f"127.0.0.1:{port}" for port in free_ports(2 * NODES + 2)]
-        self.addresses = addresses[:NODES]
-        self._peers = dict(zip(self._names, addresses[NODES:-2], strict=True))
-        self._restored_address, self._restored_peers = addresses[-2], {RESTORED: addresses[-1]}
-        self.folders = [root / name for name in self._names]
-        self._running: dict[int, tuple[int, ExitStack]] = {}
         self._channels: list[grpc.aio.Channel] = []
         self._scan_digits = 2  # etcd's own paging takes quadratic time
         while data.total_bytes > SCAN_RANGE_BYTES_MAX * 16**self._scan_digits:
             self._scan_digits += 1
         snapshot_count = max(5, min(SNAPSHOT_EVERY_PUTS // etcd.BATCH_PUTS_MAX, data.keys // 200))
-        self._options = (
+        self._command = (
+            "etcd",
+            "--logger=zap",
             f"--snapshot-count={snapshot_count}",
             f"--quota-backend-bytes={max(8 << 30, 4 * data.total_bytes)}",
             "--strict-reconfig-check=false",
             "--experimental-warning-apply-duration=60s",
         )
+        self.folders = [root / f"n{node}" for node in range(NODES)]
+        self._members = Members(self.folders, self._command)
+        self.addresses = self._members.addresses
         self.settings = (
             f"3 members; {self.batch_puts} puts in a transaction, a snapshot every {snapshot_count}"
             f" transactions, and a scan in {16**self._scan_digits:,} ranges"
@@ -73,8 +66,8 @@ class EtcdCluster(Cluster):
 
     def stop(self) -> None:
         """See `Cluster.stop`."""
-        for node in list(self._running):
-            self.kill(node)
+        self._started.clear()
+        self._members.close()
 
     async def connect(self) -> None:
         """See `Cluster.connect`."""
@@ -89,36 +82,33 @@ class EtcdCluster(Cluster):
 
     def pid(self, node: int) -> int | None:
         """See `Cluster.pid`."""
-        return self._running[node][0] if node in self._running else None
+        return self._members.processes[node].pid if node in self._members.processes else None
 
     def log(self, node: int) -> str:
         """See `Cluster.log`. Each start begins a new log."""
-        return (self.root / f"{self._names[node]}.log").read_text("utf-8", errors="replace")
+        return self._members.log(node).read_text("utf-8", errors="replace")
 
     def kill(self, node: int) -> None:
         """See `Cluster.kill`."""
         self._started.discard(node)
-        pid, running = self._running.pop(node)
-        os.kill(pid, signal.SIGKILL)
-        running.close()
+        self._members.stop(node)
 
     async def start(self, node: int, *, is_wiped: bool = False) -> None:
         """See `Cluster.start`."""
-        name, running = self._names[node], ExitStack()
-        command = etcd.member_command(name, self.folders[node], self.addresses[node], self._peers)
-        command += [*self._options, f"--initial-cluster-state={'existing' if is_wiped else 'new'}"]
-        pids = running.enter_context(servers({name: command}, self.root, etcd.environment()))
-        self._running[node] = pids[name], running
+        self._members.log(node).write_text("")
+        self._members.start(node, f"--initial-cluster-state={'existing' if is_wiped else 'new'}")
         self._started.add(node)
 
     async def wipe(self, node: int) -> None:
         """See `Cluster.wipe`. etcd wants the member removed, and added again."""
-        name, member = self._names[node], (await self._status(node)).header.member_id
+        name, member = self.folders[node].name, (await self._status(node)).header.member_id
         self.kill(node)
         shutil.rmtree(self.folders[node])
-        (self.root / f"{name}.log").write_text("")
+        self._members.log(node).write_text("")
         await self._control(self.leader, "member", "remove", f"{member:x}")
-        await self._control(self.leader, "member", "add", name, f"--peer-urls=http://{self._peers[name]}")
+        await self._control(
+            self.leader, "member", "add", name, f"--peer-urls={self._members.peer_urls[node]}"
+        )
 
     def count_snapshots(self, node: int) -> int:
         """See `Cluster.count_snapshots`."""
@@ -177,15 +167,13 @@ class EtcdCluster(Cluster):
 
     async def restore(self, backup: Path, folder: Path) -> tuple[str, Sequence[str]]:
         """See `Cluster.restore`."""
-        address, peers = self._restored_address, self._restored_peers
-        await self.run_command(
-            "etcdctl", "snapshot", "restore", backup, *etcd.identity(RESTORED, folder, peers)
-        )
-        return address, (*etcd.member_command(RESTORED, folder, address, peers), *self._options)
+        restored = Members([folder], self._command)
+        await self.run_command("etcdctl", "snapshot", "restore", backup, *restored.identity(0))
+        return restored.addresses[0], restored.command(0)
 
     def environment(self) -> Mapping[str, str]:
         """See `Cluster.environment`."""
-        return etcd.environment() | {"ETCDCTL_API": "3"}
+        return environment() | {"ETCDCTL_API": "3"}
 
     async def _control(self, node: int, *words: object) -> None:
         endpoint = f"--endpoints=http://{self.addresses[node]}"

@@ -7,11 +7,10 @@ unary workloads use generated code, as they do on raftstate.
 from __future__ import annotations
 
 import asyncio
-import os
 import secrets
 import shutil
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, closing
 from functools import partial
 from itertools import cycle
 from pathlib import Path
@@ -19,19 +18,19 @@ from pathlib import Path
 import grpc
 import grpc.aio
 
+from bench.etcd_members import Members
 from bench.load import OVER_GRPC
-from bench.processes import last_words, servers
+from bench.processes import last_words
 from bench.systems import UnavailableError
 from bench.systems.plain_grpc import open_channel
 from bench.systems.workloads import PREFIX, Operation, Watched, checkpoints, mixed, reading
 from raftstate import connect_async
-from raftstate._util.tls import CA_FILE, CERTIFICATE_FILE, KEY_FILE
 from raftstate.pb.etcd import rpc_pb2
-from raftstate.supervisor import free_ports
 
 WORKLOADS = ("put", "get", "get-follower", "mixed", "txn", "watch", "checkpoint", *OVER_GRPC)
 NODES = 3
 START_TIMEOUT_S = 30.0
+QUIET = ("--logger=zap", "--log-level=error")
 BATCH_PUTS_MAX = 128
 """etcd's limit for one transaction."""
 _Call = Callable[[bytes], Awaitable[bytes]]
@@ -227,60 +226,6 @@ async def writer(address: str, *, batched: bool = False) -> AsyncIterator[Operat
         yield _Batches(channel.unary_unary("/etcdserverpb.KV/Txn")).put if batched else put
 
 
-def identity(name: str, folder: Path, peers: Mapping[str, str], peer_scheme: str = "http") -> list[str]:
-    """Return the options that tell a member who it is. `peers`: each member's address for the others."""
-    cluster = ",".join(f"{member}={peer_scheme}://{peer}" for member, peer in peers.items())
-    return [
-        f"--name={name}",
-        f"--data-dir={folder}",
-        f"--initial-advertise-peer-urls={peer_scheme}://{peers[name]}",
-        f"--initial-cluster={cluster}",
-    ]
-
-
-def member_command(
-    name: str,
-    folder: Path,
-    address: str,
-    peers: Mapping[str, str],
-    scheme: str = "http",
-    program: str = "etcd",
-    peer_scheme: str = "http",
-) -> list[str]:
-    """Return the command that runs a member, which serves clients at `address`."""
-    return [
-        program,
-        *identity(name, folder, peers, peer_scheme),
-        f"--listen-client-urls={scheme}://{address}",
-        f"--advertise-client-urls={scheme}://{address}",
-        f"--listen-peer-urls={peer_scheme}://{peers[name]}",
-        "--logger=zap",
-    ]
-
-
-def environment() -> dict[str, str]:
-    """Return this process's environment without settings for etcd and etcdctl."""
-    return {name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "ETCDCTL_"))}
-
-
-@contextmanager
-def _members(scratch: Path, program: str, tls: Path | None) -> Iterator[dict[str, int]]:
-    """Run the members; yield their process ids by their addresses for clients."""
-    addresses = [f"127.0.0.1:{port}" for port in free_ports(2 * NODES)]
-    clients = addresses[:NODES]
-    peers = {f"etcd-{number}": peer for number, peer in enumerate(addresses[NODES:])}
-    scheme, options = "https" if tls else "http", ["--log-level=error"]
-    if tls:
-        files = {"trusted-ca-file": CA_FILE, "cert-file": CERTIFICATE_FILE, "key-file": KEY_FILE}
-        options += [f"--{port}{name}={tls / file}" for port in ("", "peer-") for name, file in files.items()]
-    commands = {
-        name: [*member_command(name, scratch / name, client, peers, scheme, program, scheme), *options]
-        for name, client in zip(peers, clients, strict=True)
-    }
-    with servers(commands, scratch, environment()) as pids:
-        yield dict(zip(clients, pids.values(), strict=True))
-
-
 async def agreed_leader(channels: Sequence[grpc.aio.Channel]) -> grpc.aio.Channel:
     """Return the channel to the leader, as soon as all members agree on it.
 
@@ -352,7 +297,10 @@ def _fields(raw: bytes) -> Iterator[tuple[int, int | bytes]]:
 @asynccontextmanager
 async def start(scratch: Path, program: str = "etcd", tls: Path | None = None) -> AsyncIterator[EtcdStore]:
     """See `System.start`. `tls`: the certificates of the members; None: no TLS."""
-    with _members(scratch, program, tls) as pids:
+    folders = [scratch / f"etcd-{number}" for number in range(NODES)]
+    with closing(Members(folders, (program, *QUIET), tls, peer_tls=tls is not None)) as members:
+        members.start_all()
+        pids = {members.addresses[number]: process.pid for number, process in members.processes.items()}
         channels = {open_channel(address, tls): pid for address, pid in pids.items()}
         try:
             try:

@@ -86,20 +86,8 @@ class RaftstateNodes(Nodes):
         self.cluster.restart(self.cluster.nodes[node].name, timeout_s=HANG_S)
 
 
-class _EtcdProcesses(EtcdServer):
-    """Also shows what pauses and partitions need."""
-
-    @property
-    def peer_ports(self) -> list[int]:
-        return [int(each["listen-peer-urls"].rpartition(":")[2]) for each in self._settings.values()]
-
-    def pid(self, address: str) -> int | None:
-        process = self._processes[address]
-        return process.pid if process.poll() is None else None
-
-
 class EtcdNodes(Nodes):
-    def __init__(self, server: _EtcdProcesses) -> None:
+    def __init__(self, server: EtcdServer) -> None:
         self._server = server
         self.endpoints = self.gateways = server.addresses
         self.peer_ports = server.peer_ports
@@ -138,7 +126,7 @@ def raftstate_nodes(
 def etcd_nodes(count: int, log: Path) -> Iterator[EtcdNodes]:
     """Run an etcd with raftstate's default timeouts, and append its logs to `log`."""
     timeouts = {"election-timeout": "400", "heartbeat-interval": "80"}
-    with _data_folder(log) as folder, _EtcdProcesses(folder, count, timeouts) as server:
+    with _data_folder(log) as folder, EtcdServer(folder, count, timeouts) as server:
         nodes = EtcdNodes(server)
         nodes.leader()
         yield nodes
