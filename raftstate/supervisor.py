@@ -35,12 +35,7 @@ from raftstate.admin.local_directory import (
     load_node_settings,
 )
 from raftstate.admin.local_ports import free_ports, gateway_address, is_free, needed_addresses, wait_for_ports
-from raftstate.config.folder import (
-    CLIENT_PORT_DEFAULT,
-    HOST,
-    check_joinable,
-    keep_settings,
-)
+from raftstate.config.folder import CLIENT_PORT_DEFAULT, HOST, check_joinable, keep_settings
 from raftstate.config.owner_token import read_owner_token
 from raftstate.config.platforms import require_node_platform
 from raftstate.config.settings import ENV_PREFIX

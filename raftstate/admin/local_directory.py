@@ -30,10 +30,7 @@ from raftstate.config.folder import (
 from raftstate.config.settings import VOTERS_MAX, ClusterConfig, MemberConfig, NodeSettings
 from raftstate.config.sources import load_settings
 from raftstate.config.tomlfile import read_toml
-from raftstate.errors import (
-    ConfigError,
-    FailedPreconditionError,
-)
+from raftstate.errors import ConfigError, FailedPreconditionError
 
 NODES_DEFAULT = 3
 """The smallest cluster that survives the loss of a node."""

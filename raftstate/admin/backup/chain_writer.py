@@ -32,10 +32,7 @@ from raftstate.admin.backup.proof import Marks, count_keys
 from raftstate.admin.backup.times import Times
 from raftstate.admin.backup.users import read_users
 from raftstate.client import AsyncClient, AsyncLock
-from raftstate.errors import (
-    DataLossError,
-    OutOfRangeError,
-)
+from raftstate.errors import DataLossError, OutOfRangeError
 
 PART_BYTES = 16 << 20
 """A part is complete when its records take this much memory. So several parts fit into memory, and little is

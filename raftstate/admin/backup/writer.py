@@ -30,12 +30,7 @@ from msgspec.structs import replace
 from raftstate._util.threads import to_thread
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.chain_writer import ChainWriter, Progress, Target, is_full
-from raftstate.admin.backup.layout import (
-    Chain,
-    Moment,
-    PlaceNote,
-    is_part,
-)
+from raftstate.admin.backup.layout import Chain, Moment, PlaceNote, is_part
 from raftstate.admin.backup.locations import BucketFullError, Files, NoRoomError, run_to_end
 from raftstate.admin.backup.pending import PendingChanges
 from raftstate.admin.backup.proof import LOCKS_PREFIX, count_keys

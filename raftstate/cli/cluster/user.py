@@ -18,12 +18,7 @@ from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client
 from raftstate.config.owner_token import read_owner_token
 from raftstate.config.platforms import ON_ITS_MACHINE, require_node_platform
-from raftstate.errors import (
-    ConfigError,
-    PermissionDeniedError,
-    RaftstateError,
-    UnauthenticatedError,
-)
+from raftstate.errors import ConfigError, PermissionDeniedError, RaftstateError, UnauthenticatedError
 
 app = group("user", "Manage users: who may call the cluster.")
 roles = group("role", "Manage roles: what their users may do.")

@@ -9,14 +9,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from raftstate.cli._shared.common import (
-    cell,
-    format_time,
-    group,
-    print_json,
-    print_text,
-    printable,
-)
+from raftstate.cli._shared.common import cell, format_time, group, print_json, print_text, printable
 from raftstate.cli._shared.periods import SinceOption, UntilOption, period_of
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import InvalidArgumentError, NotFoundError

@@ -8,11 +8,7 @@ import typer
 
 from raftstate._util.sync_wrapper import SyncIterator
 from raftstate.admin.plural import counted
-from raftstate.cli._shared.common import (
-    cell,
-    format_time,
-    group,
-)
+from raftstate.cli._shared.common import cell, format_time, group
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import InvalidArgumentError, NotFoundError
 from raftstate.models.base.filters import time_of

@@ -24,11 +24,7 @@ from raftstate.cli._shared.common import (
 from raftstate.cli._shared.periods import SinceOption, UntilOption, period_of
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client
-from raftstate.errors import (
-    InvalidArgumentError,
-    NotFoundError,
-    PermissionDeniedError,
-)
+from raftstate.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError
 from raftstate.integrations.langgraph.inspection import FROM_OUTSIDE, checkpoints_of
 from raftstate.models import Step, Workflow
 from raftstate.models.base.log.rows import OPEN

@@ -47,13 +47,7 @@ from raftstate.client.connection.methods import WATCH
 from raftstate.client.connection.tcp_streams import should_reopen
 from raftstate.client.connection.transport import Stream, Transport
 from raftstate.client.watch.inbox import Inbox, decode
-from raftstate.errors import (
-    ClosedError,
-    DeadlineError,
-    NoLeaderError,
-    OutOfRangeError,
-    RaftstateError,
-)
+from raftstate.errors import ClosedError, DeadlineError, NoLeaderError, OutOfRangeError, RaftstateError
 from raftstate.pb.v1 import cluster_pb2, common_pb2, watch_pb2
 from raftstate.protocol.waiting import wait_for_event
 

@@ -12,12 +12,7 @@ from datetime import datetime, timedelta
 from functools import cached_property
 from typing import Any, Generic, TypeVar, overload
 
-from raftstate.errors import (
-    FailedPreconditionError,
-    JobFailedError,
-    OutOfRangeError,
-    WaitTimeoutError,
-)
+from raftstate.errors import FailedPreconditionError, JobFailedError, OutOfRangeError, WaitTimeoutError
 from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import check_whole, duration_s
 from raftstate.models.base.filters import time_of

@@ -13,11 +13,7 @@ import msgspec
 
 from raftstate._util.logs import hiding_logger
 from raftstate._util.loop_lock import LoopLock
-from raftstate.errors import (
-    DataLossError,
-    InvalidArgumentError,
-    OutOfRangeError,
-)
+from raftstate.errors import DataLossError, InvalidArgumentError, OutOfRangeError
 from raftstate.models.base.arguments import Choice, name_component
 from raftstate.models.base.change import Change
 from raftstate.models.base.store import Store, Timeout

@@ -40,13 +40,7 @@ from raftstate.server.node.consensus.status import consensus_status, peer_progre
 from raftstate.server.node.eager import Waiter
 from raftstate.server.node.members.membership import Membership
 from raftstate.server.node.members.peer_status import PeerStatus
-from raftstate.server.node.peers.messages import (
-    Executed,
-    MemberRequest,
-    MembersChanged,
-    Outcome,
-    Rejected,
-)
+from raftstate.server.node.peers.messages import Executed, MemberRequest, MembersChanged, Outcome, Rejected
 from raftstate.server.node.readers import Readers
 from raftstate.server.node.service import member_message
 from raftstate.server.node.watch.hub import WatchHub

@@ -16,15 +16,7 @@ from raftstate.server.machine.limits import (
     RANGE_DELETE_KEYS_MAX,
     TXN_READ_KEYS_MAX,
 )
-from raftstate.server.machine.types import (
-    Answer,
-    DeleteDone,
-    Fault,
-    KeyValue,
-    LongApply,
-    PutDone,
-    exhausted,
-)
+from raftstate.server.machine.types import Answer, DeleteDone, Fault, KeyValue, LongApply, PutDone, exhausted
 
 RESPONSE_OVERHEAD_BYTES_MAX = 32
 """The maximum overhead of a transaction's operation in an answer, besides its pairs, in any encoding."""

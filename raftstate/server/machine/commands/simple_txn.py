@@ -17,12 +17,7 @@ import msgspec
 from raftstate.pb.v1.txn_pb2 import RequestOp, TxnCommand
 from raftstate.server.machine.keyspace import NEVER, Keyspace
 from raftstate.server.machine.limits import KEY_BYTES_MAX, TXN_OPERATIONS_MAX, VALUE_BYTES_MAX
-from raftstate.server.machine.rows.layout import (
-    CREATE_REVISION,
-    LEASE,
-    REVISION,
-    VERSION,
-)
+from raftstate.server.machine.rows.layout import CREATE_REVISION, LEASE, REVISION, VERSION
 from raftstate.server.machine.types import DeleteDone, KeyValue, OperationDone, PutDone, TxnDone
 
 HOLDS: tuple[Callable[[Any, Any], bool], ...] = (eq, ne, gt, lt)

@@ -43,14 +43,7 @@ from raftstate.server.node.consensus.votes import PendingVote
 from raftstate.server.node.environment import Timing, World
 from raftstate.server.node.health import Health
 from raftstate.server.node.peers.frames import FrameError
-from raftstate.server.node.peers.messages import (
-    Forward,
-    ForwardReply,
-    PeerBody,
-    Rejected,
-    Reply,
-    refused,
-)
+from raftstate.server.node.peers.messages import Forward, ForwardReply, PeerBody, Rejected, Reply, refused
 from raftstate.server.node.snapshots.transfers import Snapshots
 from raftstate.server.raft.errors import Damaged
 from raftstate.server.raft.rawnode import RawNode

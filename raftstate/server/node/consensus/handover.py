@@ -5,19 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from raftstate.errors import (
-    FailedPreconditionError,
-    InvalidArgumentError,
-    RaftstateError,
-)
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError, RaftstateError
 from raftstate.server.machine.types import Code
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.eager import need_task
-from raftstate.server.node.peers.messages import (
-    Rejected,
-    refused,
-)
+from raftstate.server.node.peers.messages import Rejected, refused
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import NONE
 

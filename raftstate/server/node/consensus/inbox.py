@@ -8,10 +8,7 @@ from typing import TYPE_CHECKING, Any
 from raftstate._util.logs import get_logger
 from raftstate.server.node.consensus.entries import last_stamp
 from raftstate.server.node.consensus.replication import Appends
-from raftstate.server.node.peers.messages import (
-    LeaseStamp,
-    TransferLeader,
-)
+from raftstate.server.node.peers.messages import LeaseStamp, TransferLeader
 from raftstate.server.raft.errors import StepLocalMessage, StepPeerNotFound
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import Message, MessageType

@@ -32,15 +32,7 @@ from raftstate.server.raft.errors import Damaged, StepPeerNotFound
 from raftstate.server.raft.membership import ConfChangeError
 from raftstate.server.raft.ready import Ready, WriteReport
 from raftstate.server.raft.roles import Role
-from raftstate.server.raft.types import (
-    ConfState,
-    Entry,
-    EntryType,
-    HardState,
-    Message,
-    MessageType,
-    Snapshot,
-)
+from raftstate.server.raft.types import ConfState, Entry, EntryType, HardState, Message, MessageType, Snapshot
 
 if TYPE_CHECKING:
     from raftstate.server.node.consensus.driver import Driver

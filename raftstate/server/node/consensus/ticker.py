@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftstate.server.node.peers.messages import (
-    LeaseStamp,
-)
+from raftstate.server.node.peers.messages import LeaseStamp
 from raftstate.server.raft.roles import Role
 
 if TYPE_CHECKING:

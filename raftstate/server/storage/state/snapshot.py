@@ -30,11 +30,7 @@ from raftstate.server.storage.files import disk_failure, fsync_directory, remove
 from raftstate.server.storage.state.checkpoint import sync_data
 from raftstate.server.storage.state.generation import new_generation
 from raftstate.server.storage.state.open_generation import OpenGeneration, ReadTransaction, remove_closed
-from raftstate.server.storage.state.snapshot_format import (
-    Block,
-    SnapshotMeta,
-    SnapshotParser,
-)
+from raftstate.server.storage.state.snapshot_format import Block, SnapshotMeta, SnapshotParser
 from raftstate.server.storage.state.transactions import WritableRows, lmdb_errors
 from raftstate.server.storage.state.whole_state import Work, content_of, feed_state, verify_state
 
