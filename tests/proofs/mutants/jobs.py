@@ -49,7 +49,7 @@ MUTANTS = (
     Mutant(
         199,
         "a retry from a step drops the messages of send_or_add together with their waits",
-        Edit(f"{_QUEUE}/retry/dropping.py", "await put_back.numbers_for(rows, job, calls, timeout)", "{}"),
+        Edit(f"{_QUEUE}/retry/dropping.py", "await numbers_for(rows, job, calls, timeout)", "{}"),
         caught_by="test_a_retry_from_a_step_loses_no_message_of_send_or_add",
     ),
     Mutant(

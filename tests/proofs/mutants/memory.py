@@ -26,7 +26,7 @@ MUTANTS = (
     Mutant(
         185,
         "news that have grown leave in the turn of small ones",
-        Edit("raftstate/server/node/watch/stream.py", " and hub.turns.recount(self):", ":"),
+        Edit("raftstate/server/node/watch/stream.py", " and hub.event_budget.recount(self):", ":"),
         caught_by="test_news_that_grow_after_their_turn_has_come_wait_again",
     ),
 )
