@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -11,6 +10,7 @@ from threading import Event, Thread
 import raftstate
 from raftstate._util.logs import hiding_logger
 from raftstate.errors import ClosedError, RaftstateError
+from raftstate.models.base.names import gather_in_batches
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store, clocks_of, compare_clocks
 from raftstate.models.base.tuples import prefix_range
@@ -35,10 +35,7 @@ async def sweep(
     earlier_clock_s = now() + min(clocks_of(store).apart_ms, 0) / 1_000
     rows = scan(store, *prefix_range((kind,)))
     expired = [(row.key, row.mod_revision) async for row in rows if 0 < expires_s(row) <= earlier_clock_s]
-    count = 0
-    for at in range(0, len(expired), _DELETES_AT_ONCE):
-        count += sum(await asyncio.gather(*(delete(*each) for each in expired[at : at + _DELETES_AT_ONCE])))
-    return count
+    return sum(await gather_in_batches(lambda each: delete(*each), expired, _DELETES_AT_ONCE))
 
 
 class Sweeper:

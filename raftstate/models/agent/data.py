@@ -18,6 +18,7 @@ import msgspec
 from pydantic_core import SchemaError, SchemaValidator, core_schema
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.models.base.arguments import check_bytes
 from raftstate.models.codec import codec
 from raftstate.models.codec.fields import fields, is_record
 from raftstate.models.codec.note_bytes import apart
@@ -35,12 +36,8 @@ def encode_data(data: object, *, has_class: bool) -> bytes:
     """Encode data. Raises InvalidArgumentError. `has_class`: whether a class will restore it."""
     raw = codec.encode(data, "data", as_fields=has_class)
     raw = apart(codec.add_notes(data, raw))[0] if has_class else raw
-    if len(raw) > DATA_BYTES_MAX:
-        raise InvalidArgumentError(
-            f"the agent's data would take {len(raw):,} bytes; the limit is {DATA_BYTES_MAX:,}. Keep large"
-            " data in a file or a conversation, and its name here",
-            field="data",
-        )
+    advice = "Keep large data in a file or a conversation, and its name here"
+    check_bytes("the agent's data would take", raw, DATA_BYTES_MAX, "data", advice)
     return raw
 
 

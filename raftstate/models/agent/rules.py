@@ -20,7 +20,14 @@ from raftstate.models.agent.data import check_and_encode, encode_data, is_class,
 from raftstate.models.agent.extras import Extras, without_stale_timeouts
 from raftstate.models.agent.rows import NO_DATA, AgentRecord, Noted, Table
 from raftstate.models.base import records
-from raftstate.models.base.arguments import name_component, owner_component, plain_name, plain_owner
+from raftstate.models.base.arguments import (
+    check_bytes,
+    check_length,
+    name_component,
+    owner_component,
+    plain_name,
+    plain_owner,
+)
 from raftstate.models.base.ownership import check_owner
 from raftstate.models.base.store import Store
 from raftstate.models.base.ttl import FOR_EVER, Keep, keep_ms_of
@@ -53,10 +60,7 @@ class Outcome(NamedTuple):
 def check_text(text: str, field: str, characters_max: int = NAME_CHARACTERS_MAX) -> None:
     """Raise InvalidArgumentError unless this is a str that is neither empty nor too long."""
     name_component(text, "agent", field=field)
-    if len(text) > characters_max:
-        raise InvalidArgumentError(
-            f"{field} has {len(text):,} characters; the limit is {characters_max:,}. Cut it", field=field
-        )
+    check_length(field, text, characters_max, field, "Cut it")
 
 
 def table_of(states: States) -> Table:
@@ -81,13 +85,8 @@ def table_of(states: States) -> Table:
         plain_name(state): {plain_name(event): plain_name(target) for event, target in events.items()}
         for state, events in states.items()
     }
-    size = len(encode_row(table))
-    if size > TABLE_BYTES_MAX:
-        raise InvalidArgumentError(
-            f"the table takes {size:,} bytes; the limit is {TABLE_BYTES_MAX:,}. Keep details in the agent's"
-            " data",
-            field="states",
-        )
+    advice = "Keep details in the agent's data"
+    check_bytes("the table takes", encode_row(table), TABLE_BYTES_MAX, "states", advice)
     return table
 
 

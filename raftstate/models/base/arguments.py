@@ -8,9 +8,9 @@ from functools import partial
 from typing import NamedTuple, TypeVar, cast
 
 from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.filters import check_moment
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import Element, pack
-from raftstate.models.codec.datetimes import is_datetime
 from raftstate.protocol.limits import as_seconds
 from raftstate.protocol.sealed import Owner
 
@@ -84,6 +84,30 @@ def check_whole(number: int, field: str, least: int) -> None:
         )
 
 
+def check_choice(value: object, known: tuple[str, ...], field: str) -> None:
+    """Raise InvalidArgumentError unless the value is one of the known ones."""
+    if value not in known:
+        raise InvalidArgumentError(
+            f"{field} must be one of {', '.join(known)}, got {value!r:.80}", field=field
+        )
+
+
+def check_length(what: str, text: str, characters_max: int, field: str, advice: str = "") -> None:
+    """Raise InvalidArgumentError if a text is too long. `what` names it, and `advice` ends the message."""
+    if len(text) > characters_max:
+        problem = f"{what} has {len(text):,} characters; the limit is {characters_max:,}"
+        raise InvalidArgumentError(f"{problem}. {advice}" if advice else problem, field=field)
+
+
+def check_bytes(what: str, raw: bytes, bytes_max: int, field: str = "", advice: str = "") -> None:
+    """Raise InvalidArgumentError if an encoded value is too large. `advice` ends the message, and `what`
+    begins it: "the table takes".
+    """
+    if len(raw) > bytes_max:
+        problem = f"{what} {len(raw):,} bytes; the limit is {bytes_max:,}"
+        raise InvalidArgumentError(f"{problem}. {advice}" if advice else problem, field=field)
+
+
 def duration_s(duration: float | timedelta, field: str) -> float:
     """Return a number of seconds or a timedelta, from 0 up, in seconds. Raises InvalidArgumentError."""
     seconds = as_seconds(duration)
@@ -117,9 +141,5 @@ class Choice(NamedTuple):
             )
         if self.revision is not None:
             check_whole(self.revision, "revision", 0)
-        if self.at is not None and not (is_datetime(self.at) and self.at.tzinfo is not None):
-            raise InvalidArgumentError(
-                f"at must be a datetime with a time zone, as datetime.now(UTC), got {self.at!r:.80}",
-                field="at",
-            )
+        check_moment(self.at, "at")
         return self

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Awaitable
-from contextlib import suppress
 from typing import cast
 
 from raftstate._util.logs import hiding_logger
@@ -27,7 +26,7 @@ from raftstate.models.base.change import Change, commit_all, unmoved
 from raftstate.models.base.names import gather_in_batches
 from raftstate.models.base.ownership import has_same_owner
 from raftstate.models.base.scan import delete_in_batches, scan
-from raftstate.models.base.store import Lease, Row, Store, Timeout
+from raftstate.models.base.store import Lease, Row, Store, Timeout, release_lease
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
@@ -205,6 +204,4 @@ class ChunkWriter:
     async def end(self) -> None:
         """Release the writer's lease. From now on the content is garbage, unless the holder refers to it."""
         lease, self._lease = self._lease, None
-        if lease is not None:
-            with suppress(RaftstateError):  # without renewals, the lease ends by itself
-                await lease.__aexit__(None, None, None)
+        await release_lease(lease)

@@ -8,7 +8,6 @@ transaction. So an owner that was paused for longer than its lease can do no har
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import socket
 from collections.abc import Callable, Sequence
@@ -21,12 +20,11 @@ from raftstate.errors import (
     FailedPreconditionError,
     LeaseNotFoundError,
     OutOfRangeError,
-    RaftstateError,
     WaitTimeoutError,
 )
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import MiddlewareStore, send
-from raftstate.models.base.store import Committed, Lease, Row, Store, Timeout
+from raftstate.models.base.store import Committed, Lease, Row, Store, Timeout, release_lease
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Get, Put
 from raftstate.protocol.waiting import confirming
@@ -135,8 +133,7 @@ class Claim:
                 return row, done.revision
         finally:
             if not is_taken:
-                with contextlib.suppress(RaftstateError):  # without renewals, the lease ends by itself
-                    await lease.__aexit__(None, None, None)
+                await release_lease(lease)
         self._lease, self._is_lost, self.token = lease, False, done.revision
         self._monitor = _LoopMonitor(self._ttl_s / 10)
         log.debug("claimed", what=self._what, token=self.token)
@@ -157,9 +154,7 @@ class Claim:
         lease, self._lease = self._lease, None
         if self._monitor is not None:
             self._monitor.stop()
-        if lease is not None:
-            with contextlib.suppress(RaftstateError):  # all results are already stored
-                await lease.__aexit__(None, None, None)
+        await release_lease(lease)  # all results are already stored
 
     def held(self) -> Any:
         """Return a compare that holds while this owner has the claim. Raises `ConflictError` if the claim is

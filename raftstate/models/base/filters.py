@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple, TypeVar
 
 from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.tuples import pack, span_behind
 from raftstate.models.codec import codec
 from raftstate.models.codec.datetimes import is_datetime
 
@@ -19,6 +20,15 @@ MOMENT_FORMS = "a time such as 2026-01-12T09:30 (UTC, unless it names a zone), o
 _UNITS_S = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 
 
+def check_moment(moment: datetime | None, field: str) -> None:
+    """Raise InvalidArgumentError unless this is None or a datetime with a time zone."""
+    if moment is not None and not (is_datetime(moment) and moment.tzinfo is not None):
+        raise InvalidArgumentError(
+            f"{field} must be a datetime with a time zone, as datetime.now(UTC), got {moment!r:.80}",
+            field=field,
+        )
+
+
 class Period(NamedTuple):
     """The moments from `since` on, and before `until`. None: no limit on that side."""
 
@@ -27,12 +37,8 @@ class Period(NamedTuple):
 
     def checked(self) -> Period:
         """Return this. Raises InvalidArgumentError if a limit is no datetime with a time zone."""
-        for field, moment in self._asdict().items():
-            if moment is not None and not (is_datetime(moment) and moment.tzinfo is not None):
-                raise InvalidArgumentError(
-                    f"{field} must be a datetime with a time zone, as datetime.now(UTC), got {moment!r:.80}",
-                    field=field,
-                )
+        check_moment(self.since, "since")
+        check_moment(self.until, "until")
         return self
 
     @property
@@ -43,6 +49,15 @@ class Period(NamedTuple):
     def has(self, moment: datetime) -> bool:
         """Return whether a moment is in the period."""
         return (self.since is None or self.since <= moment) and (self.until is None or moment < self.until)
+
+    def span(self, prefix: bytes) -> tuple[bytes, bytes]:
+        """Return [start, end) of the period in a list whose keys continue with the negated time in µs."""
+        start, end = span_behind(prefix)
+        if self.until is not None:
+            start = prefix + pack((1 - microseconds(self.until),))
+        if self.since is not None:
+            end = prefix + pack((1 - microseconds(self.since),))
+        return start, end
 
 
 class Selection(NamedTuple):

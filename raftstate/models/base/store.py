@@ -10,7 +10,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, Literal, Protocol, Self, runtime_checkable
 
-from raftstate.errors import ConfigError, PermissionDeniedError
+from raftstate.errors import ConfigError, PermissionDeniedError, RaftstateError
 from raftstate.protocol.clocks import Clocks
 from raftstate.protocol.sealed import NO_KEYS
 from raftstate.protocol.types import KeyValue, PutResult, RangeResult
@@ -271,3 +271,10 @@ async def refuse_missing_keys(store: Store, timeout: Timeout) -> None:
                     f"this store is encrypted, and a client without keys can't find owners; {NO_KEYS}",
                     field="keys",
                 )
+
+
+async def release_lease(lease: Lease | None) -> None:
+    """Revoke a lease, if there is one. If the store can't be reached, the lease ends by itself."""
+    if lease is not None:
+        with suppress(RaftstateError):
+            await lease.__aexit__(None, None, None)

@@ -7,11 +7,9 @@ and as a message at the end.
 from __future__ import annotations
 
 import asyncio
-import os
 import secrets
-import socket
 from collections.abc import Coroutine
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from types import TracebackType
 from typing import Any, Self
 
@@ -27,10 +25,11 @@ from raftstate.errors import (
     RaftstateError,
 )
 from raftstate.models.base.change import Change, commit, unmoved
+from raftstate.models.base.claim import this_worker
 from raftstate.models.base.follow import TRANSIENT_ERRORS
 from raftstate.models.base.log.log import ENTRY_BYTES_MAX, Seen
 from raftstate.models.base.log.rows import LogHead
-from raftstate.models.base.store import Lease, Timeout
+from raftstate.models.base.store import Lease, Timeout, release_lease
 from raftstate.models.base.streams import Streamed
 from raftstate.models.codec.codec import encode_row
 from raftstate.models.conversation.messages import Message
@@ -100,7 +99,7 @@ class AsyncAnswer:
         # Workers that race for each question should not each grant and revoke a lease.
         await self._check_claimable(await self._chat._head(self._timeout))
         lease = await self._chat._store.lease(self._ttl_s, give_up=True).__aenter__()
-        self._exit_stack.push_async_callback(_release, lease)
+        self._exit_stack.push_async_callback(release_lease, lease)
         try:
             await commit(self._chat._store, lambda: self._prepare_claim(lease), timeout=self._timeout)
         except BaseException:
@@ -211,7 +210,7 @@ class AsyncAnswer:
     async def _prepare_claim(self, lease: Lease) -> Change:
         seen, change = await self._prepare_head_write()
         notes, question = self._chat._notes(seen.head), self._question
-        writer = self._by or f"process {os.getpid()} on {socket.gethostname()}"
+        writer = self._by or this_worker()
         rows = (
             Put(notes.key("answer", question), encode_row(Begun(question, self._attempt))),
             Put(notes.key("claim", question), writer.encode(), lease=lease.id),
@@ -270,12 +269,6 @@ class AsyncAnswer:
         """End the block, if it is still open."""
         if self._is_open:
             await self.__aexit__(type(error), error, None)
-
-
-async def _release(lease: Lease) -> None:
-    # A lease that can't be revoked ends by itself.
-    with suppress(RaftstateError):
-        await lease.__aexit__(None, None, None)
 
 
 class Answer(SyncWrapper[AsyncAnswer]):

@@ -29,6 +29,7 @@ from raftstate.models.base.tuples import pack
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.codec.datetimes import real_datetime
+from raftstate.models.codec.migrations import check_schema
 from raftstate.models.conversation.answers import CLAIM_S, AsyncAnswer
 from raftstate.models.conversation.context import Context
 from raftstate.models.conversation.follow import follow
@@ -38,7 +39,6 @@ from raftstate.models.conversation.messages import (
     Message,
     Native,
     Version,
-    check_schema,
     message_of,
     versions_of,
 )
@@ -223,7 +223,7 @@ class AsyncConversation(ConversationQuestions):
             nonlocal entry, attempts
             entry = await self._find(id, timeout)
             versions = versions_of(entry)
-            check_schema(entry, versions[-1], self._migrations or ())
+            check_schema(f"message {entry.position}", versions[-1].schema, self._migrations)
             if (versions[-1].content, versions[-1].schema) == (version.content, version.schema):
                 return Change()
             seen, renewal = await self._begin_write(timeout, version.at)

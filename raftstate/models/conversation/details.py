@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import InvalidArgumentError, NotFoundError, OutOfRangeError
-from raftstate.models.base.arguments import owner_component, plain_owner
+from raftstate.models.base.arguments import check_length, owner_component, plain_owner
 from raftstate.models.base.change import Change, commit
 from raftstate.models.base.log.log import Log, Seen
 from raftstate.models.base.log.rows import LogHead
@@ -210,11 +210,7 @@ def _check_text(text: str | None, field: str) -> None:
     """Raise InvalidArgumentError if a title or a name is empty or too long."""
     if text is not None:
         component(text, "conversation", field)
-        if len(text) > TITLE_CHARACTERS_MAX:
-            raise InvalidArgumentError(
-                f"the {field} has {len(text):,} characters; the limit is {TITLE_CHARACTERS_MAX:,}. Cut it",
-                field=field,
-            )
+        check_length(f"the {field}", text, TITLE_CHARACTERS_MAX, field, "Cut it")
 
 
 def _encode_metadata(metadata: Mapping[Any, Any]) -> bytes:

@@ -11,7 +11,7 @@ import msgspec
 
 from raftstate.errors import ConflictError
 from raftstate.models.base.arguments import check_whole, owner_component
-from raftstate.models.base.filters import Period, Selection, microseconds, moment_of
+from raftstate.models.base.filters import Period, Selection, moment_of
 from raftstate.models.base.log.rows import OPEN, LogHead
 from raftstate.models.base.names import map_in_batches, names
 from raftstate.models.base.scan import PAGE_ROWS, ListReader, scan
@@ -109,11 +109,7 @@ async def recent(
 async def _recent(
     store: Store, prefix: tuple[Element, ...], owner: str, limit: int, period: Period, timeout: Timeout
 ) -> list[ConversationSummary]:
-    (start, end), (since, until) = prefix_range(prefix), period.checked()
-    if until is not None:
-        start = pack((*prefix, 1 - microseconds(until)))
-    if since is not None:
-        end = pack((*prefix, 1 - microseconds(since)))
+    start, end = period.checked().span(pack(prefix))
     found: dict[str, ConversationSummary] = {}
     reader, more = ListReader(store, timeout), start < end
     while more and len(found) < limit:

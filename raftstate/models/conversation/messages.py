@@ -10,12 +10,11 @@ from typing import Any
 
 import msgspec
 
-from raftstate.errors import FailedPreconditionError
 from raftstate.models.base.append_result import AppendResult
 from raftstate.models.base.log.log import LogEntry
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import decode_row
-from raftstate.models.codec.migrations import Migrations
+from raftstate.models.codec.migrations import Migrations, check_schema
 
 
 class Edit(msgspec.Struct, frozen=True):
@@ -101,20 +100,11 @@ def message_of(entry: LogEntry, migrations: Migrations | None = None) -> Message
     edits = tuple(Edit(codec.decode(old.content), new.at, new.by) for old, new in pairwise(versions))
     content = codec.decode(versions[-1].content)
     if migrations is not None:
-        check_schema(entry, versions[-1], migrations)
+        check_schema(f"message {entry.position}", versions[-1].schema, migrations)
         for migrate in migrations[versions[-1].schema :]:
             content = migrate(content)
     first = versions[0]
     return Message(entry.id, entry.position, content, first.at, edits, first.by, first.answers)
-
-
-def check_schema(entry: LogEntry, version: Version, migrations: Migrations) -> None:
-    """Raise FailedPreconditionError if a message has been through more migrations than these."""
-    if version.schema > len(migrations):
-        raise FailedPreconditionError(
-            f"message {entry.position} was saved by a later version of this program: it has been through"
-            f" {version.schema} migrations, and here there are {len(migrations)}"
-        )
 
 
 def versions_of(entry: LogEntry) -> list[Version]:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from raftstate._util.sync_wrapper import Run, SyncWrapper, blocking, opening
+from typing import Any
+
+from raftstate._util.sync_wrapper import Run, SyncWrapper, blocking, opening, same_arguments
 from raftstate.models.base.follow import Follower
-from raftstate.models.base.store import Timeout
 from raftstate.models.conversation.answers import Answer
 from raftstate.models.conversation.conversation import AsyncConversation
 
@@ -43,14 +44,7 @@ class Conversation(SyncWrapper[AsyncConversation]):
     delete = blocking(AsyncConversation.delete)
     erase = blocking(AsyncConversation.erase)
 
-    def fork(
-        self,
-        name: str,
-        *,
-        after: str | int | None = None,
-        owner: str | None = None,
-        timeout: Timeout = None,
-    ) -> Conversation:
+    @same_arguments(AsyncConversation.fork)
+    def fork(self, *args: Any, **options: Any) -> Conversation:
         """Return a new conversation that shares messages of this one; see `AsyncConversation.fork`."""
-        fork = self._run(self._async.fork(name, after=after, owner=owner, timeout=timeout))
-        return Conversation(fork, self._run)
+        return Conversation(self._run(self._async.fork(*args, **options)), self._run)

@@ -16,9 +16,9 @@ only if no message of another format may be its other half.
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
+from raftstate.models.base.streams.calls import is_json
 from raftstate.models.conversation.formats import (
     field_of,
     has_calls,
@@ -237,11 +237,8 @@ def valid_arguments(arguments: Any) -> Any:
     """Return the arguments of a call, or "{}" if they are no JSON. Strict providers would refuse each later
     request.
     """
-    if isinstance(arguments, str):
-        try:
-            json.loads(arguments)
-        except (ValueError, RecursionError):
-            return "{}"
+    if isinstance(arguments, str) and not is_json(arguments):
+        return "{}"
     return arguments
 
 

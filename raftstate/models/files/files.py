@@ -29,6 +29,7 @@ from raftstate.models.base.chunks import CHUNK_BYTES, ID_BYTES, Chunks, ChunkWri
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.ownership import check_owner, owned, unowned
 from raftstate.models.base.records import ListRow, Record, Records
+from raftstate.models.base.scan import get_with_revision
 from raftstate.models.base.store import Row, Store, Timeout, compare_clocks
 from raftstate.protocol.operations import Delete
 
@@ -152,13 +153,12 @@ class Files:
 
     async def find(self, name: str) -> tuple[FileRecord, int]:
         """Return a file's head, and the revision at which it was read. Raises FileNotFoundError."""
-        key = self.key(name)
-        page = await self._store.range(key, key + b"\x00", limit=1, skip_count=True, timeout=self.timeout)
-        for row in page.kvs:
+        row, revision = await get_with_revision(self._store, self.key(name), self.timeout)
+        if row is not None:
             head = self.heads.of_row(row)
             if not head.is_expired(self._store):
                 self.owner_of(head)
-                return head, page.revision
+                return head, revision
         raise FileNotFoundError(errno.ENOENT, "the store has no such file", name)
 
     async def listed(self, prefix: str) -> AsyncIterator[FileInfo]:

@@ -33,7 +33,7 @@ from msgspec.structs import replace
 
 from raftstate.models.base.arguments import owner_component, plain_owner, text_component
 from raftstate.models.base.change import Change
-from raftstate.models.base.filters import Period, microseconds, moment_of
+from raftstate.models.base.filters import Period, moment_of
 from raftstate.models.base.names import map_in_batches, names
 from raftstate.models.base.records import ListRow, Record, Records, id_component
 from raftstate.models.base.scan import ListReader, scan
@@ -232,12 +232,7 @@ class MemoryRows(Records[MemoryRecord]):
     def list_of(self, kind: str | None, period: Period) -> tuple[bytes, bytes]:
         """Return the interval that lists the memories of a kind and a period, the newest first."""
         place: ListRow = ("newest",) if kind is None else ("kind", id_component(kind, KIND, "kind"))
-        start, end = self.span(*place)
-        if period.until is not None:
-            start = self.key(*place, 1 - microseconds(period.until))
-        if period.since is not None:
-            end = self.key(*place, 1 - microseconds(period.since))
-        return start, end
+        return period.span(self.key(*place))
 
     async def newest(self, limit: int, kind: str | None, period: Period) -> list[MemoryRecord]:
         """Return the memories that were written last, the newest first."""

@@ -20,9 +20,10 @@ from msgspec.structs import replace
 from raftstate.errors import ConflictError, InvalidArgumentError, NotFoundError
 from raftstate.models.base import records
 from raftstate.models.base.change import Change, commit, unmoved
-from raftstate.models.base.names import names
+from raftstate.models.base.names import map_in_batches, names
+from raftstate.models.base.scan import read_keys
 from raftstate.models.base.store import Row, Store, Timeout
-from raftstate.models.base.ttl import FOR_EVER, clear_all
+from raftstate.models.base.ttl import FOR_EVER
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import encode_row
 from raftstate.models.memory.rows import (
@@ -314,8 +315,7 @@ async def clear_expired(rows: MemoryRows, limit: int | None = None) -> int:
     """Delete an owner's expired memories, or the first `limit`. Return their number."""
     await rows.find_place()
     # A client's first call may not know the store's clock yet. `Draft.clear` checks each memory again.
-    due = rows.span("until")[0], rows.key("until", records.earlier_ms(rows.store) + 1)
-    return await _edit_range(rows, Draft.clear, *due, limit)
+    return await _edit_range(rows, Draft.clear, *rows.due(), limit)
 
 
 async def _edit_range(
@@ -328,9 +328,7 @@ async def _edit_range(
     """Edit the memories whose rows are in [start, end). Return how often the edit has returned True."""
     count, size = 0, min(limit or 1_000, 1_000)
     while True:
-        page = await rows.store.range(
-            start, end, limit=size, keys_only=True, skip_count=True, timeout=rows.timeout
-        )
+        page = await read_keys(rows.store, start, end, size, rows.timeout)
         ids = [*map(rows.id_in, page.kvs)]
         count += sum(await write_each(rows, edit, ids, Draft.key_of))
         if limit is not None or not page.more:
@@ -344,10 +342,7 @@ async def delete_owner(rows: MemoryRows) -> int:
     """
 
     async def delete_notes(draft: Draft) -> bool:
-        start, end = rows.span("learned")
-        page = await rows.store.range(
-            start, end, limit=_OPERATIONS_FULL, keys_only=True, skip_count=True, timeout=rows.timeout
-        )
+        page = await read_keys(rows.store, *rows.span("learned"), _OPERATIONS_FULL, rows.timeout)
         for row in page.kvs:
             draft.write(row.key, None)
         return page.more
@@ -391,16 +386,14 @@ async def retire(rows: MemoryRows) -> None:
 
 async def clear_memories(store: Store, timeout: Timeout) -> int:
     """Delete the expired memories of all owners, and return their number."""
-    counts: list[int] = []
 
-    async def clear(owner: str) -> bool:
+    async def clear(owner: str) -> int:
         rows = MemoryRows(store, owner, timeout)
-        counts.append(await clear_expired(rows))
+        count = await clear_expired(rows)
         await retire(rows)
-        return False
+        return count
 
-    await clear_all(names(store, KIND, timeout=timeout), clear)
-    return sum(counts)
+    return sum([count async for _, count in map_in_batches(names(store, KIND, timeout=timeout), clear)])
 
 
 def is_worth_renewing(record: MemoryRecord, store: Store) -> bool:

@@ -19,7 +19,7 @@ from msgspec import structs
 from raftstate._util.sync_wrapper import same_arguments
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
 from raftstate.models.base import telemetry
-from raftstate.models.base.arguments import check_whole, duration_s
+from raftstate.models.base.arguments import check_choice, check_whole, duration_s
 from raftstate.models.base.filters import Selection
 from raftstate.models.base.names import gather_in_batches
 from raftstate.models.base.records import ListRow, id_component
@@ -38,7 +38,7 @@ from raftstate.models.queue.stored.labels import checked_labels
 from raftstate.models.queue.stored.limits import QueueLimits
 from raftstate.models.queue.stored.record import ENDED, JobRecord, Overlap, Status, with_owner
 from raftstate.models.queue.stored.rows import JobRows, Listed, log
-from raftstate.models.queue.stored.schedules import as_schedule, check_overlap
+from raftstate.models.queue.stored.schedules import as_schedule
 from raftstate.models.queue.stored.wait_record import WaitingFor
 from raftstate.models.queue.worker.lifecycle import AsyncWorker, Runners
 from raftstate.models.queue.worker.pools.pool import Calls, Pool, TaskPool
@@ -135,7 +135,7 @@ class AsyncQueue(Generic[In, Out]):
         if replace and id is None:
             raise InvalidArgumentError("`replace` needs the id of the job that it replaces", field="replace")
         given_labels = checked_labels(labels)
-        check_overlap(overlap)
+        check_choice(overlap, get_args(Overlap), "overlap")
         if cron is None and overlap != "allow":
             raise InvalidArgumentError("`overlap` is for a schedule; give `cron`, too", field="overlap")
         if self._rules.keep_rounds is not None or overlap != "allow" or (cron is not None and given_labels):
@@ -270,11 +270,11 @@ class AsyncQueue(Generic[In, Out]):
             timeout: seconds for each request to the store.
         """
         if status is not None:
-            _check_status(status, get_args(Listed))
+            check_choice(status, get_args(Listed), "status")
         if owner is not None:
             check_long_name(owner, "owner")
         if waiting_for is not None:
-            _check_status(waiting_for, get_args(WaitingFor), "waiting_for")
+            check_choice(waiting_for, get_args(WaitingFor), "waiting_for")
         parked: list[ListRow] = []
         if topic is not None:
             parked.append(("parked on", id_component(topic, "message", "topic")))
@@ -323,7 +323,7 @@ class AsyncQueue(Generic[In, Out]):
             from_step: run them again from this call. Jobs without such a call are left out.
             timeout: seconds for each request to the store.
         """
-        _check_status(status, ENDED)
+        check_choice(status, ENDED, "status")
         listed = self.jobs(status=status, owner=owner, labels=labels, timeout=timeout)
         for field, text in (("error", error), ("failed_step", failed_step), ("from_step", from_step)):
             if text is not None and not (isinstance(text, str) and text):
@@ -389,7 +389,7 @@ class AsyncQueue(Generic[In, Out]):
             tidy: let their functions undo their work.
             timeout: seconds for each request to the store.
         """
-        _check_status(status, ("waiting", "delayed", "running", "scheduled"))
+        check_choice(status, ("waiting", "delayed", "running", "scheduled"), "status")
         jobs = [job async for job in self.jobs(status=status, owner=owner, labels=labels, timeout=timeout)]
         jobs.reverse()  # otherwise each cancel would let the next job of its group begin
         ids = {job.id for job in jobs}
@@ -559,10 +559,3 @@ async def _change_all(jobs: list[AsyncJob], change: Callable[[AsyncJob], Awaitab
     results = await gather_in_batches(changed, ungrouped, _AT_ONCE)
     done = [job for job, is_changed in zip(ungrouped, results, strict=True) if is_changed]
     return done + [job for job in jobs if job.group is not None and await changed(job)]
-
-
-def _check_status(status: str, known: tuple[str, ...], field: str = "status") -> None:
-    if status not in known:
-        raise InvalidArgumentError(
-            f"{field} must be one of {', '.join(known)}, got {status!r:.80}", field=field
-        )

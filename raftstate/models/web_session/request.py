@@ -20,7 +20,7 @@ from raftstate.models.base.middleware import send
 from raftstate.models.base.store import Row, clocks_of
 from raftstate.models.base.tuples import pack
 from raftstate.models.codec import codec
-from raftstate.models.codec.migrations import Migrations
+from raftstate.models.codec.migrations import Migrations, check_schema
 from raftstate.models.web_session.contents import Contents, Write
 from raftstate.models.web_session.rows import (
     HANDLE_LENGTH,
@@ -185,7 +185,7 @@ class SessionRequest:
                 self.is_reissued = False  # the old cookie would replace the new one
             writes, compared = self._filter_writes(writes, known)
             if writes and old is not None:
-                self._check_schema(old, len(self.migrations or ()))
+                check_schema(f"session {old.id}", old.schema, self.migrations)
             new = self._next_record(old, changes_owner)
             if new is old and not writes:
                 return True
@@ -302,7 +302,7 @@ class SessionRequest:
         raws = {name: row.value for name, row in found.rows.items()}
         if self.migrations is None or found.record.schema == len(self.migrations):
             return raws
-        self._check_schema(found.record, len(self.migrations))
+        check_schema(f"session {found.record.id}", found.record.schema, self.migrations)
         values: Any = {name: codec.decode(raw) for name, raw in raws.items()}
         for migrate in self.migrations[found.record.schema :]:
             values = migrate(values)
@@ -327,11 +327,3 @@ class SessionRequest:
         record = self.rows.change(found.record, replace(found.record, schema=schema))
         change = record + Change(self._unchanged_compares(found), (*deletes, *puts))
         return await self._with_owner(change, found.record, found.record, ())
-
-    @staticmethod
-    def _check_schema(record: SessionRecord, known: int) -> None:
-        if record.schema > known:
-            raise FailedPreconditionError(
-                f"session {record.id} was saved by a later version of this program: it has been through"
-                f" {record.schema} migrations, and here there are {known}"
-            )

@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
-from raftstate.errors import FailedPreconditionError
 from raftstate.models.codec import codec
-from raftstate.models.codec.migrations import Migrations
+from raftstate.models.codec.migrations import Migrations, check_schema
 from raftstate.models.codec.type_notes import Noted, after_change, overlay, split
 from raftstate.models.workflow.rows import Loaded
 
@@ -41,11 +40,7 @@ def state_in(
     schema = schema_of(loaded)
     if migrations is None or schema == len(migrations):
         return codec.decode(loaded.state, type, keys)
-    if schema > len(migrations):
-        raise FailedPreconditionError(
-            f"checkpoint {loaded.checkpoint.id} was saved by a later version of this program: its state has"
-            f" been through {schema} migrations, and here there are {len(migrations)}"
-        )
+    check_schema(f"checkpoint {loaded.checkpoint.id}", schema, migrations, "its state")
     state = codec.decode(loaded.state)
     for migrate in migrations[schema:]:
         state = migrate(state)

@@ -13,10 +13,8 @@ import asyncio
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 from functools import partial
-from typing import NamedTuple
 
 from raftstate.errors import DataLossError, InvalidArgumentError, OutOfRangeError
-from raftstate.models.base.arguments import check_whole
 from raftstate.models.base.chain import pack
 from raftstate.models.base.change import Change, claim_ended, commit, commit_all, unmoved
 from raftstate.models.base.store import Timeout
@@ -31,28 +29,20 @@ _DELETED_AT_ONCE = 100
 """Operations per transaction. A store may allow only 126."""
 
 
-class Retention(NamedTuple):
-    """Which checkpoints stay: the arguments of `AsyncWorkflow.prune`."""
-
-    keep: int | None
-    older_than: float | None
-    keep_tagged: bool
-
-    def checked(self) -> Retention:
-        """Return this. Raises InvalidArgumentError if it has no criterion, or is malformed."""
-        if self.keep is None and self.older_than is None:
-            raise InvalidArgumentError("say what to keep: prune(keep=10), or older_than=timedelta(days=30)")
-        check_whole(1 if self.keep is None else self.keep, "keep", 1)
-        return self
-
-
-async def prune(rows: CheckpointRows, retention: Retention, now: datetime, timeout: Timeout) -> int:
-    """Delete the checkpoints that are not to stay, and return their number."""
-    ids = (await rows.ids(timeout))[retention.keep or 1 :]
-    if retention.older_than is not None:
-        before = now - timedelta(seconds=min(retention.older_than, now.timestamp()))
+async def prune(
+    rows: CheckpointRows,
+    keep: int,
+    older_than_s: float | None,
+    keep_tagged: bool,
+    now: datetime,
+    timeout: Timeout,
+) -> int:
+    """Delete the checkpoints that are not to stay, and return their number; see `AsyncWorkflow.prune`."""
+    ids = (await rows.ids(timeout))[keep:]
+    if older_than_s is not None:
+        before = now - timedelta(seconds=min(older_than_s, now.timestamp()))
         ids = ids[await rows.index_at(ids, before, timeout) :]
-    if retention.keep_tagged and ids:
+    if keep_tagged and ids:
         tagged = {*(await rows.tags(timeout)).values()}
         ids = [each for each in ids if each not in tagged]
     return await delete_checkpoints(rows, ids, timeout)

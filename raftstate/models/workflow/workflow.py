@@ -36,7 +36,7 @@ from raftstate.models.workflow.keys import claim_key
 from raftstate.models.workflow.lists import checkpoints, find
 from raftstate.models.workflow.migrations import state_in
 from raftstate.models.workflow.owner import WorkflowOwner
-from raftstate.models.workflow.pruning import Retention, prune
+from raftstate.models.workflow.pruning import prune
 from raftstate.models.workflow.rows import CheckpointRows, Damaged, Loaded
 from raftstate.models.workflow.runs import Run, read_runs
 from raftstate.models.workflow.states import Restored as Restored  # pickles of earlier releases look here
@@ -153,12 +153,15 @@ class AsyncWorkflow(StateCalls):
             InvalidArgumentError: neither `keep` nor `older_than` was given, or one of them is malformed.
         """
         older_than_s = None if older_than is None else duration_s(older_than, "older_than")
-        retention = Retention(keep, older_than_s, keep_tagged).checked()
+        if keep is None and older_than is None:
+            raise InvalidArgumentError("say what to keep: prune(keep=10), or older_than=timedelta(days=30)")
+        keep = 1 if keep is None else keep
+        check_whole(keep, "keep", 1)
         async with self._lock.here():
             await self._expiry.clear(timeout)
             behind_ms = min(clocks_of(self._rows.store).apart_ms, 0)  # both clocks must find them old
             now = self._clock() + timedelta(milliseconds=behind_ms)
-            count = await prune(self._rows, retention, now, timeout)
+            count = await prune(self._rows, keep, older_than_s, keep_tagged, now, timeout)
             await self._expiry.update_entry(timeout)
             return count
 

@@ -31,6 +31,7 @@ from raftstate.integrations._shared.agents.chat import Chat, PlainMessage, Start
 from raftstate.integrations._shared.agents.model_errors import is_passing, retry_after_s
 from raftstate.integrations._shared.agents.servers import NoEndMarkError, Server, needs_plain_request
 from raftstate.models import AsyncConversation
+from raftstate.models.base.names import gather_in_batches
 from raftstate.models.base.steps.running import FINISH_S, idempotency_key, log
 from raftstate.models.conversation.drafts import Draft
 from raftstate.models.interface.running_job import RunningJob, misuse
@@ -351,10 +352,7 @@ class AgentRun:
 
 async def ask_all(questions: Sequence[Callable[[], Awaitable[T]]]) -> list[T]:
     """Wait for the answers to questions, as many at once as a job can."""
-    answers: list[T] = []
-    for at in range(0, len(questions), _QUESTIONS_AT_ONCE):
-        answers += await asyncio.gather(*(ask() for ask in questions[at : at + _QUESTIONS_AT_ONCE]))
-    return answers
+    return await gather_in_batches(lambda ask: ask(), questions, _QUESTIONS_AT_ONCE)
 
 
 def shown(text: str) -> Any:

@@ -30,7 +30,7 @@ from raftstate.errors import (
 )
 from raftstate.models.base import records
 from raftstate.models.base.change import Change
-from raftstate.models.base.filters import Period, microseconds
+from raftstate.models.base.filters import Period
 from raftstate.models.base.index.rows import CHECKED, DUE, ENTRY, IndexEntry, IndexRows, entry_in, id_of
 from raftstate.models.base.index.things import Indexed
 from raftstate.models.base.middleware import send
@@ -116,12 +116,7 @@ class Index:
 
     def span(self, name: tuple[Element, ...], period: Period | None) -> tuple[bytes, bytes]:
         """Return [start, end) of a list; see `entries`."""
-        start, end = self.rows.span(*name)
-        if period is not None and period.until is not None:
-            start = self.rows.key(*name, 1 - microseconds(period.until))
-        if period is not None and period.since is not None:
-            end = self.rows.key(*name, 1 - microseconds(period.since))
-        return start, end
+        return (period or Period()).span(self.rows.key(*name))
 
     async def entries(
         self, name: tuple[Element, ...], period: Period | None = None, first_page: int = PAGE_ROWS

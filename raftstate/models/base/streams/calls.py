@@ -23,10 +23,10 @@ class _Call:
     def arguments(self) -> str:
         """Return the joined arguments. If they are not valid JSON, remove what the server has repeated."""
         parts, joined = self.parts, "".join(self.parts)
-        if len(parts) < 2 or _is_json(joined):
+        if len(parts) < 2 or is_json(joined):
             return joined
         before = joined.removesuffix(parts[-1])
-        if parts[-1] in ("{}", before) and _is_json(before):
+        if parts[-1] in ("{}", before) and is_json(before):
             return before
         if all(later.startswith(earlier) for earlier, later in pairwise(parts)):
             return parts[-1]
@@ -39,11 +39,11 @@ class _Call:
             is_name_incomplete = bool(self.id and has_index and not self.parts)
             return not has_other_id and (not self.name or is_name_incomplete)
         if part.lstrip()[:1] not in ("", "{"):  # this can't be the start of new arguments
-            return not has_other_id or (bool(self.parts) and not _is_json(self.arguments()))
+            return not has_other_id or (bool(self.parts) and not is_json(self.arguments()))
         if has_other_id or not (self.id or has_index):
             return False
         so_far = self.arguments()
-        if not _is_json(so_far):
+        if not is_json(so_far):
             return True
         # The arguments are complete. So only a repetition, or a replacement for "{}", belongs to this call.
         return bool(self.id) and (so_far == "{}" or part in ("", "{}", so_far))
@@ -82,7 +82,7 @@ class Calls:
             return next((each for each in reversed(self._calls) if each.id == id), at_index)
         if at_index is None and part and self._calls:
             last = self._calls[-1]
-            return None if part[0] == "{" and _is_json(last.arguments()) else last
+            return None if part[0] == "{" and is_json(last.arguments()) else last
         return at_index
 
     def fields(self, text: str, *, has_ended: bool, is_cut: bool = False) -> dict[str, Any]:
@@ -113,7 +113,8 @@ class Calls:
         self._last.clear()
 
 
-def _is_json(text: str) -> bool:
+def is_json(text: str) -> bool:
+    """Return whether a text is one whole JSON value."""
     try:
         json.loads(text)
     except (ValueError, RecursionError):

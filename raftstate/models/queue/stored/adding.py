@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError
 from raftstate.models.base import telemetry
-from raftstate.models.base.arguments import duration_s, plain_name
+from raftstate.models.base.arguments import check_bytes, check_length, duration_s, plain_name
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import send
 from raftstate.models.base.records import ID_BYTES_MAX, id_component, now_ms
@@ -46,12 +46,7 @@ def queue_name(name: object) -> str:
 def check_long_name(name: str, field: str) -> None:
     """Raise InvalidArgumentError unless this can be the id, group, key or owner of a job."""
     id_component(name, "job", field)
-    if len(name) > _NAME_LENGTH_MAX:
-        raise InvalidArgumentError(
-            f"the job's {field} has {len(name):,} characters; the limit is {_NAME_LENGTH_MAX:,}."
-            " Use a hash of it",
-            field=field,
-        )
+    check_length(f"the job's {field}", name, _NAME_LENGTH_MAX, field, "Use a hash of it")
 
 
 def seconds(time: float | timedelta, field: str) -> float:
@@ -62,12 +57,8 @@ def seconds(time: float | timedelta, field: str) -> float:
 def encode_data(data: object, shape: Shape = PLAIN) -> bytes:
     """Return the data of a job or a message as they are stored. Raises InvalidArgumentError."""
     encoded = shape.encode(data, "data")
-    if len(encoded) > DATA_BYTES_MAX:
-        raise InvalidArgumentError(
-            f"the data take {len(encoded):,} bytes; the limit is {DATA_BYTES_MAX:,}. Write them to"
-            " store.file(), and give the job its name",
-            field="data",
-        )
+    advice = "Write them to store.file(), and give the job its name"
+    check_bytes("the data take", encoded, DATA_BYTES_MAX, "data", advice)
     return encoded
 
 

@@ -8,6 +8,7 @@ import msgspec
 
 from raftstate.errors import DataLossError, InvalidArgumentError, JobCancelledError, JobFailedError
 from raftstate.models.base import failures
+from raftstate.models.base.arguments import check_bytes
 from raftstate.models.base.failures import Failure, add_note, failure_of, loaded_class
 from raftstate.models.base.steps.kept import is_final
 from raftstate.models.codec import codec
@@ -21,11 +22,8 @@ def encode_result(result: object) -> bytes | Failure:
     """Return a function's result as it is stored, or why it can't be."""
     try:
         encoded = codec.encode(result, "result")
-        if len(encoded) > RESULT_BYTES_MAX:
-            raise InvalidArgumentError(
-                f"the result takes {len(encoded):,} bytes; the limit is {RESULT_BYTES_MAX:,}. Write it to"
-                " store.file(), and return the name"
-            )
+        advice = "Write it to store.file(), and return the name"
+        check_bytes("the result takes", encoded, RESULT_BYTES_MAX, advice=advice)
     except InvalidArgumentError as error:
         return msgspec.structs.replace(failure_of(error), is_final=True)  # its work must not be repeated
     return encoded
@@ -51,9 +49,8 @@ def encode_error(error: BaseException) -> Failure:
 def unstorable_end(refusal: InvalidArgumentError, failure: Failure | None = None) -> Failure:
     """Return the final failure of a try whose end the store has refused. `failure`: that of the try."""
     text = f"its end can't be stored: {refusal}"
-    if failure is None:
-        return Failure(text, is_final=True)
-    text += f". Are the names of its steps or children too long? The try has failed with {failure.text}"
+    if failure is not None:
+        text += f". Are the names of its steps or children too long? The try has failed with {failure.text}"
     return Failure(text, is_final=True)
 
 

@@ -66,7 +66,7 @@ from msgspec.structs import replace
 
 from raftstate._util.logs import hiding_logger
 from raftstate.errors import DataLossError, InvalidArgumentError, NeededKeyMissingError, OutOfRangeError
-from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.change import Change, batches, unmoved
 from raftstate.models.base.merging import Commit
 from raftstate.models.base.middleware import send
 from raftstate.models.base.records import ListRow, Records, earlier_ms, id_component, now_ms
@@ -494,13 +494,8 @@ def in_batches(changes: list[Change]) -> list[Change]:
 
     This counts operations, not jobs, because a job with waits or labels is in more lists than others.
     """
-    batches: list[Change] = []
-    for change in changes:
-        if batches and len(batches[-1].operations) + len(change.operations) <= 4 * JOBS_AT_ONCE:
-            batches[-1] += change
-        else:
-            batches.append(change)
-    return batches
+    found = batches(changes, len(changes), 4 * JOBS_AT_ONCE, lambda change: len(change.operations))
+    return [sum(batch, Change()) for batch in found]
 
 
 async def are_empty(queues: Sequence[JobRows]) -> bool:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from datetime import datetime
-from typing import Literal, get_args
+from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -53,14 +53,6 @@ class ScheduledRun(msgspec.Struct, frozen=True):
     due_at: datetime
     id: str | None
     status: Status | Literal["skipped", "gone"]
-
-
-def check_overlap(overlap: object) -> None:
-    """Raise InvalidArgumentError unless this is an `Overlap`."""
-    if overlap not in get_args(Overlap):
-        raise InvalidArgumentError(
-            f"overlap must be one of {', '.join(get_args(Overlap))}, got {overlap!r:.80}", field="overlap"
-        )
 
 
 def as_schedule(job: JobRecord, expression: str, zone: str, overlap: Overlap) -> JobRecord:

@@ -15,7 +15,7 @@ from hashlib import blake2b
 from typing import Any, Protocol, TypeVar
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, JobCancelledError, RaftstateError
-from raftstate.models.base.arguments import check_whole, plain_name, unwrap_partial
+from raftstate.models.base.arguments import check_bytes, check_whole, plain_name, unwrap_partial
 from raftstate.models.base.failures import failure_of
 from raftstate.models.base.steps.blocks import block
 from raftstate.models.base.steps.kept import is_final
@@ -386,10 +386,7 @@ def _check_kind(kind: str) -> None:
 def _event_data(data: object) -> bytes:
     """Readers get plain data, so an event may also have enums, sets and Decimals."""
     encoded = codec.encode(data, "the data of an event", as_fields=True)
-    if len(encoded) > DATA_BYTES_MAX // 2:  # progress is stored twice
-        raise InvalidArgumentError(
-            f"the event takes {len(encoded):,} bytes; the limit is {DATA_BYTES_MAX // 2:,}", field="data"
-        )
+    check_bytes("the event takes", encoded, DATA_BYTES_MAX // 2, "data")  # progress is stored twice
     return encoded
 
 

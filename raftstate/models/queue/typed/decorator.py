@@ -8,15 +8,14 @@ from datetime import timedelta
 from typing import Any, Protocol, get_args, overload
 
 from raftstate.errors import InvalidArgumentError
-from raftstate.models.base.arguments import check_whole
+from raftstate.models.base.arguments import check_choice, check_whole
 from raftstate.models.base.records import now_ms
 from raftstate.models.queue.definition import Definition, Schedule
 from raftstate.models.queue.settings import Rate, Settings, given_limits
 from raftstate.models.queue.stored.adding import seconds
 from raftstate.models.queue.stored.cron import next_ms
 from raftstate.models.queue.stored.labels import checked_labels
-from raftstate.models.queue.stored.record import CancelScope
-from raftstate.models.queue.stored.schedules import check_overlap
+from raftstate.models.queue.stored.record import CancelScope, Overlap
 from raftstate.models.queue.typed.context import AsyncJobContext, In, Out
 from raftstate.models.queue.typed.sync import JobContext
 from raftstate.protocol.limits import check_flag
@@ -141,7 +140,7 @@ def job(
     timed = schedule if schedule is None or isinstance(schedule, Schedule) else Schedule(schedule)
     if timed is not None:
         next_ms(timed.cron, timed.zone, now_ms())
-        check_overlap(timed.overlap)
+        check_choice(timed.overlap, get_args(Overlap), "overlap")
         checked_labels(timed.labels)
 
     def define(function: Callable[..., Any]) -> Definition:

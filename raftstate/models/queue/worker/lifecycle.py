@@ -18,6 +18,7 @@ from raftstate.errors import (
 )
 from raftstate.models.base.outages import AGAIN_S, OUTAGES
 from raftstate.models.base.sigterm import Sigterm, listeners
+from raftstate.models.base.store import release_lease
 from raftstate.models.queue.run import introspection
 from raftstate.models.queue.stored.record import Rules
 from raftstate.models.queue.stored.rows import JobRows, are_empty, log
@@ -85,8 +86,7 @@ class Runners:
         finally:
             for runner in self.each:
                 runner.cancel()
-            with suppress(RaftstateError):  # without renewals, it ends by itself
-                await self._lease.__aexit__(None, None, None)
+            await release_lease(self._lease)
 
 
 class AsyncWorker:
