@@ -99,9 +99,8 @@ def _with_leader(leader: NodeStatus, nodes_up: list[NodeStatus]) -> tuple[bool |
     elif len(working) <= len(voters) // 2:
         serves, verdict = False, f"does not serve writes: only {count} can store them in time"
     else:
-        serves, state = (
-            (None, "has a leader") if leader.restricted else (True, "serves")
-        )  # alarms are withheld
+        # A restricted status withholds the alarms.
+        serves, state = (None, "has a leader") if leader.restricted else (True, "serves")
         support = f"with {count}" if len(voters) > 1 else "as the only voter"
         verdict = f"{state}: {leader.name} leads, {support}"
     silent = [member.name for member in leader.members if member.id not in answered]

@@ -108,8 +108,6 @@ class Site:
             routes += [
                 route(f"/do/{name}", self._confirmation_page, action),
                 route(f"/do/{name}", self._submit_action, action, post=True),
-            ]
-            routes += [
                 route(f"/api/{name}", self._plan_action, action),
                 route(f"/api/{name}", self._run_action, action, post=True),
             ]
@@ -147,7 +145,7 @@ class Site:
                 live(visitor, partial(read, visitor, **asdict(arguments)), arguments)
             ) as views:
                 async for shown in views:
-                    html = pages.live_part(name, shown, arguments, frame)
+                    html = pages.view(name, shown, arguments, frame, layout="part.html")
                     if html != last:
                         last = html
                         yield Sent(html)
@@ -162,7 +160,8 @@ class Site:
         variants = await action.variants(visitor)
         path, given = request.url.path.removeprefix("/"), in_query(request)
         links = {words: link(path, **given | dict(more)) for words, more in variants.items()}
-        return HTMLResponse(pages.question(action, plan, inputs, links, _current_url(request), frame))
+        values = {"step": action, "plan": plan, "inputs": inputs, "variants": links}
+        return HTMLResponse(pages.render("question", frame, action=_current_url(request), **values))
 
     async def _submit_action(self, kind: type[Action], request: Request) -> Response:
         visitor, typed = await self._guard.visitor(request), await in_form(request)
@@ -178,8 +177,9 @@ class Site:
         drawn = await _call(agents.drawing, await self._guard.visitor(request), in_query(request))
         return Response(drawn, media_type="image/svg+xml")
 
-    async def _login_form(self, request: Request) -> Response:
-        return HTMLResponse(pages.login(_next_url(request), "", self._frame(request, None)))
+    async def _login_form(self, request: Request, error: str = "", status: int = 200) -> Response:
+        frame = self._frame(request, None)
+        return HTMLResponse(pages.render("login", frame, onward=_next_url(request), error=error), status)
 
     async def _log_in(self, request: Request) -> Response:
         typed, response = await in_form(request), RedirectResponse(_next_url(request), 303)
@@ -187,9 +187,7 @@ class Site:
         try:
             await self._guard.log_in(request, typed.get("token", "").strip(), response)
         except (UnauthenticatedError, InvalidArgumentError) as error:
-            return HTMLResponse(
-                pages.login(_next_url(request), error.message, self._frame(request, None)), 401
-            )
+            return await self._login_form(request, error.message, 401)
         return response
 
     async def _log_out(self, request: Request) -> Response:
@@ -200,7 +198,7 @@ class Site:
 
     async def _manual(self, request: Request) -> Response:
         frame = self._frame(request, await self._guard.visitor(request), "api")
-        return HTMLResponse(pages.manual(openapi.document(), frame))
+        return HTMLResponse(pages.render("api", frame, document=openapi.document()))
 
     async def _own_page(self, scope: Scope, receive: Receive, send: Send) -> None:
         await self._guard.visitor(Request(scope))
@@ -285,7 +283,8 @@ class Site:
             visitor = await self._guard.visitor(request)
         except RaftstateError:
             visitor = None  # the page then has no menu
-        return HTMLResponse(pages.failure(failure, self._frame(request, visitor)), failure.status)
+        frame = self._frame(request, visitor)
+        return HTMLResponse(pages.render("failure", frame, failure=failure), failure.status)
 
 
 async def _call(function: Function, visitor: Visitor, given: dict[str, Any]) -> Any:

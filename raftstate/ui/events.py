@@ -15,6 +15,7 @@ import msgspec
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
+from raftstate._util.tasks import cancel_all
 from raftstate.errors import RaftstateError
 from raftstate.ui.failures import failure_of
 
@@ -74,9 +75,7 @@ class EventStream(Response):
         except RaftstateError as error:
             await write(_failure(error))
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.wait(tasks)
+            await cancel_all(tasks)
         await send({"type": "http.response.body"})
 
     async def _send_events(self, write: Callable[[bytes], Awaitable[None]]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -10,11 +9,8 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from raftstate.integrations.langgraph.inspection import messages_of
 from raftstate.ui import formats, schema_forms
-from raftstate.ui.arguments import Input
-from raftstate.ui.failures import Failure
 from raftstate.ui.logins import Visitor
 from raftstate.ui.routes import TAB_ARGUMENTS, VIEWS, WORK
-from raftstate.ui.views.actions import Action, Plan
 from raftstate.ui.views.agents import is_drawn
 from raftstate.ui.views.workflows import title_of
 
@@ -62,53 +58,17 @@ def prepare() -> None:
         _templates.get_template(name)
 
 
-def view(name: str, shown: object, arguments: msgspec.Struct, frame: Frame) -> str:
-    """Return the page of a view."""
-    return _render(name.replace("/", "_"), frame, **_template_values(name, shown, arguments))
-
-
-def live_part(name: str, shown: object, arguments: msgspec.Struct, frame: Frame) -> str:
-    """Return the part of a view's page that changes while it is open."""
-    return _render(
-        name.replace("/", "_"), frame, layout="part.html", **_template_values(name, shown, arguments)
-    )
-
-
-def _template_values(name: str, shown: object, arguments: msgspec.Struct) -> dict[str, Any]:
+def view(name: str, shown: object, arguments: msgspec.Struct, frame: Frame, layout: str = "page.html") -> str:
+    """Return a view's page. With the layout "part.html", return only the part that changes live."""
     fields = msgspec.structs.fields(arguments)
     given = {each.name: value for each in fields if (value := getattr(arguments, each.name)) != each.default}
     live = VIEWS[name].live and formats.link(f"live/{name}", **given)
-    return {
-        "v": shown,
-        "a": arguments,
-        "here": formats.linker(name, **given),
-        "live": live,
-        "api": formats.link(f"api/{name}", **given),
-    }
+    here, api = formats.linker(name, **given), formats.link(f"api/{name}", **given)
+    template = name.replace("/", "_")
+    return render(template, frame, layout=layout, v=shown, a=arguments, here=here, live=live, api=api)
 
 
-def question(
-    step: Action, plan: Plan, inputs: Sequence[Input], variants: dict[str, str], action: str, frame: Frame
-) -> str:
-    """Return the page that says what will happen, with the form that does it."""
-    return _render("question", frame, step=step, plan=plan, inputs=inputs, variants=variants, action=action)
-
-
-def login(onward: str, error: str, frame: Frame) -> str:
-    """Return the page that asks for a token."""
-    return _render("login", frame, onward=onward, error=error)
-
-
-def failure(failure: Failure, frame: Frame) -> str:
-    """Return the page of an error."""
-    return _render("failure", frame, failure=failure)
-
-
-def manual(document: dict[str, Any], frame: Frame) -> str:
-    """Return the page that lists the calls of an OpenAPI document."""
-    return _render("api", frame, document=document)
-
-
-def _render(template: str, frame: Frame, **values: Any) -> str:
+def render(template: str, frame: Frame, **values: Any) -> str:
+    """Return a page, made from the template with this name."""
     defaults = {"frame": frame, "layout": "page.html", "live": None, "api": None}
     return formats.revealed(_templates.get_template(f"{template}.html").render(defaults | values))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Self
 
+from raftstate._util.tasks import cancel_all
 from raftstate.admin.backup.layout import BackupRecord
 from raftstate.admin.backup.pending import memory_bytes
 from raftstate.client import AsyncClient
@@ -48,9 +49,7 @@ class BaseReader:
         return self
 
     async def __aexit__(self, *exception: object) -> None:
-        self._reading.cancel()
-        self._page.cancel()
-        await asyncio.gather(self._reading, self._page, return_exceptions=True)
+        await cancel_all([self._reading, self._page])
 
     async def next_part(self) -> list[BackupRecord]:
         """Return the records of the next part; empty: there are no more. Raises as `AsyncClient.range`."""

@@ -12,6 +12,7 @@ from collections.abc import Hashable, Iterable, Sequence
 from itertools import groupby
 from typing import Any
 
+from raftstate._util.tasks import cancel_all
 from raftstate.admin.backup.row_writer import BYTES_AT_ONCE, KEYS_AT_ONCE, RowWriter, value_bytes
 from raftstate.admin.backup.saved_rows import SavedRows, SavedStore
 from raftstate.client import where
@@ -105,9 +106,7 @@ class ThingRestorer:
         try:
             await asyncio.gather(*workers)
         finally:
-            for worker in workers:
-                worker.cancel()
-            await asyncio.wait(workers)
+            await cancel_all(workers)
         try:  # also for those that were present: an earlier restore may have been interrupted here
             await self._in_store.repair_shared(restored)
         except DataLossError as error:

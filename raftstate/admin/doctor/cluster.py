@@ -289,12 +289,11 @@ def _judge_members(nodes: Sequence[NodeStatus], nodes_up: Sequence[NodeStatus]) 
 
 
 def _judge_leader(nodes_up: Sequence[NodeStatus]) -> Finding:
-    leaders = [node for node in nodes_up if node.role == "leader"]
     newest_term = max((node.term for node in nodes_up), default=0)
-    current_leaders = [node for node in leaders if node.term == newest_term]
-    if len(current_leaders) == 1:
-        not_following = [node for node in nodes_up if node.leader_id != current_leaders[0].node_id]
-        found = f"{current_leaders[0].name} leads term {newest_term}"
+    leaders = [node for node in nodes_up if node.role == "leader" and node.term == newest_term]
+    if len(leaders) == 1:
+        not_following = [node for node in nodes_up if node.leader_id != leaders[0].node_id]
+        found = f"{leaders[0].name} leads term {newest_term}"
         if not_following:
             advice = "check the connections between the nodes"
             verb = "does" if len(not_following) == 1 else "do"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -79,15 +80,10 @@ def judge_mount(mount: Mount) -> Finding:
     return ok(check, found)
 
 
-def space(folder: Path) -> tuple[int, int]:
-    """Return (bytes left for this user, bytes in all) of a folder's file system."""
-    system = os.statvfs(folder)
-    return system.f_bavail * system.f_frsize, system.f_blocks * system.f_frsize
-
-
 def check_space(folder: Path) -> Iterator[Finding]:
     """Yield a finding about the free space of a folder's file system."""
-    yield judge_space(*space(folder))
+    usage = shutil.disk_usage(folder)
+    yield judge_space(usage.free, usage.total)
 
 
 def judge_space(free_bytes: int, total_bytes: int) -> Finding:

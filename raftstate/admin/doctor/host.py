@@ -185,8 +185,3 @@ def check_port(check: str, host: str, port: int) -> Finding:
     except OSError as error:
         found = f"{shown} is taken, and does not answer ({error.strerror or error})"
         return failed(check, found, "stop the process that holds it")
-
-
-def settings_finding(error: ConfigError) -> Finding:
-    """Report invalid settings."""
-    return failed("settings", error.message, "correct them")

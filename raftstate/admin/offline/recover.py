@@ -185,12 +185,16 @@ def _guess_identity(found: Examination, settings: NodeSettings | None, state: Me
         return None
     if settings.cluster.cluster_id != state.cluster_id:
         return None
-    own_member = settings.member
+    return identity_of(state.cluster_id, settings.member)
+
+
+def identity_of(cluster_id: int, member: MemberConfig) -> Identity:
+    """Return the identity for a member's data directory, in the present format."""
     return Identity(
-        cluster_id=state.cluster_id,
-        node_id=own_member.id,
-        incarnation=own_member.incarnation,
-        name=own_member.name,
+        cluster_id=cluster_id,
+        node_id=member.id,
+        incarnation=member.incarnation,
+        name=member.name,
         format_version=FORMAT_VERSION,
     )
 

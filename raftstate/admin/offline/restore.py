@@ -27,7 +27,7 @@ from raftstate._util.permissions import make_folder, require_access
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import SavedUsers
 from raftstate.admin.backup.reader import Selection, read_parts
-from raftstate.admin.offline.recover import LOG_MAP_BYTES, make_log
+from raftstate.admin.offline.recover import LOG_MAP_BYTES, identity_of, make_log
 from raftstate.admin.offline.row_sorter import RowSorter
 from raftstate.config.folder import (
     HOST,
@@ -46,7 +46,7 @@ from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.new_cluster import REVISION_STEP
 from raftstate.server.machine.rows.tables import Table, WriteTables
 from raftstate.server.machine.rows.user_records import Directory, Right, Role, User
-from raftstate.server.storage.directory import FORMAT_VERSION, DataDirectory, Identity
+from raftstate.server.storage.directory import DataDirectory
 from raftstate.server.storage.files import disk_errors, fsync_directory, is_full
 from raftstate.server.storage.state.state import StateStore
 
@@ -129,13 +129,7 @@ def restore(
         pass
     first, *others = config.members
     home = node_folder(folder, config, first.name)
-    identity = Identity(
-        cluster_id=config.cluster_id,
-        node_id=first.id,
-        incarnation=first.incarnation,
-        name=first.name,
-        format_version=FORMAT_VERSION,
-    )
+    identity = identity_of(config.cluster_id, first)
     staging = home / RESTORING
     any_port = f"{HOST}:0" if is_beside else None
 

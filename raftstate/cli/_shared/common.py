@@ -14,7 +14,7 @@ import shutil
 import signal
 import sys
 import time
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import datetime
 from types import FrameType
@@ -158,6 +158,11 @@ def print_text(line: str) -> None:
     write_out(f"{without_controls(line)}\n".encode(errors="backslashreplace"))
 
 
+def tell(text: str) -> None:
+    """Print a note or a warning to stderr, after the program's name."""
+    typer.echo(f"raftstate: {text}", err=True)
+
+
 def print_json(value: object) -> None:
     """Print one line of JSON to stdout, at once."""
     print_text(json.dumps(value))
@@ -265,12 +270,19 @@ def interrupted_once() -> Iterator[None]:
     # Windows has no SIGHUP, and nohup wants it ignored.
     if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
         signals.append(signal.SIGHUP)
-    previous = {each: signal.signal(each, interrupt) for each in signals}
+    with handling(signals, interrupt):
+        yield
+
+
+@contextmanager
+def handling(signals: Iterable[int], handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
+    """Give some signals to `handler` until the block ends."""
+    previous = {each: signal.signal(each, handler) for each in signals}
     try:
         yield
     finally:
-        for each, handler in previous.items():
-            signal.signal(each, handler)
+        for each, earlier in previous.items():
+            signal.signal(each, earlier)
 
 
 def cell(text: str | None) -> Text:

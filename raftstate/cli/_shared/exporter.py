@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry, generate_latest, start_http_ser
 from prometheus_client.registry import Collector
 
 from raftstate._util.address import split_address
-from raftstate.cli._shared.common import interrupted_once, write_out
+from raftstate.cli._shared.common import interrupted_once, tell, write_out
 from raftstate.errors import ListenError
 
 ListenOption = Annotated[
@@ -40,7 +40,7 @@ def export(collector: Collector, listen: str | None) -> None:
         start_http_server(port, host, registry)
     except OSError as error:
         raise ListenError(f"can't listen on {listen}: {error}; give another address by --listen") from None
-    typer.echo(f"raftstate: serving http://{listen}/metrics; interrupt to stop", err=True)
+    tell(f"serving http://{listen}/metrics; interrupt to stop")
     with interrupted_once():
         while True:
             time.sleep(3_600)  # on Windows, Ctrl-C interrupts no other wait

@@ -31,6 +31,7 @@ from raftstate.cli._shared.common import (
     print_json,
     print_table,
     program,
+    tell,
 )
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client.runtime.event_loops import runner_for
@@ -225,13 +226,13 @@ def _run_backups(
             asyncio.get_running_loop().add_signal_handler(each, task.cancel)
         async with (
             connect_async(options.url, timeout=options.timeout, keys=False) as client,
-            begin_backup(client, files, warn=_warn, progress=progress, with_users=with_users) as backup,
+            begin_backup(client, files, warn=tell, progress=progress, with_users=with_users) as backup,
         ):
             removed = 0 if keep is None else len(await backup.prune(keep))  # make room first
             chain = await backup.take(full=full, store_s=store_s, base_age_s_max=full_every_s)
             has_finished_one = True
             if backup.cluster_has_users and chain.users is None:
-                _warn("the users were not saved, so a restored cluster would be open; add --with-users")
+                tell("the users were not saved, so a restored cluster would be open; add --with-users")
             while True:
                 removed += 0 if keep is None else len(await backup.prune(keep))
                 _report(files, chain, removed, json=options.json)
@@ -241,31 +242,27 @@ def _run_backups(
                 try:
                     await backup.follow(chain, for_s=every_s, store_s=store_s)
                 except OutOfRangeError:
-                    _warn("some changes were compacted before they could be stored")
+                    tell("some changes were compacted before they could be stored")
                 except (DataLossError, NoRoomError) as error:
                     # `take` copies everything again if a part can't be read, and makes room.
-                    _warn(error.message)
+                    tell(error.message)
                 chain = await backup.take(store_s=store_s, base_age_s_max=full_every_s)
 
     try:
         run_on_loop(run())
     except (asyncio.CancelledError, KeyboardInterrupt):
         if backup is not None and backup.has_chain is False:
-            _warn(
+            tell(
                 "stopped before the first full copy was complete, so nothing can be restored from"
                 f" {files.name} yet; run the backup again"
             )
         elif every_s is not None and not has_finished_one:
-            _warn(
+            tell(
                 "stopped before this run had finished a backup. To see what can be restored: "
                 f" {program()} backup list {quoted(files.name)}"
             )
         if every_s is None:
             raise typer.Exit(EXIT_INTERRUPTED) from None
-
-
-def _warn(warning: str) -> None:
-    typer.echo(f"raftstate: {warning}", err=True)
 
 
 def _report(files: Files, chain: Chain, removed: int, *, json: bool) -> None:
@@ -298,9 +295,9 @@ def _fields(chain: Chain) -> dict[str, object]:
 def warn_of_skipped(catalog: Catalog) -> None:
     """Name the folders that a catalog has left out, because it can't read their lists."""
     for why in catalog.skipped.values():
-        _warn(f"an older backup is left out: {why}")
+        tell(f"an older backup is left out: {why}")
     for doubt in catalog.doubts:
-        _warn(doubt)
+        tell(doubt)
 
 
 def _list(catalog: Catalog, *, json: bool) -> None:
@@ -309,9 +306,7 @@ def _list(catalog: Catalog, *, json: bool) -> None:
     problems = [catalog.why_unreadable(chain) for chain in chains]
     for chain, why in zip(chains, problems, strict=True):
         if why:
-            _warn(
-                f"not all of revisions {chain.base_revision:,} to {chain.last:,} can be restored now: {why}"
-            )
+            tell(f"not all of revisions {chain.base_revision:,} to {chain.last:,} can be restored now: {why}")
     if json:
         listed = [_fields(chain) | {"readable": not why} for chain, why in zip(chains, problems, strict=True)]
         print_json({"cluster_id": f"{cluster_id:016x}", "chains": listed})
@@ -333,7 +328,7 @@ def _list(catalog: Catalog, *, json: bool) -> None:
 def _verify(catalog: Catalog, *, json: bool) -> None:
     damaged: list[Chain] = []
     with interrupted_once():
-        chains, problems = verify(catalog, warn=_warn, damaged=damaged.append)
+        chains, problems = verify(catalog, warn=tell, damaged=damaged.append)
     if json:
         print_json({"ok": not problems, "problems": problems, "chains": [_fields(chain) for chain in chains]})
     else:

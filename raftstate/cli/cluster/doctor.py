@@ -82,7 +82,7 @@ def _diagnose(data: Path | None, config: Path | None, url: str | None, timeout_s
         elif data is not None and os.path.isdir(data):
             folder, settings = find(data)
     except ConfigError as error:
-        yield host.settings_finding(error)
+        yield failed("settings", error.message, "correct them")
     except FailedPreconditionError as error:
         yield failed("data directory", error.message, "run this as the user who runs the node")
     is_database = SCHEME.match(url or "") or SQLITE_SCHEME.match(url or "")

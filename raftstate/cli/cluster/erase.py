@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Sequence
 from typing import Annotated
 
 import msgspec
@@ -94,17 +93,13 @@ def members_after_erase(client: Client, index: int, *, wait: bool, json: bool) -
     before: dict[int, str] = {}
     while True:
         members = client.erase_progress(index)
-        if not json:
-            _print_members([each for each in members if before.get(each.id) != each.state])
+        for member in members:
+            if not json and before.get(member.id) != member.state:
+                print_text(f"{member.name}: {member.state}")
         if not wait or all(member.state == "done" for member in members):
             return members
         before = {member.id: member.state for member in members}
         time.sleep(_POLL_S)
-
-
-def _print_members(members: Sequence[MemberErase]) -> None:
-    for member in members:
-        print_text(f"{member.name}: {member.state}")
 
 
 def defragment(

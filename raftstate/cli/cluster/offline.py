@@ -14,7 +14,7 @@ import typer
 
 from raftstate._util.permissions import as_owner
 from raftstate._util.shell import quoted
-from raftstate.cli._shared.common import JsonOption, print_json, program
+from raftstate.cli._shared.common import JsonOption, print_json, program, tell
 from raftstate.config.platforms import ON_ITS_MACHINE, require_node_platform
 from raftstate.config.sources import environment
 from raftstate.config.tomlfile import dump_toml
@@ -77,12 +77,7 @@ def _show(report: Report, *, json: bool, **more: bool) -> None:
 
 
 def recover(
-    folder: Annotated[
-        Path,
-        typer.Argument(
-            help="The node's directory, its data directory, or a SQLite file.", metavar="DIR", readable=False
-        ),
-    ],
+    folder: FolderArgument,
     accept_loss: bool = False,
     backup: Annotated[str | None, typer.Option(metavar="PLACE")] = None,
     json: JsonOption = False,
@@ -108,6 +103,7 @@ def recover(
     folder with its keys finishes the repair, and others are refused until then.
 
     Args:
+        folder: The node's directory, its data directory, or a SQLite file.
         accept_loss: Go ahead, after you have read what may be missing.
         backup: Take damaged values from the newest backup there, if they have not changed since. For a
             bucket, the environment must have credentials.
@@ -165,7 +161,7 @@ def _recover_file(file: Path, backup: Catalog | None, *, accept_loss: bool, json
         assert backup is not None
         command = f'{program()} restore {quoted(backup.files.name)} --into sqlite:///NEW.db --prefix ""'
         warnings.append(f"{sentence}. To get those commits, restore the backup into a new file:  {command}")
-        typer.echo(f"raftstate: {warnings[-1]}", err=True)
+        tell(warnings[-1])
 
     losses = recover_file(file, backup, accepts_loss=accept_loss, backup_is_newer=advise_restore)
     if json:

@@ -23,7 +23,7 @@ from raftstate.admin.backup.restore_into import EVERYTHING, Choice, copy_into, r
 from raftstate.admin.backup.row_writer import RestoredKeys
 from raftstate.admin.looking import missing_store
 from raftstate.admin.plural import counted
-from raftstate.cli._shared.common import JsonOption, interrupted_once, print_json, program, raw_argument
+from raftstate.cli._shared.common import JsonOption, interrupted_once, print_json, program, raw_argument, tell
 from raftstate.cli._shared.remote import TimeoutOption
 from raftstate.cli.cluster.backup import MachineIdentityOption, warn_of_skipped
 from raftstate.client.connection.url import endpoints_of
@@ -156,20 +156,18 @@ def restore(
     catalog.cluster_id()  # raises if there is no backup, before `reading` writes there
     with interrupted_once(), catalog.reading() as is_protected:
         if not is_protected:
-            typer.echo(
-                f"raftstate: {catalog.files.name} is not writable, so this restore can't protect the backup"
-                " that it reads; don't run `raftstate backup` with --keep until it is done",
-                err=True,
+            tell(
+                f"{catalog.files.name} is not writable, so this restore can't protect the backup"
+                " that it reads; don't run `raftstate backup` with --keep until it is done"
             )
         try:
             selection = select(catalog, revision, time_ms, with_keys=not without_keys)
         finally:
             warn_of_skipped(catalog)
         if time_ms is not None and selection.time_ms is not None:
-            typer.echo(
-                f"raftstate: the last revision in the backup before {time_text(time_ms)} is"
-                f" {selection.revision:,}, of {time_text(selection.time_ms)}",
-                err=True,
+            tell(
+                f"the last revision in the backup before {time_text(time_ms)} is"
+                f" {selection.revision:,}, of {time_text(selection.time_ms)}"
             )
         try:
             if folder is not None:
@@ -179,11 +177,7 @@ def restore(
                 _report(folder, selection, config, json=json)
             elif target is not None:
                 if selection.users is not None and not target.prefix and choice == EVERYTHING:
-                    typer.echo(
-                        "raftstate: --into leaves out the backup's users and roles; only a restore into DIR"
-                        " has them",
-                        err=True,
-                    )
+                    tell("--into leaves out the backup's users and roles; only a restore into DIR has them")
                 done = run_for(
                     target.url, _run_copy(partial(restore_into, catalog=catalog, selection=selection), target)
                 )
@@ -201,10 +195,9 @@ def _explain_other_engines(source: str, folder: Path) -> None:
     if _URL_AS_PATH.match(folder.as_posix()):
         raise InvalidArgumentError(f"DIR is a folder for a new node; for a URL, run:  {command} URL")
     if folder.suffix.lower() in _SQLITE_SUFFIXES:
-        typer.echo(
-            f"raftstate: {folder} names a folder for a new node here, not a SQLite file. To get a file, run"
-            f" this with a name that is free:  {command} sqlite:///FILE",
-            err=True,
+        tell(
+            f"{folder} names a folder for a new node here, not a SQLite file. To get a file, run"
+            f" this with a name that is free:  {command} sqlite:///FILE"
         )
 
 
@@ -234,7 +227,7 @@ def _report_copy(done: RestoredKeys, revision: int, target: _Target, *, json: bo
     else:
         _print_counts(done, revision, target)
     for reason in done.failed:
-        typer.echo(f"raftstate: left out {reason}", err=True)
+        tell(f"left out {reason}")
     if done.failed:
         raise typer.Exit(1)
 

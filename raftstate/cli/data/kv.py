@@ -16,6 +16,7 @@ from raftstate.cli._shared.common import (
     print_text,
     printable,
     raw_argument,
+    tell,
     write_lines,
     write_out,
 )
@@ -99,7 +100,7 @@ def get(
     elif pair is not None:
         write_out(pair.value)
     if pair is None:
-        typer.echo(f"raftstate: there is no key {printable(raw_argument(key))}", err=True)
+        tell(f"there is no key {printable(raw_argument(key))}")
         raise typer.Exit(1)
 
 
@@ -245,7 +246,7 @@ def _print_range(pages: Iterator[RangeResult], *, keys_only: bool, count_only: b
         shown += len(page)
         left_out = page.count - len(page)
     if left_out:
-        typer.echo(f"raftstate: {shown} of {shown + left_out} keys; --limit left the others out", err=True)
+        tell(f"{shown} of {shown + left_out} keys; --limit left the others out")
 
 
 def _read_value() -> bytes:
@@ -267,5 +268,5 @@ def _bound(consistency: str, max_lag_ms: int) -> int:
     if consistency == "bounded":
         return max_lag_ms
     if consistency != "linearizable" and max_lag_ms != MAX_LAG_MS_DEFAULT:
-        typer.echo("raftstate: --max-lag-ms has no effect without --consistency bounded", err=True)
+        tell("--max-lag-ms has no effect without --consistency bounded")
     return MAX_LAG_MS_OMITTED

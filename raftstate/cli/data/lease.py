@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from typing import Annotated
 
 import typer
@@ -100,20 +101,17 @@ def list_(options: ClusterOptions) -> None:
 def keep_alive(options: ClusterOptions, id: IdArgument) -> None:
     """Keep a lease alive until SIGINT or SIGTERM, then let it expire. Exit code 1: the lease has ended."""
     hide_warnings_of_losses()
-    try:
-        with interrupted_once(), options.client() as client:
-            lease = client.lease(id=id)
-            lease.renew()
-            lease.keep_alive()
-            options.report(
-                _ttl_fields(lease),
-                f"keeping lease {id} alive; after an interrupt it lives for {lease.ttl_s:g} s",
-            )
-            while True:
-                lease.check()
-                time.sleep(_POLL_S)
-    except KeyboardInterrupt:
-        return
+    with suppress(KeyboardInterrupt), interrupted_once(), options.client() as client:
+        lease = client.lease(id=id)
+        lease.renew()
+        lease.keep_alive()
+        options.report(
+            _ttl_fields(lease),
+            f"keeping lease {id} alive; after an interrupt it lives for {lease.ttl_s:g} s",
+        )
+        while True:
+            lease.check()
+            time.sleep(_POLL_S)
 
 
 def _ttl_fields(lease: Lease) -> dict[str, object]:

@@ -16,11 +16,11 @@ import typer
 
 from raftstate.cli._shared.common import (
     bytes_field,
+    handling,
     hide_warnings_of_losses,
     interrupted_once,
-    print_json,
-    print_text,
     raw_argument,
+    tell,
 )
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.data.descendants import Descendants
@@ -84,7 +84,14 @@ def lock(
     hide_warnings_of_losses()
     with options.client() as client:
         held = client.lock(_readable(raw_argument(name)), ttl=ttl, timeout=wait)
-        code = _run(held, command) if command else _hold(held, json=options.json)
+        with interrupted_once():
+            try:
+                held.acquire()
+                code = _run(held, command) if command else _hold(held, options)
+            finally:
+                # Not held: it was never acquired. Lost: that error is already on its way.
+                with suppress(FailedPreconditionError, LockLostError):
+                    held.release()
     raise typer.Exit(code)
 
 
@@ -96,40 +103,22 @@ def _readable(name: bytes) -> str | bytes:
         return name
 
 
-def _hold(held: Lock, *, json: bool) -> int:
-    with interrupted_once():
-        try:
-            held.acquire()
-            try:
-                if json:
-                    print_json({"token": held.token, **bytes_field("key", held.key)})
-                else:
-                    print_text(str(held.token))
-                typer.echo("raftstate: holding the lock; interrupt to release it", err=True)
-                while True:
-                    held.check()
-                    time.sleep(_POLL_S)
-            except KeyboardInterrupt:
-                return 0
-        finally:
-            _release(held)
+def _hold(held: Lock, options: ClusterOptions) -> int:
+    """Print the token, and keep the lock until an interrupt. Return the exit code."""
+    try:
+        options.report({"token": held.token, **bytes_field("key", held.key)}, str(held.token))
+        tell("holding the lock; interrupt to release it")
+        while True:
+            held.check()
+            time.sleep(_POLL_S)
+    except KeyboardInterrupt:
+        return 0
 
 
 def _run(held: Lock, command: list[str]) -> int:
     """Run a command under the lock. Return its exit code, as a shell would."""
-    with interrupted_once():
-        try:
-            held.acquire()
-            with _collecting_signals() as signals:
-                return _supervise(held, command, signals)
-        finally:
-            _release(held)
-
-
-def _release(held: Lock) -> None:
-    # Not held: it was never acquired. Lost: that error is already on its way.
-    with suppress(FailedPreconditionError, LockLostError):
-        held.release()
+    with _collecting_signals() as signals:
+        return _supervise(held, command, signals)
 
 
 @contextmanager
@@ -142,12 +131,8 @@ def _collecting_signals() -> Iterator[list[int]]:
 
     # If this process was started to ignore a signal, as by nohup, the command ignores it, too.
     kept = [each for each in _FORWARDED_SIGNALS if signal.getsignal(each) is not signal.SIG_IGN]
-    previous = {each: signal.signal(each, keep) for each in kept}
-    try:
+    with handling(kept, keep):
         yield signals
-    finally:
-        for each, handler in previous.items():
-            signal.signal(each, handler)
 
 
 def _supervise(held: Lock, command: list[str], signals: list[int]) -> int:
@@ -160,10 +145,9 @@ def _supervise(held: Lock, command: list[str], signals: list[int]) -> int:
     try:
         # At a terminal, the command must stay in this process group: others can't read from the terminal.
         started = Descendants(command, environment, has_own_group=not at_terminal)
-    except FileNotFoundError as error:
-        return _not_started(command, error, _NOT_FOUND)
     except OSError as error:
-        return _not_started(command, error, _NOT_EXECUTABLE)
+        tell(f"can't run {command[0]}: {error.strerror}")
+        return _NOT_FOUND if isinstance(error, FileNotFoundError) else _NOT_EXECUTABLE
     process = started.process
     try:
         while process.poll() is None:
@@ -176,22 +160,17 @@ def _supervise(held: Lock, command: list[str], signals: list[int]) -> int:
                 process.wait(_POLL_S)
     except LockLostError as error:
         with suppress(OSError):  # the terminal may be gone, and the command must end all the same
-            typer.echo(f"raftstate: {error.message}; telling the command to end", err=True)
+            tell(f"{error.message}; telling the command to end")
         survivors = started.end(_END_S)
         if survivors:
             pids = ", ".join(map(str, survivors))
-            typer.echo(f"raftstate: these processes still run without the lock; end them: {pids}", err=True)
+            tell(f"these processes still run without the lock; end them: {pids}")
         raise typer.Exit(1) from error
     except BaseException:
         process.wait()  # the caller releases the lock
         raise
     started.forward_to_orphans()
     return process.returncode if process.returncode >= 0 else 128 - process.returncode
-
-
-def _not_started(command: list[str], error: OSError, code: int) -> int:
-    typer.echo(f"raftstate: can't run {command[0]}: {error.strerror}", err=True)
-    return code
 
 
 def _is_in_foreground() -> bool:

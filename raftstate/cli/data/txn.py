@@ -5,6 +5,7 @@ from __future__ import annotations
 import operator
 import re
 import shlex
+from itertools import islice
 from typing import Annotated
 
 import typer
@@ -138,16 +139,13 @@ def scan(
     interval_start, interval_end, stem = interval_arguments(start, end, prefix)
     with options.reader() as client:
         pairs = client.scan(interval_start, interval_end, prefix=stem, revision=revision, keys_only=keys_only)
-        lines: list[str] = []
-        for pair in pairs:
-            if options.json:
+        if options.json:
+            for pair in pairs:
                 print_json(pair_fields(pair, with_value=not keys_only))
-                continue
-            lines.append(pair_line(pair, keys_only=keys_only))
-            if len(lines) == _LINES_SHOWN:
-                write_lines(lines)
-                lines = []
-        write_lines(lines)
+            return
+        lines = (pair_line(pair, keys_only=keys_only) for pair in pairs)
+        while batch := list(islice(lines, _LINES_SHOWN)):
+            write_lines(batch)
 
 
 # ---- arguments

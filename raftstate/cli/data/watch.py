@@ -14,6 +14,7 @@ from raftstate.cli._shared.common import (
     printable,
     raw_argument,
     reader_has_gone,
+    tell,
 )
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Watch, WatchEvent
@@ -57,7 +58,7 @@ def watch(
                 prev_kv=prev,
             )
             with asked as watching:
-                typer.echo("raftstate: watching; interrupt to stop", err=True)
+                tell("watching; interrupt to stop")
                 for number, event in enumerate(_events(watching), 1):
                     options.report(_fields(event), _line(event, prev=prev))
                     if number == count:

@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from raftstate.cli._shared.common import cell, format_time, group, print_json, print_text, printable
+from raftstate.cli._shared.common import cell, format_time, group, print_json, print_text, printable, tell
 from raftstate.cli._shared.periods import SinceOption, UntilOption, period_of
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import InvalidArgumentError, NotFoundError
@@ -106,7 +106,7 @@ def erase(
     with options.client() as client:
         chat = client.conversation(name)
         if not chat.length():  # not an error: this may complete an interrupted erase
-            typer.echo(f"raftstate: {_unknown(name)}", err=True)
+            tell(_unknown(name))
         sharing = chat.erase(forks=forks)
     if options.json:
         print_json({"shared_with": sharing})

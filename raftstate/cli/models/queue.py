@@ -27,6 +27,7 @@ from raftstate.cli._shared.common import (
     print_text,
     printable,
     short_cell,
+    tell,
 )
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models import queue_retry
@@ -112,7 +113,7 @@ def show(
     if len(jobs) > limit:
         onward = "name a queue" if name is None else f"go on with --after {jobs[limit - 1].cursor}"
         more = f"see --limit and --status, or {onward}"
-        typer.echo(f"raftstate: there are more than these {limit:,}; {more}", err=True)
+        tell(f"there are more than these {limit:,}; {more}")
 
 
 def _list_jobs(options: ClusterOptions, jobs: list[Job], *, shows_queue: bool) -> None:
@@ -277,15 +278,12 @@ def send(
             new_job = {"data": json_argument(or_add), "owner": owner, "labels": labels_argument(label)}
             is_new = queue.send_or_add(id, topic, value, message_id=message_id, **new_job)
     if is_new and asking is not None and not answers.can_check():
-        typer.echo(
-            "raftstate: the answer's type was not checked; that needs `pip install jsonschema`", err=True
-        )
+        tell("the answer's type was not checked; that needs `pip install jsonschema`")
     options.report({"new": is_new}, "sent the message" if is_new else "this message was sent before")
     if is_new and topics and topic not in topics:
-        typer.echo(
-            f"raftstate: the job waits for {' and '.join(map(repr, topics))}, not for {topic!r}; "
-            "the message stays until the job asks for it",
-            err=True,
+        tell(
+            f"the job waits for {' and '.join(map(repr, topics))}, not for {topic!r}; "
+            "the message stays until the job asks for it"
         )
 
 
@@ -487,7 +485,7 @@ def _parse_rate(text: str | None) -> tuple[int, float] | None:
 
 def _print_note(options: ClusterOptions, note: str) -> None:
     if note and not options.json:
-        typer.echo(f"raftstate: {note}", err=True)
+        tell(note)
 
 
 def _change_jobs(
@@ -505,7 +503,7 @@ def _change_jobs(
     _print_note(options, note if ids else "")
     for job in jobs:
         if not changed[job]:
-            typer.echo(f"raftstate: job {job.id!r} was not {done}: it is {job.status}", err=True)
+            tell(f"job {job.id!r} was not {done}: it is {job.status}")
     if len(ids) < len(jobs):
         raise typer.Exit(1)
 

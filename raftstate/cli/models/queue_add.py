@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from raftstate.cli._shared.common import TOO_MANY_DIGITS, parse_json
+from raftstate.cli._shared.common import TOO_MANY_DIGITS, parse_json, tell
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import RaftstateError
 from raftstate.models import Queue
@@ -99,10 +99,7 @@ def add(
         )
     options.report({"id": job.id, "new": job.new, "status": job.status}, message)
     if is_unserved:
-        typer.echo(
-            f"raftstate: queue {name!r} has no worker; check its name, or start one (raftstate queue work)",
-            err=True,
-        )
+        tell(f"queue {name!r} has no worker; check its name, or start one (raftstate queue work)")
 
 
 def _lacks_workers(queue: Queue) -> bool:

@@ -9,7 +9,7 @@ from typing import Any
 import typer
 
 from raftstate.admin.plural import counted
-from raftstate.cli._shared.common import plain, printable
+from raftstate.cli._shared.common import plain, printable, tell
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models import Job, Queue, RetryPlan
 from raftstate.models.interface.jobs import retry_if_dead
@@ -37,7 +37,7 @@ def plans_for(jobs: list[Job], from_step: str | None, *, skips: bool) -> Plans:
     if errors and not (skips and plans):
         raise errors[0]
     if errors:
-        typer.echo(f"raftstate: jobs that are left out, since they lack that step: {len(errors):,}", err=True)
+        tell(f"jobs that are left out, since they lack that step: {len(errors):,}")
     return plans
 
 
@@ -77,7 +77,7 @@ def confirm(plans: Plans, *, is_json: bool, yes: bool) -> None:
     if asks or not is_json:
         typer.echo(plan_text(plans), err=is_json or (asks and not sys.stdout.isatty()))
     if asks and not typer.confirm(f"Retry {counted(len(plans), 'job')}?", err=True):
-        typer.echo("raftstate: nothing was retried", err=True)
+        tell("nothing was retried")
         raise typer.Exit(1)
 
 

@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from raftstate._connect import connect_async
+from raftstate.cli._shared.common import tell
 from raftstate.cli._shared.functions import imported, imported_module
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client.runtime.event_loops import run_for
@@ -91,7 +92,7 @@ def work(
     if not uses_tasks:
         _check_pool_size(concurrency, "--concurrency", "threads")
     origin = "" if queue else " (the function's name; --queue names another)"
-    typer.echo(f"raftstate: working on queue {name!r}{origin}; interrupt to stop", err=True)
+    tell(f"working on queue {name!r}{origin}; interrupt to stop")
 
     async def as_tasks() -> None:
         async with connect_async(options.url, timeout=options.timeout) as store:
@@ -136,9 +137,7 @@ def _run_definitions(
     if not coroutines:
         _check_pool_size(concurrency, "--concurrency", "threads")
     names = ", ".join(repr(each.name) for each in definitions)
-    typer.echo(
-        f"raftstate: working on queue{'s' * (len(definitions) > 1)} {names}; interrupt to stop", err=True
-    )
+    tell(f"working on queue{'s' * (len(definitions) > 1)} {names}; interrupt to stop")
 
     async def as_tasks() -> None:
         async with connect_async(options.url, timeout=options.timeout) as store:

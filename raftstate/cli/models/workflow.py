@@ -20,6 +20,7 @@ from raftstate.cli._shared.common import (
     print_table,
     print_text,
     printable,
+    tell,
 )
 from raftstate.cli._shared.periods import SinceOption, UntilOption, period_of
 from raftstate.cli._shared.remote import ClusterOptions
@@ -282,15 +283,11 @@ def restore(
         if save:
             worker = workflow.owner()
             saved = workflow.roll_back(restored.checkpoint.id)
-            typer.echo(
-                f"raftstate: saved checkpoint {restored.checkpoint.id} again, as the newest: {saved.id}",
-                err=True,
-            )
+            tell(f"saved checkpoint {restored.checkpoint.id} again, as the newest: {saved.id}")
             if worker is not None:
-                typer.echo(
-                    f"raftstate: {printable(worker.encode())} runs this workflow, and may write over the"
-                    " restored state. Stop it, and repeat this command",
-                    err=True,
+                tell(
+                    f"{printable(worker.encode())} runs this workflow, and may write over the"
+                    " restored state. Stop it, and repeat this command"
                 )
     state = plain(restored.state)
     options.report(state, jsonlib.dumps(state, indent=2, ensure_ascii=False))

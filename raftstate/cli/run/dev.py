@@ -17,7 +17,7 @@ from rich.table import Table
 
 from raftstate._util.address import split_address
 from raftstate.admin.local_directory import EtcdMode
-from raftstate.cli._shared.common import JsonOption, console, interrupted_once, print_json, program
+from raftstate.cli._shared.common import JsonOption, console, interrupted_once, print_json, program, tell
 from raftstate.config.folder import CLIENT_PORT_DEFAULT
 from raftstate.config.settings import ENV_PREFIX, NodeSettings
 from raftstate.protocol.limits import TIMEOUT_S_MAX
@@ -60,7 +60,7 @@ def dev(
                 nodes=nodes,
                 port=port,
                 etcd=_etcd_mode(etcd=etcd, etcd_json=etcd_json),
-                tell=lambda what: typer.echo(f"raftstate: {what}", err=True),
+                tell=tell,
             )
             try:
                 cluster.start(timeout_s=timeout)
@@ -76,7 +76,7 @@ def dev(
         if not json:
             typer.echo("stopped")
         return
-    typer.echo("raftstate: all nodes have ended", err=True)
+    tell("all nodes have ended")
     raise typer.Exit(1)
 
 
@@ -87,10 +87,9 @@ def _warn_of_ignored_variables() -> None:
         name for name, text in os.environ.items() if text and name.upper().partition("__")[0] in settings
     )
     if ignored:
-        typer.echo(
-            f"raftstate: dev ignores {', '.join(ignored)}; to change a setting, use --data DIR, and edit each"
-            " node's file, such as DIR/n1/node.toml",
-            err=True,
+        tell(
+            f"dev ignores {', '.join(ignored)}; to change a setting, use --data DIR, and edit each"
+            " node's file, such as DIR/n1/node.toml"
         )
 
 

@@ -17,7 +17,7 @@ import typer
 from raftstate._connect import connect_async
 from raftstate._util.address import is_loopback, join_address
 from raftstate._util.port_check import listen_error
-from raftstate.cli._shared.common import interrupted_once
+from raftstate.cli._shared.common import interrupted_once, tell
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.memory import (
     EmbedOption,
@@ -135,7 +135,7 @@ def _check_exposure(host: str, wants_tokens: bool) -> None:
             " Leave out --host, or use a cluster with users (`raftstate user add --help`)",
             field="host",
         )
-    typer.echo("raftstate: tokens and memories travel unencrypted; put a proxy with TLS in front", err=True)
+    tell("tokens and memories travel unencrypted; put a proxy with TLS in front")
 
 
 def _listener(host: str, port: int) -> socket.socket:

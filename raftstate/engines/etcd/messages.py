@@ -107,10 +107,8 @@ def fill_operation(target: etcd.RequestOp, operation: txn_pb2.RequestOp) -> None
         target.request_put.lease, target.request_put.prev_kv = number(put.lease), put.prev_kv
     elif kind == "delete":
         delete = operation.delete
-        target.request_delete_range.key, target.request_delete_range.range_end = (
-            delete.key,
-            end_of(delete.range_end),
-        )
+        target.request_delete_range.key = delete.key
+        target.request_delete_range.range_end = end_of(delete.range_end)
         target.request_delete_range.prev_kv = delete.prev_kv
     else:
         target.request_range.CopyFrom(range_request(operation.range))

@@ -198,9 +198,8 @@ class Writer:
             if machine.has_litestream and litestream.has_wal_reset_bug():
                 raise FailedPreconditionError(litestream.refusal(self._path))
             store, revision = self._committed
-            if (
-                machine.store == store and machine.revision < revision
-            ):  # an old copy was restored through SQLite
+            # An old copy may have been restored through SQLite.
+            if machine.store == store and machine.revision < revision:
                 self._committed = store, REVISION_MAX
                 raise WrongClusterError(overwritten(self._path))
             if makes_store and not machine.revision:
