@@ -237,3 +237,9 @@ def error_of_ended(task: asyncio.Task[None], what: str) -> RaftstateError:
         {"message": f"raftstate: the {what} failed; this is a bug", "exception": error, "task": task}
     )
     return InvariantError(f"the client's {what} failed; this is a bug: {error!r}")
+
+
+def no_answer(address: str, timeout_s: float) -> RpcFailure:
+    """Return the failure of a call that was not answered in time."""
+    text = f"no answer within {round(timeout_s, 3):g} s"
+    return RpcFailure(address, StatusCode.DEADLINE_EXCEEDED, text, None)

@@ -14,7 +14,7 @@ from typing import cast
 from google.protobuf.message import Message
 
 from raftstate._util import unix_socket
-from raftstate.client.connection.errors import RpcFailure, StatusCode
+from raftstate.client.connection.errors import RpcFailure, StatusCode, no_answer
 from raftstate.client.connection.tcp_streams import FramedStream, open_stream
 from raftstate.client.connection.transport import LazyStream, Method, Request, Response, Stream
 from raftstate.engines.embedded import local
@@ -51,7 +51,7 @@ class Guest:
                     return await _call(frames, address, method, request, end - loop.time())
         except TimeoutError:
             node.try_to_host()
-            raise local.timeout_failure(address, timeout_s) from None
+            raise no_answer(address, timeout_s) from None
         return await local.unary(node, address, method, request, end - loop.time())
 
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:

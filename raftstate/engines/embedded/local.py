@@ -10,7 +10,7 @@ from typing import Generic, TypeVar, cast
 from google.protobuf.message import Message
 
 from raftstate._util.loop_calls import Call
-from raftstate.client.connection.errors import RpcFailure, StatusCode
+from raftstate.client.connection.errors import RpcFailure, StatusCode, no_answer
 from raftstate.client.connection.transport import Method, Request, Response
 from raftstate.engines.embedded.node import EmbeddedNode
 from raftstate.errors import ClosedError
@@ -47,18 +47,12 @@ async def unary(
     except RefusedError as error:
         raise _failure(address, error) from error
     except TimeoutError as error:
-        raise timeout_failure(address, timeout_s) from error
+        raise no_answer(address, timeout_s) from error
     except asyncio.CancelledError:
         task = asyncio.current_task()
         if task is not None and task.cancelling():
             raise
         raise RpcFailure(address, StatusCode.CANCELLED, "the node stopped during the call", None) from None
-
-
-def timeout_failure(address: str, timeout_s: float) -> RpcFailure:
-    """Return the failure of a call that was not answered in time."""
-    text = f"no answer within {round(timeout_s, 3):g} s"
-    return RpcFailure(address, StatusCode.DEADLINE_EXCEEDED, text, None)
 
 
 def _failure(address: str, refused: RefusedError) -> RpcFailure:

@@ -27,6 +27,7 @@ from raftstate.config.embedded import embedded_settings
 from raftstate.config.settings import NodeSettings
 from raftstate.engines.embedded.helper_process import HelperProcess
 from raftstate.errors import ClosedError, DataLossError, FailedPreconditionError, RaftstateError, StorageError
+from raftstate.protocol.waiting import wait_for_event
 from raftstate.server.app import Node, Restarts, Stores, either
 from raftstate.server.app.auto_recover import MasterKeys, may_recover, recover_if_damaged
 from raftstate.server.app.sharing import lock_or_find_host, take_directory
@@ -341,7 +342,7 @@ class EmbeddedNode:
                 raise
             # The cause may pass, and another process may do better. Meanwhile, calls report it.
             self._problem = error.message
-            await self._pause(RETRY_S)
+            await wait_for_event(self._stop, RETRY_S)
 
     async def _host_until_restart(self, restarts: Restarts) -> bool:
         """Return False if the disk has stopped the node, and it is time to start it again."""
@@ -377,7 +378,7 @@ class EmbeddedNode:
         finally:
             self.has_files, self._directory = False, None
         if self._handover_requested.is_set():
-            await self._pause(HAND_OVER_S)
+            await wait_for_event(self._stop, HAND_OVER_S)
 
     async def _lock(self, restarts: Restarts) -> DataDirectory | None:
         """Return None if another process is the host. A process with a port asks for the folder when it opens
@@ -453,11 +454,6 @@ class EmbeddedNode:
     def _set_started(self) -> None:
         if not self.started.is_known:
             self.started.succeed(None)
-
-    async def _pause(self, seconds: float) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._stop.wait()
 
     async def _drain(self, has_served: bool) -> None:
         """End everything left on the loop, once nobody uses it any more."""

@@ -15,11 +15,11 @@ from typing import Any, TypeVar
 
 from raftstate._util.tls import Certificates
 from raftstate.client.connection.channels import Channels
-from raftstate.client.connection.errors import RpcFailure, StatusCode, not_applied
+from raftstate.client.connection.errors import RpcFailure, StatusCode, no_answer, not_applied
 from raftstate.client.connection.transport import Metadata, Method, Request, Response
 from raftstate.engines.etcd.calls import AUTHENTICATE, KEEP_ALIVE
 from raftstate.engines.etcd.credentials import HOW_TO_GIVE, USER_VARIABLE, Credentials
-from raftstate.engines.etcd.tasks import SharedTasks, no_answer
+from raftstate.engines.etcd.tasks import SharedTasks
 from raftstate.pb.etcd import rpc_pb2 as etcd
 from raftstate.pb.v1 import common_pb2
 

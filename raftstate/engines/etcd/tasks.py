@@ -7,14 +7,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from raftstate._util.tasks import mark_error_seen
-from raftstate.client.connection.errors import RpcFailure, StatusCode
+from raftstate.client.connection.errors import no_answer
 from raftstate.errors import ClosedError
-
-
-def no_answer(address: str, timeout_s: float) -> RpcFailure:
-    """Return the failure for a member that has not answered in time."""
-    text = f"no answer within {round(timeout_s, 3):g} s"
-    return RpcFailure(address, StatusCode.DEADLINE_EXCEEDED, text, None)
 
 
 class SharedTasks:

@@ -19,7 +19,6 @@ from datetime import datetime
 from functools import partial
 from importlib.util import find_spec
 from secrets import token_hex
-from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from langgraph.checkpoint.base import BaseCheckpointSaver
@@ -146,9 +145,7 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
         self._threads.loop = asyncio.get_running_loop()
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *exception: object) -> None:
         await self.aclose()
 
     async def setup(self) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import Any, Self
@@ -11,6 +10,7 @@ from typing import Any, Self
 from raftstate._util.sync_wrapper import direct
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, RaftstateError
 from raftstate.models.base.sigterm import Sigterm, SyncBlock
+from raftstate.protocol.waiting import wait_for_event
 
 
 class AsyncAutosave:
@@ -65,9 +65,7 @@ class AsyncAutosave:
     async def _save_periodically(self) -> None:
         is_last = False
         while not is_last:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._every_s):
-                    await self._ended.wait()
+            await wait_for_event(self._ended, self._every_s)
             is_last = self._ended.is_set()
             state, self._unsaved = self._unsaved, None
             if state is not None:

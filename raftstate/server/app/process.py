@@ -17,6 +17,7 @@ from raftstate._util.logs import get_logger
 from raftstate._util.shortages import is_shortage
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import RaftstateError, StorageError
+from raftstate.protocol.waiting import wait_for_event
 from raftstate.server.app.node import Node
 from raftstate.server.app.parameters import with_advertised_addresses
 from raftstate.server.app.security import warn_if_open
@@ -286,6 +287,4 @@ class Restarts:
     async def wait(self, stop: asyncio.Event) -> None:
         """Wait before the next start, longer each time, or until `stop` is set."""
         pause_s, self._pause_s = self._pause_s, min(RESTART_S_MAX, 2 * self._pause_s)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(pause_s):
-                await stop.wait()
+        await wait_for_event(stop, pause_s)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 
 from raftstate.errors import ConflictError, InvalidArgumentError
 from raftstate.models.base.streams import Streamed
 from raftstate.models.codec import codec
 from raftstate.models.queue.stream.writer import StreamWriter
+from raftstate.protocol.waiting import wait_for_event
 
 PAUSE_S = 0.1
 """The time between two commits. Tokens that come meanwhile share an event."""
@@ -93,6 +93,4 @@ class Tokens:
                 await self._writer.write("token", codec.encode(piece, "a token"), self._step)
                 if self._on_stored is not None:
                     await self._on_stored(piece)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(PAUSE_S):
-                    await self._has_ended.wait()
+            await wait_for_event(self._has_ended, PAUSE_S)

@@ -12,13 +12,13 @@ or its state, over links of its own:
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from raftstate._util.logs import get_logger
 from raftstate._util.threads import Workers
 from raftstate.errors import FailedPreconditionError
+from raftstate.protocol.waiting import wait_for_event
 from raftstate.server.machine.types import Member
 from raftstate.server.node.environment import GoneError
 from raftstate.server.node.members.founding import hear
@@ -228,9 +228,7 @@ class _Asker:
             if loop.time() >= report_due_s:
                 report_due_s = loop.time() + REPORT_S
                 self._log_waiting()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(ASK_S):
-                    await self._has_news.wait()
+            await wait_for_event(self._has_news, ASK_S)
         return self._answer.result()
 
     def _other_waiting_nodes(self, peer: int, founders: Founders) -> tuple[Member, ...]:

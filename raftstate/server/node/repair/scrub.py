@@ -12,7 +12,6 @@ A thread reads in slices of a millisecond or two, with pauses in between. The ev
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
@@ -22,6 +21,7 @@ from raftstate._util.logs import get_logger
 from raftstate._util.shortages import is_shortage
 from raftstate._util.threads import Workers
 from raftstate.errors import ClosedError, DataLossError, RaftstateError, StorageError
+from raftstate.protocol.waiting import wait_for_event
 from raftstate.server.machine.digest import SumChanges
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.rows.layout import VanishedError
@@ -186,9 +186,7 @@ class Scrubber(DriverPart):
         pass may have been past the damaged place by then.
         """
         await asyncio.sleep(RETRY_S)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(None if pause_s is None else pause_s - RETRY_S):
-                await self._damage_suspected.wait()
+        await wait_for_event(self._damage_suspected, None if pause_s is None else pause_s - RETRY_S)
         self._damage_suspected.clear()
 
     def may_cut_log(self) -> bool:

@@ -15,7 +15,6 @@ import os
 import time
 from collections.abc import Callable, Iterable
 from threading import Lock
-from types import TracebackType
 
 import lmdb
 
@@ -99,9 +98,7 @@ class ReadTransaction(BufferedReads[_CommittedRows]):
     def __enter__(self) -> ReadTransaction:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self.end()
 
     def end(self) -> None:
@@ -169,9 +166,7 @@ class WriteTransaction(BufferedWrites[WritableRows]):
     def __enter__(self) -> WriteTransaction:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:
         target, transaction = self._target, self._transaction
         try:
             if kind is None:
