@@ -249,6 +249,7 @@ def test_only_a_violation_counts_as_caught_by_the_simulator(
 ) -> None:
     copied = tmp_path / "tree"
     (copied / "chaos").mkdir(parents=True)
+    (copied / "chaos" / "__init__.py").touch()  # or Python would prefer the package of this clone
     (copied / "chaos" / "__main__.py").write_text(
         SIMULATOR.format(seeds=tree.SIM_SEEDS, violations=violations, broken=broken, status=status)
     )
