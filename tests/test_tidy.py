@@ -43,7 +43,7 @@ LAYERS = {
         node
         storage
         machine
-        raft""",
+        raft histogram""",
     "server.node": """
         local_service
         readers repair watch

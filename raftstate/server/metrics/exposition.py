@@ -11,8 +11,8 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 from prometheus_client.metrics_core import Metric as Family
 from prometheus_client.registry import Collector
 
-from raftstate._util.histogram import Snapshot
 from raftstate.errors import InvariantError
+from raftstate.server.histogram import Snapshot
 from raftstate.server.metrics.metric_types import Kind, Reading
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"

@@ -12,9 +12,9 @@ from enum import StrEnum
 from functools import partial
 from typing import NamedTuple
 
-from raftstate._util.histogram import Snapshot
 from raftstate._util.tls import Certificates
 from raftstate.pb.v1 import cluster_pb2
+from raftstate.server.histogram import Snapshot
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.files.applier import StateApplier
 from raftstate.server.node.local_service import LocalService

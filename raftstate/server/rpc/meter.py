@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from raftstate._util.histogram import Histogram
+from raftstate.server.histogram import Histogram
 
 
 class CallKind(NamedTuple):

@@ -345,7 +345,7 @@ def test_a_check_that_can_t_be_made_is_a_failure_and_the_others_go_on(
     def refuse(*_arguments: object, **_options: object) -> NoReturn:
         raise UnauthenticatedError("this cluster wants a token")
 
-    monkeypatch.setattr(disk, "space", fail)
+    monkeypatch.setattr(disk.shutil, "disk_usage", fail)
     monkeypatch.setattr(cluster, "ask", refuse)
     code, out, _ = run("doctor", "--data", str(tmp_path), "--url", "127.0.0.1:1", "--json")
     found = {each["check"]: each for each in json.loads(out)["checks"]}

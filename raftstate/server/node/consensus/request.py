@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from raftstate._util.histogram import Histogram
+from raftstate.server.histogram import Histogram
 from raftstate.server.machine.types import Batch, Item, plain
 from raftstate.server.node.peers.messages import Executed, Rejected, Reply
 from raftstate.server.raft.types import NONE

@@ -23,11 +23,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from raftstate._util.histogram import Histogram
 from raftstate._util.logs import get_logger
 from raftstate._util.shortages import is_shortage
 from raftstate._util.threads import Workers
 from raftstate.errors import DataLossError, RaftstateError
+from raftstate.server.histogram import Histogram
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.types import EntryResult, LongApply
 from raftstate.server.node.environment import ApplyTime, Clock, Done, StateSync, Thread

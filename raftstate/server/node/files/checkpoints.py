@@ -11,10 +11,10 @@ import errno
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 
-from raftstate._util.histogram import Histogram
 from raftstate._util.logs import get_logger
 from raftstate._util.shortages import is_shortage
 from raftstate.errors import DataLossError, ResourceExhaustedError, StorageError
+from raftstate.server.histogram import Histogram
 from raftstate.server.machine.machine import Machine
 from raftstate.server.node.environment import Clock, StateSync, Thread
 from raftstate.server.node.files.state_queue import Job, StateQueue

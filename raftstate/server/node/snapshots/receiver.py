@@ -15,9 +15,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from raftstate._util.histogram import Histogram
 from raftstate._util.logs import get_logger
 from raftstate.errors import DataLossError, InvariantError, RaftstateError
+from raftstate.server.histogram import Histogram
 from raftstate.server.node.environment import PreparedState, World
 from raftstate.server.node.health import Health
 from raftstate.server.node.peers.messages import (

@@ -16,8 +16,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum, auto
 
-from raftstate._util.histogram import Histogram
 from raftstate._util.logs import get_logger
+from raftstate.server.histogram import Histogram
 from raftstate.server.node.environment import World
 from raftstate.server.node.peers.messages import (
     SnapshotChunk,

@@ -20,10 +20,10 @@ from queue import Empty, SimpleQueue
 
 import msgspec
 
-from raftstate._util.histogram import Histogram
 from raftstate._util.shortages import is_shortage
 from raftstate._util.threads import OwnThread
 from raftstate.errors import ClosedError, InvariantError, StorageError
+from raftstate.server.histogram import Histogram
 from raftstate.server.raft.storage import payload_bytes
 from raftstate.server.raft.types import Entry, HardState
 from raftstate.server.storage.log.check import check_hard_state

@@ -18,9 +18,9 @@ from threading import Lock
 
 import lmdb
 
-from raftstate._util.histogram import Histogram
 from raftstate._util.shortages import is_shortage
 from raftstate.errors import ClosedError, InvariantError, RaftstateError, StorageError
+from raftstate.server.histogram import Histogram
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.storage.files import disk_errors, disk_failure, remove, remove_large
 from raftstate.server.storage.pages.tables import mapped, table_tree

@@ -23,7 +23,6 @@ from pathlib import Path
 from threading import Condition
 from typing import TypeVar, TypeVarTuple
 
-from raftstate._util.histogram import Histogram
 from raftstate.errors import (
     ClosedError,
     FailedPreconditionError,
@@ -31,6 +30,7 @@ from raftstate.errors import (
     RaftstateError,
     StorageError,
 )
+from raftstate.server.histogram import Histogram
 from raftstate.server.storage.files import durable_remove, durable_write, read_if_there
 from raftstate.server.storage.space import Reader, Space, file_system
 from raftstate.server.storage.state.checkpoint import Checkpoint

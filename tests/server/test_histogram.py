@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import threading
 
-from raftstate._util.histogram import Histogram, doubling
+from raftstate.server.histogram import Histogram, doubling
 
 
 def test_an_observation_belongs_to_the_first_bound_that_it_does_not_exceed() -> None:
