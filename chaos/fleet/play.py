@@ -8,7 +8,7 @@ import re
 import resource
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -35,6 +35,7 @@ from chaos.runner.outages import node_fault, three_nodes
 from chaos.runner.scenario import Scenario
 from chaos.runner.tolerance import TIMEOUT_S, tolerating_outages
 from cluster.local import LocalServices
+from raftstate.supervisor import SERVE_COMMAND
 
 SERVICES_DEFAULT, PROCESSES = 300, 3
 _LONG_S = TTL_S + 2
@@ -66,10 +67,15 @@ def play(
     tell: Callable[[str], None],
     services: int = SERVICES_DEFAULT,
     behind: str | None = None,
+    faults: Sequence[tuple[str, float]] = FAULTS,
+    command: Sequence[str] = SERVE_COMMAND,
 ) -> Run:
-    """Play the faults in turns until time is up, and the first three in any case."""
+    """Play the faults in turns until time is up, and the first three in any case.
+
+    `command` runs the nodes until the fault `ROLLING` restarts them with this code.
+    """
     run = Run(seed, services)
-    with three_nodes(folder, behind) as (cluster, store, url):
+    with three_nodes(folder, behind, command) as (cluster, store, url):
         try:
             stage = _Stage(cluster, store, run)
             with closing(Members(folder, run.errors, own_sessions=True)) as members:  # each node has one, too
@@ -78,7 +84,7 @@ def play(
                     members.start(
                         number, "chaos.fleet.member", url, folder / f"{number}.jsonl", *its_services
                     )
-                stage.play(seconds, tell)
+                stage.play(faults, seconds, tell)
             pairs = store.scan(prefix=WRITTEN)
             run.stored = {pair.key.decode(): Stored(pair.mod_revision, pair.version) for pair in pairs}
         except (raftstate.RaftstateError, OSError) as error:
@@ -102,12 +108,12 @@ class _Stage:
         self._roll = {f"service {number}" for number in numbers}
         self._roll |= {f"lock {lock}" for lock in map(lock_of, numbers) if lock}
 
-    def play(self, seconds: float, tell: Callable[[str], None]) -> None:
+    def play(self, faults: Sequence[tuple[str, float]], seconds: float, tell: Callable[[str], None]) -> None:
         self._wait_for_start()
         tell(f"{self._run.services} services run")
         end_s = time.monotonic() + seconds
         with self._changing_settings():
-            for count, (fault, length_s) in enumerate(itertools.cycle(FAULTS)):
+            for count, (fault, length_s) in enumerate(itertools.cycle(faults)):
                 if count >= _REQUIRED_FAULTS and time.monotonic() > end_s:
                     break
                 tell(f"{fault}, for {length_s:g} s")
@@ -167,8 +173,7 @@ class _Stage:
         cores = QUOTA_FACTOR * max(cpu_s(pid) - used_s for pid, used_s in before_s.items()) / (TTL_S / 3)
         for name in names:
             with limited([cluster.pid(other) for other in names if other != name], cores):
-                cluster.stop(name)
-                cluster.restart(name)
+                cluster.upgrade(name)
                 end_s = time.monotonic() + RECOVERY_S_MAX
                 while not self._is_healthy():
                     if time.monotonic() > end_s:

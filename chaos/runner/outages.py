@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -12,15 +12,18 @@ import raftstate
 from chaos.runner.tolerance import TIMEOUT_S
 from cluster.interface import around, between
 from cluster.local import LocalServices
+from raftstate.supervisor import SERVE_COMMAND
 
 
 @contextmanager
-def three_nodes(folder: Path, behind: str | None) -> Iterator[tuple[LocalServices, raftstate.Client, str]]:
+def three_nodes(
+    folder: Path, behind: str | None, command: Sequence[str] = SERVE_COMMAND
+) -> Iterator[tuple[LocalServices, raftstate.Client, str]]:
     """Run a cluster. Yield it, a client that knows all nodes, and the URL for members.
 
-    `behind`: members know only a load balancer of this kind.
+    `behind`: members know only a load balancer of this kind. `command`: runs a node until it is upgraded.
     """
-    with closing(LocalServices(folder / "nodes", behind=behind)) as cluster:
+    with closing(LocalServices(folder / "nodes", behind=behind, command=command)) as cluster:
         cluster.start()
         url = "raftstate://" + ",".join(cluster.endpoints.values())
         with raftstate.connect(url, timeout=TIMEOUT_S) as store:

@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 
 import raftstate
+from chaos.fleet.play import ROLLING, play
+from chaos.fleet.verdict import judge, summary
 from chaos.live.released import released_command
 from raftstate.admin import local_directory
 from raftstate.client import Client
@@ -19,6 +21,7 @@ from raftstate.encryption import managing, migration
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, UnimplementedError
 from raftstate.server.machine.types import MACHINE_VERSION
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster
+from tests.compat.releases import NEWEST
 from tests.encryption.conftest import keyring
 from tests.support.waiting import until
 
@@ -123,3 +126,17 @@ def test_nodes_of_two_releases_found_a_cluster_and_add_members_of_the_older_one(
             assert [node.alarms for node in client.status() if node.name == "n4"] == [()]
     finally:
         cluster.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.timeout(600)
+def test_a_fleet_loses_nothing_while_the_newest_release_is_upgraded(tmp_path: Path) -> None:
+    try:
+        released = released_command(tmp_path / "released", NEWEST)
+    except FailedPreconditionError as error:
+        pytest.skip(error.message)
+    faults = (ROLLING, 0.0), ("kill the leader", 2.0), ("kill all nodes", 0.0)
+    run = play(tmp_path, seed=1, seconds=0, tell=print, services=22, faults=faults, command=released)
+    verdict = judge(run)
+    assert verdict.valid, summary(verdict)
