@@ -114,7 +114,7 @@ class Requests:
         self._gathering = Gathering(driver)
         self.proposed_commands_max = PROPOSED_COMMANDS_MAX
         self.admission = Admission(
-            driver.world.clock, lambda: len(driver.applied.members) > 1, driver.turn, self._lag_wait_ns
+            driver.world.clock, lambda: len(driver.applied.members) > 1, driver.turn, driver.lag_limit.wait_ns
         )
         self.batch_operations = 0
         """The size of the batches that the leader wants; 0: unknown."""
@@ -329,7 +329,7 @@ class Requests:
             # Admission can't hold renewals back. If they counted, a steady flow would shut out the rest.
             work += 0 if each.only_renews else each.work
         taken: list[Request] = []
-        reason = None
+        reason, has_promoted = None, False
         now_ns = self._now_ns()
         self.held.promote_overdue(now_ns)
         while (request := self.held.first()) is not None:
@@ -347,6 +347,10 @@ class Requests:
                 reason = Hold.LOG_BUSY if hold else Hold.FORWARDING
             elif hold and not may_exceed:
                 reason = hold(request.work, work, now_ns)
+            # Small writes pass a batch that waits for a follower. Once in a turn, because it sorts all anew.
+            if reason is Hold.CONTENTION and not has_promoted and self.held.promote(self.admission.is_small):
+                reason, has_promoted = None, True
+                continue
             if reason is not None:
                 break
             taken.append(self.held.pop())
@@ -356,11 +360,6 @@ class Requests:
             size_bytes += more_bytes
         self.holds.note(reason)
         return taken
-
-    def _lag_wait_ns(self, now_ns: int) -> float:
-        """See `LagLimit.wait_ns`. The batch doesn't wait if it would hold up another client's small write."""
-        may_wait = not any(map(self.admission.is_small, self.held.heads()))
-        return self._driver.lag_limit.wait_ns(now_ns, may_wait=may_wait)
 
     def _refuse_late(self, request: Request) -> None:
         message = (

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 
 from raftstate.server.machine.types import Batch, LongApply
@@ -67,6 +69,23 @@ def test_a_follower_that_needs_a_little_longer_than_its_leader_keeps_up(is_on):
     share = bulk.busy_share()
     assert (max(bulk.lags_ms) < 50) == is_on
     assert share > 0.6
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("times_slower", [1.25, 1.4])
+def test_it_also_keeps_up_while_small_writes_pass(times_slower):
+    bulk, draw, outcomes = Read(times_slower * BATCH_MS), random.Random(1), []
+
+    def write():
+        outcomes.append(submit(bulk.leader, "other", puts(1)))
+        bulk.cluster.time.call_later(draw.expovariate(50), write)
+
+    bulk.cluster.run_for(0.5)
+    bulk.lags_ms.clear()
+    write()
+    bulk.cluster.run_for(5)
+    assert max(bulk.lags_ms) < 50
+    assert all(outcomes[:-5])
 
 
 def test_nothing_waits_while_the_lag_is_harmless():
@@ -160,14 +179,14 @@ def test_a_new_leader_does_not_take_an_unknown_lag_for_none():
 @pytest.mark.parametrize("batch", [renewal(), puts(1)], ids=["renewal", "small write"])
 def test_only_large_batches_wait_for_a_follower(batch):
     bulk = Read(BATCH_MS, writers=2)
-    bulk.leader.driver.lag_limit.wait_ns = lambda _, may_wait: may_wait and 50 * MS
+    bulk.leader.driver.requests.admission._lag_wait_ns = lambda _: 50 * MS
     bulk.cluster.run_for(0.3)  # the batch is overdue, and first in line
     done = bulk.done
     bulk.cluster.run_for(0.1)
     assert bulk.done == done
     outcomes = submit(bulk.leader, "other", batch)
     bulk.cluster.run_for(2.5 * BATCH_MS / 1e3)
-    assert [type(each) for each in outcomes] == [Executed]
+    assert (bulk.done, [type(each) for each in outcomes]) == (done, [Executed])
 
 
 @pytest.mark.gate

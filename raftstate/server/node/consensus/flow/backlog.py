@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from itertools import count
 from operator import itemgetter
 
@@ -91,9 +91,16 @@ class Backlog:
         self._by_tag[self._by_tag.index(oldest)] = min(tag, self._tag), sequence, request
         heapq.heapify(self._by_tag)
 
-    def heads(self) -> Iterator[Request]:
-        """Yield each client's next request."""
-        return (queue.requests[0][0] for queue in self._queues.values())
+    def promote(self, may_pass: Callable[[Request], bool]) -> bool:
+        """Move each client's next request ahead if it may pass, but not ahead of renewals, whose tag is 0.
+        Return whether there is any.
+        """
+        has_moved = False
+        for at, (tag, sequence, request) in enumerate(self._by_tag):
+            if self._queues[request.queue].requests[0][0] is request and may_pass(request):
+                self._by_tag[at], has_moved = (min(tag, 1), sequence, request), True
+        heapq.heapify(self._by_tag)
+        return has_moved
 
     def first(self) -> Request | None:
         """Return the open request whose turn is next; None: there is none."""

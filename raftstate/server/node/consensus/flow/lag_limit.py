@@ -167,11 +167,11 @@ class LagLimit(DriverPart):
             and not self._is_silent(follower, now_ns)
         )
 
-    def wait_ns(self, now_ns: int, *, may_wait: bool) -> float:
+    def wait_ns(self, now_ns: int) -> float:
         """Return how long a large batch must wait at most; 0: it may enter the log now."""
         passed_ns, self._counted_ns = now_ns - self._counted_ns, now_ns
         left_ns = self._left_ns + passed_ns * (WAIT_SHARE - 1 if self._is_waiting else WAIT_SHARE)
         self._left_ns = min(max(0.0, left_ns), WAIT_NS_MAX)
-        may_wait = may_wait and self.is_on and self._left_ns >= WAIT_NS_MIN
+        may_wait = self.is_on and self._left_ns >= WAIT_NS_MIN
         self._is_waiting = may_wait and any(self._is_awaited(peer, now_ns) for peer in self.followers)
         return self._left_ns if self._is_waiting else 0
