@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from types import MappingProxyType
@@ -42,6 +43,7 @@ closed.
 PLAIN = "text/plain; charset=utf-8"
 
 
+_BEARER = re.compile(rb"authorization:\s*bearer ", re.IGNORECASE)
 _WANTS_TLS = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\nthis port speaks HTTPS\n"
 
 
@@ -193,7 +195,10 @@ def _text_response(status: HTTPStatus, what: str) -> Response:
 
 
 async def _read_request(reader: asyncio.StreamReader) -> h11.Request | None:
-    """Return a request without its body; None: the client has sent none. Raises `h11.RemoteProtocolError`."""
+    """Return a request whose only headers are its tokens; None: the client has sent none.
+
+    Raises `h11.RemoteProtocolError`.
+    """
     try:
         head = await reader.readuntil(b"\r\n\r\n")
     except ConnectionError:
@@ -202,9 +207,12 @@ async def _read_request(reader: asyncio.StreamReader) -> h11.Request | None:
         raise h11.RemoteProtocolError(f"its head is longer than {HEAD_BYTES_MAX} bytes", 431) from None
     except asyncio.IncompleteReadError as error:
         head = error.partial
+    # People write balancers' probes by hand. So other headers may be malformed, and Host may be missing,
+    # which h11 allows only for HTTP/1.0.
+    first, *headers = head.replace(b" HTTP/1.1\r\n", b" HTTP/1.0\r\n", 1).split(b"\r\n")
+    kept = [line for line in headers if not line or _BEARER.match(line)]
     parser = h11.Connection(h11.SERVER)
-    # Probes of balancers often say HTTP/1.1 without a Host header, which h11 allows only for HTTP/1.0.
-    parser.receive_data(head.replace(b" HTTP/1.1\r\n", b" HTTP/1.0\r\n", 1))
+    parser.receive_data(b"\r\n".join([first, *kept]))
     parser.receive_data(b"")
     event = parser.next_event()
     return event if isinstance(event, h11.Request) else None
@@ -212,5 +220,4 @@ async def _read_request(reader: asyncio.StreamReader) -> h11.Request | None:
 
 def _bearer_token(request: h11.Request) -> bytes:
     """Return a request's token; empty: there is none."""
-    scheme, _, token = dict(request.headers).get(b"authorization", b"").partition(b" ")
-    return token.strip() if scheme.lower() == b"bearer" else b""
+    return request.headers[0][1].partition(b" ")[2].strip() if request.headers else b""

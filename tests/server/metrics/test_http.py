@@ -65,6 +65,14 @@ async def test_a_probe_needs_no_header(port: int, request_: bytes) -> None:
     assert (await exchange(port, request_ + b"\r\n\r\n")).startswith(b"HTTP/1.1 200")
 
 
+@pytest.mark.parametrize(
+    "header",
+    [b"Host: a\r\nHost: b", b"Host : a", b"a b: c", b"Content-Length:", b"Transfer-Encoding: identity"],
+)
+async def test_a_probe_may_have_a_malformed_header(port: int, header: bytes) -> None:
+    assert (await exchange(port, b"GET /hello HTTP/1.1\r\n%b\r\n\r\n" % header)).startswith(b"HTTP/1.1 200")
+
+
 async def test_a_request_that_is_cut_off_gets_an_error(port: int) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(b"GET /hello HTTP/1.1\r\nHost")
