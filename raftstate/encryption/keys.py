@@ -49,6 +49,7 @@ from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 from raftstate.protocol.sealed import OwnedKeyValue, Owner, bound
 from raftstate.protocol.types import KeyValue, Timeout
+from raftstate.protocol.waiting import acquire_within
 from raftstate.protocol.wrapped_keys import REQUIRED
 
 TRUST_S = 1.0
@@ -164,9 +165,7 @@ class Keys:
         ended = -1
         while not is_held and ended != lock.ended:
             ended = lock.ended
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_TURN_S_MAX):
-                    is_held = await lock.acquire()
+            is_held = await acquire_within(lock, _TURN_S_MAX)
         try:
             yield is_held
             if is_held:

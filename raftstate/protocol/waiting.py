@@ -70,3 +70,11 @@ async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()
+
+
+async def acquire_within(lock: asyncio.Lock | asyncio.Semaphore, timeout_s: float) -> bool:
+    """Acquire a lock or a semaphore. Return False if the time is over first."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            return await lock.acquire()
+    return False

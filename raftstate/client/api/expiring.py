@@ -13,7 +13,6 @@ that lease has left.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import hashlib
 import math
 import random
@@ -42,6 +41,7 @@ from raftstate.protocol.clocks import boot_s
 from raftstate.protocol.limits import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN
 from raftstate.protocol.operations import GrantLease, RenewLease
 from raftstate.protocol.types import PutResult, Timeout
+from raftstate.protocol.waiting import acquire_within
 
 SLOTS_PER_TTL = 20
 SLOT_S_MIN = 0.5
@@ -107,7 +107,7 @@ class ExpiringPuts:
             return max(0.001, left_s())
 
         while left_s() > 0:
-            if not await _acquire(connections.expiring_puts, left_s()):
+            if not await acquire_within(connections.expiring_puts, left_s()):
                 continue
             try:
                 slot = self._slot(client, ttl_s)
@@ -185,13 +185,6 @@ class ExpiringPuts:
         if lasts_long_enough and ends_near_slot:
             return _Lease(lease_id, status.ttl_ms)
         return None
-
-
-async def _acquire(semaphore: asyncio.Semaphore, timeout_s: float) -> bool:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            return await semaphore.acquire()
-    return False
 
 
 async def _usable_lease(client: BaseClient, finding: asyncio.Task[_Lease], timeout: Timeout) -> int | None:

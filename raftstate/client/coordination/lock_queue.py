@@ -43,7 +43,7 @@ from raftstate.protocol import limits
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Put
 from raftstate.protocol.types import KeyValue, Timeout
-from raftstate.protocol.waiting import confirming, look_s
+from raftstate.protocol.waiting import acquire_within, confirming, look_s
 
 if TYPE_CHECKING:
     from raftstate.client.async_client import AsyncClient
@@ -364,10 +364,8 @@ async def withdraw(client: AsyncClient, lease: AsyncLease) -> None:
     """Revoke a lease, even if the caller is cancelled meanwhile."""
 
     async def revoke() -> None:
-        try:
+        with contextlib.suppress(RaftstateError):  # without renewals, the lease ends by itself
             await lease.close()
-        except RaftstateError:
-            return  # without renewals, the lease ends by itself
 
     try:
         task = client._spawn(revoke(), f"raftstate-withdraw-{id(lease)}", finishes=True)
@@ -381,12 +379,7 @@ async def until_deleted(
 ) -> None:
     """Wait until a pair that existed at a revision is deleted. `watches`: limits the client's watches."""
     while True:
-        try:
-            async with asyncio.timeout(POLL_S):
-                await watches.acquire()
-        except TimeoutError:
-            pass  # all watches are in use, so poll
-        else:
+        if await acquire_within(watches, POLL_S):  # if all watches are in use, it only polls
             try:
                 if await _sees_deletion(client, pair.key, revision):
                     return
