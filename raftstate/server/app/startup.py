@@ -34,7 +34,7 @@ from raftstate.server.node.snapshots.build import StateBuild
 from raftstate.server.node.startup import LogLostError
 from raftstate.server.storage import replacement
 from raftstate.server.storage.directory import DataDirectory
-from raftstate.server.storage.files import disk_failure, durable_remove
+from raftstate.server.storage.files import disk_errors, durable_remove
 from raftstate.server.storage.replacement import FOUNDING
 from raftstate.server.storage.state.snapshot import SnapshotBuilder
 
@@ -79,12 +79,10 @@ def note_crashes(directory: DataDirectory) -> bool:
     Raises `StorageError` if the file can't be used.
     """
     path = directory.path / "crash"
-    try:
+    with disk_errors("noting crashes", path):
         last = path.read_bytes() if path.exists() else b""
         # It stays open for the life of the process, because the signal handler writes to it.
         faulthandler.enable(open(path, "wb", opener=data_opener))  # noqa: SIM115
-    except OSError as error:
-        raise disk_failure("noting crashes", path, error) from error
     if last:
         log.error("the last run crashed; checking pages", trace=last[:4_000].decode(errors="replace"))
     return bool(last)

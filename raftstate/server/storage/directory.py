@@ -365,18 +365,15 @@ def _take_lock(path: Path) -> _Lock:
         pid = f"{os.getpid()}\n".encode()
         os.pwrite(lock.descriptor, pid, 0)
         os.ftruncate(lock.descriptor, len(pid))
-    except OSError as error:
+    except BaseException as error:
         _unlock(lock)
-        holder = holder_of(path)
-        if error.errno in (errno.EWOULDBLOCK, errno.EACCES):
+        if isinstance(error, OSError) and error.errno in (errno.EWOULDBLOCK, errno.EACCES):
+            holder = holder_of(path)
             raise FailedPreconditionError(
                 f"{path} is in use by process {holder}; stop it first. For several processes,"
                 " have `raftstate serve` serve the data, and connect to it",
                 detail={"pid": holder},
             ) from error
-        raise
-    except BaseException:
-        _unlock(lock)
         raise
     return lock
 

@@ -185,12 +185,9 @@ def open_lmdb(path: Path, **options: Any) -> lmdb.Environment:
 
 def read_if_there(path: Path) -> bytes | None:
     """Return the content of a small file; None: there is none. Raises `StorageError` if it can't be read."""
-    try:
+    with disk_errors("reading a file", path), suppress(FileNotFoundError):
         return path.read_bytes()
-    except FileNotFoundError:
-        return None
-    except OSError as error:
-        raise disk_failure("reading a file", path, error) from error
+    return None
 
 
 def remove(path: Path) -> None:

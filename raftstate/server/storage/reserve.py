@@ -9,11 +9,12 @@ from __future__ import annotations
 import os
 import sys
 import threading
+from contextlib import suppress
 from pathlib import Path
 
 from raftstate._util.permissions import data_opener
 from raftstate._util.shortages import FULL
-from raftstate.server.storage.files import disk_failure
+from raftstate.server.storage.files import disk_errors, disk_failure
 
 RESERVE_NAME = "reserve"
 
@@ -78,10 +79,7 @@ class Reserve:
         """
         with self._lock:
             self.held = False
-            try:
+            with disk_errors("letting go of reserved space", self._path), suppress(FileNotFoundError):
                 self._path.unlink()
-            except FileNotFoundError:
-                return False
-            except OSError as error:
-                raise disk_failure("letting go of reserved space", self._path, error) from error
-            return True
+                return True
+            return False

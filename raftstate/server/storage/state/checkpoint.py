@@ -32,6 +32,7 @@ import xxhash
 from raftstate._util.shortages import is_shortage
 from raftstate.errors import DataLossError, InvariantError, StorageError
 from raftstate.server.storage.files import (
+    disk_errors,
     disk_failure,
     durable_write,
     fsync_directory,
@@ -126,10 +127,8 @@ class Pin:
             # Before the first commit, both meta pages have id 0, and either could be P's.
             if transaction_id == 0:
                 raise InvariantError(f"a checkpoint of {path} before its first commit")
-            try:
+            with disk_errors("reading the meta page", path):
                 self.meta = read_meta_page(data_fd, transaction_id & 1, page_bytes, source=str(path))
-            except OSError as error:
-                raise disk_failure("reading the meta page", path, error) from error
             if self.meta.transaction_id != transaction_id:
                 raise InvariantError(
                     f"the reader of a checkpoint of {path} sees transaction {transaction_id}, the meta page "

@@ -13,6 +13,7 @@ from __future__ import annotations
 import errno
 import os
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,7 +21,6 @@ from raftstate._util.permissions import FOLDER_MODE, inherit_owner
 from raftstate.errors import DataLossError, StorageError
 from raftstate.server.storage.files import (
     disk_errors,
-    disk_failure,
     durable_write,
     fsync_directory,
     read_if_there,
@@ -149,13 +149,10 @@ def current_generation(data_directory: Path) -> Generation | None:
 
 def _exists(path: Path) -> bool:
     """Return whether a file exists. A file that this user may not see counts as existing."""
-    try:
+    with disk_errors("looking for the state", path), suppress(FileNotFoundError):
         path.stat()
-    except FileNotFoundError:
-        return False
-    except OSError as error:
-        raise disk_failure("looking for the state", path, error) from error
-    return True
+        return True
+    return False
 
 
 def remove_leftovers(current: Generation) -> None:
