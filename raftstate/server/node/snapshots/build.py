@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from pathlib import Path
 
 from raftstate._util.logs import get_logger
@@ -37,14 +38,18 @@ def why_no_room(data_directory: Path, raw_bytes: int) -> str:
     )
 
 
+def _warn_if_left_over(what: str, error: BaseException | None) -> None:
+    """Log that the files of a state could not be removed."""
+    if error is not None:
+        log.warning(f"{what} is left over until the next start", error=str(error))
+
+
 def adopt(state: StateStore, generation: PreparedGeneration, thread: Executor) -> None:
     """Let readers and writers use a generation that has become current. Call it on the loop, between two
     transactions. The thread closes and removes the old one after its last reader."""
 
     def removed(running: Future[None]) -> None:
-        error = running.exception()
-        if error is not None:
-            log.warning("a replaced state is left over until the next start", error=str(error))
+        _warn_if_left_over("a replaced state", running.exception())
 
     state.adopt(generation, lambda remove: thread.submit(remove).add_done_callback(removed))
 
@@ -61,13 +66,8 @@ class PreparedSnapshot:
 
     def discard(self) -> None:
         """See `environment.PreparedState.discard`. A thread removes the files, in up to a second per GiB."""
-
-        def discarded(error: BaseException | None) -> None:
-            if error is not None:
-                log.warning("a discarded state is left over until the next start", error=str(error))
-
         if not self.generation.is_offered:
-            self._thread.run(self.generation.discard, discarded)
+            self._thread.run(self.generation.discard, partial(_warn_if_left_over, "a discarded state"))
 
 
 def generation_of(prepared: PreparedState) -> PreparedGeneration:
@@ -138,8 +138,4 @@ class StateBuild:
             if self._builder is not None:
                 self._builder.discard()
 
-        def discarded(error: BaseException | None) -> None:
-            if error is not None:
-                log.warning("an unfinished state is left over until the next start", error=str(error))
-
-        self._thread.run(discard, discarded)
+        self._thread.run(discard, partial(_warn_if_left_over, "an unfinished state"))
