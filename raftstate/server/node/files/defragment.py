@@ -9,12 +9,12 @@ CURRENT names either the old generation or the new one. The next start uses that
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 
 from raftstate._util.logs import get_logger
+from raftstate._util.tasks import Tasks
 from raftstate._util.threads import Workers
 from raftstate.errors import ClosedError, FailedPreconditionError, RaftstateError, ResourceExhaustedError
 from raftstate.server.machine.compaction import pending
@@ -73,7 +73,7 @@ class Defragmenter:
 
     def __post_init__(self) -> None:
         self._thread = Workers("raftstate-defragment")
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
         self._closing = False
         self._auto_after_ns = 0
         self.why = ""
@@ -144,7 +144,7 @@ class Defragmenter:
         bytes_before = self.state.size_bytes()
         log.info("state rewrite begun", why=why, bytes=bytes_before)
         self.rebuilder.hold_log(self.state.durable_applied_index)
-        self._task = asyncio.get_running_loop().create_task(self._rewrite(bytes_before, done))
+        self._tasks.start(self._rewrite(bytes_before, done))
         return bytes_before
 
     def _check_room(self) -> None:
@@ -222,7 +222,5 @@ class Defragmenter:
     async def close(self) -> None:
         """Cancel a rewrite in progress, and end the thread. Close the rebuilder before."""
         self._closing = True
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+        await self._tasks.stop()
         self._thread.shutdown()
