@@ -169,8 +169,7 @@ class _Stream(Generic[Request, Response]):
         return self
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled():
-            task.exception()  # `read` reports it, if anybody still reads
+        mark_error_seen(task)  # `read` reports it, if anybody still reads
         self._has_news.set()
 
     async def _receive(self, method: Method[Request, Response], metadata: Metadata) -> None:

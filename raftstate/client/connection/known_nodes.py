@@ -20,6 +20,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 
 from raftstate._util.logs import get_logger
+from raftstate._util.tasks import Tasks
 from raftstate.client.connection.backoff import Latency, jitter
 from raftstate.client.connection.balancers import Balancers
 from raftstate.client.connection.choice import Choice, News
@@ -81,7 +82,7 @@ class KnownNodes(ABC):
         self._node_ids: dict[str, int] = {}
         """The node that last answered at each address. The nodes may not know the user's names for them."""
         self._refresh_due = self._unchanged_due = 0.0
-        self._refresh: asyncio.Task[None] | None = None
+        self._refreshing = Tasks()
         self.cluster_id = cluster_id
         self.birth = 0
         """A random number that distinguishes clusters with the same id; 0: not known yet."""
@@ -309,9 +310,7 @@ class KnownNodes(ABC):
     async def close(self) -> None:
         """Stop asking for the members."""
         self._refresh_due = math.inf
-        if self._refresh is not None:
-            self._refresh.cancel()
-            await asyncio.wait([self._refresh])
+        await self._refreshing.stop()
 
     def _refresh_soon(self, header: common_pb2.ResponseHeader) -> None:
         """Ask a node for the members, if they may have changed, and that was not done for a while."""
@@ -324,16 +323,12 @@ class KnownNodes(ABC):
         if is_unchanged and loop.time() < self._unchanged_due:
             return
         self._unchanged_due = loop.time() + jitter(UNCHANGED_S)
-        if not first and self._refresh is None:
-            self._refresh = loop.create_task(self._ask_for_members(), name="raftstate-members")
-            self._refresh.add_done_callback(self._refreshed)
+        if not first and not self._refreshing:
+            self._refreshing.start(self._ask_for_members(), "raftstate-members")
 
     async def _ask_for_members(self) -> None:
         with contextlib.suppress(RpcFailure, RaftstateError):  # the next real request will report the problem
             await self.ask(self.choice.node or self.choice.home, ANSWER_S_MAX)
-
-    def _refreshed(self, task: asyncio.Task[None]) -> None:
-        self._refresh = None
 
     def _learn(self, address: str, reply: cluster_pb2.StatusResponse) -> None:
         """Learn from a node's status. Raises `RpcFailure` like `observe`."""
