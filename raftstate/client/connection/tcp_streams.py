@@ -188,11 +188,9 @@ class TcpStreams:
                 )
         except TimeoutError:  # before `OSError`, whose subclass it is
             raise
-        except OSError:
-            return None
-        except RuntimeError:
-            # asyncio looks up names in a thread pool, and Python closes those after the main thread's last
-            # line.
+        except (OSError, RuntimeError):
+            # RuntimeError: asyncio looks up names in a thread pool, and Python closes those after the main
+            # thread's last line.
             return None
         self._has_opened |= frames is not None
         return frames

@@ -173,11 +173,9 @@ class Reader:
         if known is not None:
             return await self._complete_entry(place, *known, head, None)
         wanted = checkpoint_id or head.id
-        return (
-            None
-            if wanted is None
-            else await self.for_owner(place.thread, owner)._entry(place, wanted, {}, head, None)
-        )
+        if wanted is None:
+            return None
+        return await self.for_owner(place.thread, owner)._entry(place, wanted, {}, head, None)
 
     async def checkpoints(
         self,

@@ -134,7 +134,7 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
         client = store if isinstance(store, AsyncClient) else connect_async(store)
         self._owned = None if client is store else client
         self._threads = Threads(client, keep_ms)
-        self._threads.loop = _running_loop()
+        self._threads.loop = asyncio._get_running_loop()
 
     @classmethod
     def from_conn_string(cls, conn_string: str, *, serde: Any = None, keep: Keep = None) -> Self:
@@ -164,7 +164,7 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
     def _wait(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine that uses the store, and block until it ends."""
         loop = self._threads.loop
-        if loop is None or not loop.is_running() or loop is _running_loop():
+        if loop is None or not loop.is_running() or loop is asyncio._get_running_loop():
             work.close()
             raise _WrongThreadError(
                 "AsyncRaftSaver serves sync calls only from other threads, while its event loop runs. Use"
@@ -470,13 +470,6 @@ def _require_private_names() -> None:
     has_graphs = find_spec("langgraph.graph") is not None  # langgraph-checkpoint may be installed alone
     for names in _OF_CHECKPOINTS + (_OF_GRAPHS if has_graphs else ()):
         require(names)
-
-
-def _running_loop() -> asyncio.AbstractEventLoop | None:
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
 
 
 async def _next(items: AsyncIterator[T]) -> T | None:

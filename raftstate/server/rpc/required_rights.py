@@ -39,7 +39,9 @@ def _delete(delete: txn_pb2.DeleteCommand | kv_pb2.DeleteRequest) -> Iterator[Ne
     yield keys_need(READ, delete.key, delete.range_end)
 
 
-def _read(read: kv_pb2.RangeRequest | txn_pb2.RangeOp | txn_pb2.Compare) -> list[Need]:
+def _read(
+    read: kv_pb2.RangeRequest | txn_pb2.RangeOp | txn_pb2.Compare | watch_pb2.WatchCreate,
+) -> list[Need]:
     return [keys_need(READ, read.key, read.range_end)]
 
 
@@ -96,10 +98,6 @@ def _read_command(read: kv_pb2.ReadCommand) -> Iterable[Need]:
     return () if kind is None else _get(read.get) if kind == "get" else _read(read.range)
 
 
-def _watch(create: watch_pb2.WatchCreate) -> list[Need]:
-    return [keys_need(READ, create.key, create.range_end)]
-
-
 METHODS: Mapping[str, Needs] = {
     "KV/Put": _put,
     "KV/Get": _get,
@@ -119,7 +117,7 @@ METHODS: Mapping[str, Needs] = {
     "Lease/Renew": _nothing,
     "Lease/TimeToLive": _nothing,
     "Lease/List": _nothing,
-    "Watch/Watch": _watch,
+    "Watch/Watch": _read,
     "Cluster/Status": _nothing,
     "Cluster/TransferLeader": _operation("transfer-leader"),
     "Cluster/MemberList": _operation("status"),

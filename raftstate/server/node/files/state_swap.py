@@ -242,7 +242,7 @@ class StateRebuilder:
             await self._switch(prepared, replay, switched)
         except BaseException as error:
             if not prepared.is_offered:
-                await self._on_thread(prepared.discard, even_when_closing=True)
+                await self._thread.call(prepared.discard)  # also while the node is closing
             elif isinstance(error, Exception) and not isinstance(error, ClosedError):
                 self.on_halt(error)  # the next start would use this generation, but this node can't
             raise
@@ -324,9 +324,8 @@ class StateRebuilder:
         finally:
             self._switching = None
 
-    async def _on_thread(self, job: Callable[[], T], *, even_when_closing: bool = False) -> T:
-        if not even_when_closing:
-            self._require_open()
+    async def _on_thread(self, job: Callable[[], T]) -> T:
+        self._require_open()
         return await self._thread.call(job)
 
     def _pause(self) -> None:

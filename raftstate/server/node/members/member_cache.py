@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -48,7 +49,7 @@ class MemberCache:
         self._thread = Workers("raftstate-members")
         self._retry: asyncio.TimerHandle | None = None
         self._is_closed = False
-        known = _read(data_directory, cluster_id) or _Known(cluster_id, [])
+        known = _read(data_directory, cluster_id)
         self.members, self.birth, self.called_by = known.members, known.birth, known.called_by
 
     def note(self, members: Sequence[Member], birth: Birth | None = None, called_by: int = NONE) -> None:
@@ -96,22 +97,20 @@ def note_members(
 
 def noted_members(data_directory: Path, cluster_id: int) -> list[Member]:
     """Return the stored members; empty if there are none, or they are unreadable or from another cluster."""
-    known = _read(data_directory, cluster_id)
-    return [] if known is None else known.members
+    return _read(data_directory, cluster_id).members
 
 
 def noted_birth(data_directory: Path, cluster_id: int) -> Birth | None:
     """Return the stored birth of a cluster; None: it is unknown."""
-    known = _read(data_directory, cluster_id)
-    return None if known is None else known.birth
+    return _read(data_directory, cluster_id).birth
 
 
-def _read(data_directory: Path, cluster_id: int) -> _Known | None:
-    try:
+def _read(data_directory: Path, cluster_id: int) -> _Known:
+    """Return the file's content. It counts as empty if it is unreadable, or from another cluster."""
+    with suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
         content = (data_directory / FILE).read_bytes()
-        if xxhash.xxh3_64_digest(content[:-8]) != content[-8:]:
-            return None
-        known = _decode(content[:-8])
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
-        return None
-    return known if known.cluster_id == cluster_id else None
+        if xxhash.xxh3_64_digest(content[:-8]) == content[-8:]:
+            known = _decode(content[:-8])
+            if known.cluster_id == cluster_id:
+                return known
+    return _Known(cluster_id, [])
