@@ -118,7 +118,7 @@ class Channels:
 
     def _close_moved(self, address: str) -> None:
         if not self._closed and address in self._channels:
-            self._close_soon(self._channels.pop(address))
+            self._closing.start(self._channels.pop(address).close())
             self.on_move(address)
 
     def reconnect(self, address: str) -> None:
@@ -144,10 +144,7 @@ class Channels:
     def _close_if_unused(self, channel: _Channel) -> None:
         if channel in self._retired and channel not in self._open_calls and not self._closed:
             self._retired.remove(channel)
-            self._close_soon(channel)
-
-    def _close_soon(self, channel: _Channel) -> None:
-        self._closing.start(channel.close())
+            self._closing.start(channel.close())
 
     async def unary(
         self,

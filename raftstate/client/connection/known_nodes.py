@@ -277,21 +277,6 @@ class KnownNodes(ABC):
             self._reached.add(address)
         return reply
 
-    def _wrong_cluster_error(self, endpoints: Iterable[str]) -> WrongClusterError | None:
-        """Return the error to raise if all of these addresses are known to belong to other clusters."""
-        cluster_ids = {address: self._foreign.get(address) for address in endpoints}
-        if None in cluster_ids.values():
-            return None
-        found = ", ".join(
-            f"{address}: " + ("the same id" if id == self.cluster_id else f"cluster {id:016x}")
-            for address, id in cluster_ids.items()
-        )
-        return WrongClusterError(
-            f"no node of this client's cluster, {self.cluster_id:016x}, answers, but nodes of others do"
-            f" ({found}); nothing was read or written there; check the addresses, and that no node was"
-            " started without its disk"
-        )
-
     def raise_refusal(self) -> None:
         """Raise `UnauthenticatedError` if a node has refused the client's token."""
         refused, self._refused = self._refused, {}  # another token may be tried later
@@ -301,8 +286,17 @@ class KnownNodes(ABC):
     def raise_for(self, endpoints: Iterable[str]) -> None:
         """Raise an error that retrying can't solve, if all of these addresses have one: `WrongClusterError`,
         or `ConfigError` for TLS."""
-        if (error := self._wrong_cluster_error(endpoints)) is not None:
-            raise error
+        cluster_ids = {address: self._foreign.get(address) for address in endpoints}
+        if None not in cluster_ids.values():
+            found = ", ".join(
+                f"{address}: " + ("the same id" if id == self.cluster_id else f"cluster {id:016x}")
+                for address, id in cluster_ids.items()
+            )
+            raise WrongClusterError(
+                f"no node of this client's cluster, {self.cluster_id:016x}, answers, but nodes of others do"
+                f" ({found}); nothing was read or written there; check the addresses, and that no node was"
+                " started without its disk"
+            )
         faults = [self._untrusted.get(address) for address in endpoints]
         if None not in faults:
             raise ConfigError(f"{'; '.join(filter(None, faults))}. Nothing was sent", field="tls")

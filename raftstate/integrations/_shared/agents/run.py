@@ -115,7 +115,8 @@ class AgentRun:
         self._draft: Draft | None = None
         self._text = ""
         """The text of the model's finished turns."""
-        self._turns = 0
+        self.turns = 0
+        """How many answers the model has given."""
         self._steps: dict[tuple[str, str], str] = {}
         """The step of each call, by its tool and id."""
         self._uses: Counter[str] = Counter()
@@ -173,24 +174,19 @@ class AgentRun:
 
     async def _keep_stopped_turn(self) -> None:
         # This must not be a step. A job stores an error if a step follows it, so each retry would fail alike.
-        if self._chat and self._start and self.turn_so_far and self._turns:
-            id = f"{self.id} stopped after {self._turns + self._ended_calls}"
+        if self._chat and self._start and self.turn_so_far and self.turns:
+            id = f"{self.id} stopped after {self.turns + self._ended_calls}"
             await self._chat.keep_stopped(self._start, id, self.turn_so_far())
 
     # ---- the model and the tools
 
-    @property
-    def turns(self) -> int:
-        """How many answers the model has given."""
-        return self._turns
-
     async def model(self, request: Request, server: Server | None) -> ModelTurn:
         """Ask the model in a step. `server`: the one to ask for a stream; None: ask for none."""
         await self.require_approved_calls()
-        number = self._turns + 1
+        number = self.turns + 1
         name = f"{self.prefix}model {number}"
         turn = await self._model_job.step(name, self._ask, name, number, request, server)
-        self._turns, self._calls = number, turn.calls
+        self.turns, self._calls = number, turn.calls
         self._text += _gap(self._text) + turn.text if turn.text else ""
         self._steps |= {(call.tool, call.id): call.step for call in turn.calls}
         return turn
@@ -328,7 +324,7 @@ class AgentRun:
             is_made = self._uses[wait] or self._uses[call.step]
             if is_made or not await self.running.has_waited(wait):
                 continue
-            if await self.running.has_result(f"{self.prefix}model {self._turns + 1}"):
+            if await self.running.has_result(f"{self.prefix}model {self.turns + 1}"):
                 return  # an earlier run has gone on from here
             if await self._approve(call)():
                 error = FailedPreconditionError(
