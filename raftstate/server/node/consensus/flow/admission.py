@@ -26,6 +26,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Hashable
+from dataclasses import dataclass
 
 from raftstate.server.node.consensus.flow.holds import Hold
 from raftstate.server.node.consensus.request import Request
@@ -78,23 +79,19 @@ PAUSE_NS_MIN = 1_000_000
 """Timers are not more precise."""
 
 
+@dataclass(eq=False, repr=False)
 class Admission:
     """A leader's measurements, and the limits that follow from them. Work is counted as in `Request.work`.
 
     `resume`: called after a pause that has held a request back. `lag_wait_ns`: see `LagLimit.wait_ns`.
     """
 
-    def __init__(
-        self,
-        clock: Clock,
-        has_followers: Callable[[], bool],
-        resume: Callable[[], None],
-        lag_wait_ns: Callable[[int], float],
-    ) -> None:
-        self._clock = clock
-        self._has_followers = has_followers
-        self._resume = resume
-        self._lag_wait_ns = lag_wait_ns
+    clock: Clock
+    has_followers: Callable[[], bool]
+    resume: Callable[[], None]
+    lag_wait_ns: Callable[[int], float]
+
+    def __post_init__(self) -> None:
         self.has_readers = False
         """Set this whenever a node asks for a read index."""
         self._last_client: Hashable = object()
@@ -113,7 +110,7 @@ class Admission:
     @property
     def batch_operations(self) -> int:
         """The size of the batches that clients should send; 0: any."""
-        return round(self._batch_ns / self._cost_ns) if self._has_followers() else 0
+        return round(self._batch_ns / self._cost_ns) if self.has_followers() else 0
 
     def note_client(self, client: Hashable, now_ns: int) -> None:
         """Note that a client's request has arrived."""
@@ -124,7 +121,7 @@ class Admission:
 
     def hold(self, work: int, ahead: int, now_ns: int) -> Hold | None:
         """Return why a request may not enter the log behind the work `ahead`. None: it may, and counts."""
-        if not self._has_followers():
+        if not self.has_followers():
             return None if ahead < OPERATIONS_ALONE else Hold.LOG_BUSY
         work_ns, ahead_ns = self.apply_ns(work), self.apply_ns(ahead)
         busy_ns = min(max(0, self._busy_until_ns - now_ns), ahead_ns)
@@ -139,7 +136,7 @@ class Admission:
             # The log has room, but work must not enter faster than it can be applied.
             self._pause(busy_ns - LOG_BATCHES * self._batch_ns)
             return Hold.APPLY_RATE
-        if work_ns >= LITTLE_NS and (wait_ns := self._lag_wait_ns(now_ns)):
+        if work_ns >= LITTLE_NS and (wait_ns := self.lag_wait_ns(now_ns)):
             self._pause(min(wait_ns, BATCH_NS))  # in case that no report comes
             return Hold.CONTENTION
         self._busy_until_ns = now_ns + int(busy_ns + work_ns)
@@ -169,11 +166,11 @@ class Admission:
     def _pause(self, pause_ns: float) -> None:
         def end() -> None:
             self._is_pausing = False
-            self._resume()
+            self.resume()
 
         if not self._is_pausing:
             self._is_pausing = True
-            self._clock.call_later(max(PAUSE_NS_MIN, pause_ns) / 1e9, end)
+            self.clock.call_later(max(PAUSE_NS_MIN, pause_ns) / 1e9, end)
 
     def note_commit(self, took_ns: int, ahead: int, now_ns: int) -> None:
         """Note how long an entry took until it could be applied. `ahead`: the work that was before it."""
