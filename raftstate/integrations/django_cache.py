@@ -36,9 +36,7 @@ class _Plain:
                 f'{error}. Or give the cache "OPTIONS": {{"SERIALIZER": "pickle"}}', field="value"
             ) from None
 
-    @staticmethod
-    def loads(raw: bytes) -> Any:
-        return codec.decode(raw)
+    loads = staticmethod(codec.decode)
 
 
 class RaftCache(BaseCache):

@@ -59,8 +59,7 @@ class LeaseClock:
     STEP_MS_MAX = 500
 
     def __init__(self, now_ns: int, stamp_ms: int) -> None:
-        self._last_ns = now_ns
-        self._value_ns = stamp_ms * 1_000_000
+        self.set(now_ns, stamp_ms)
         self._has_leader = False
         self.stalled_ns = 0
         """When a step was last limited (monotonic)."""

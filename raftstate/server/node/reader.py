@@ -185,10 +185,8 @@ class LocalReader:
         """Return whether a range with this limit (0: none) now has too many keys for the event loop."""
         if 0 < limit <= SHORT_RANGE_KEYS:
             return False
-        return (
-            await self._short(lambda: self.reader.count_up_to(start, end, SHORT_RANGE_KEYS + 1))
-            > SHORT_RANGE_KEYS
-        )
+        count = await self._short(lambda: self.reader.count_up_to(start, end, SHORT_RANGE_KEYS + 1))
+        return count > SHORT_RANGE_KEYS
 
     async def _page_in_slices(
         self, read: Callable[..., RangePage], limit: int, bytes_max: int, descending: bool

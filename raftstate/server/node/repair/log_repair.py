@@ -111,14 +111,10 @@ class Refill(DriverPart):
             self._reset()
             self._driver.health.lift(LIMIT)
             self._driver.health.lift(LOST)
-            log.info("log mended", node=self._id)
+            log.info("log mended", node=self._driver.raw.raft.id)
             return
         self._driver.health.limit(LIMIT, self._reason(indexes), may_lead=False)
         self._take_next_step()
-
-    @property
-    def _id(self) -> int:
-        return self._driver.raw.raft.id
 
     def _reason(self, damaged: Sequence[int]) -> str:
         what = (

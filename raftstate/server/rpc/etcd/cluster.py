@@ -18,13 +18,6 @@ VERSION = "3.5.21"
 DEFRAGMENT_POLL_S = 0.05
 
 
-def use_https(response: pb.MembersResponse) -> None:
-    """Change the members' URLs for a client with TLS. While TLS is optional, a node has both kinds."""
-    for member in response.members:
-        for urls in member.peerURLs, member.clientURLs:
-            urls[0] = urls[0].replace("http:", "https:", 1)
-
-
 class Cluster:
     """Answers for one node."""
 

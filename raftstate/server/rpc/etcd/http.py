@@ -12,6 +12,7 @@ from typing import Any
 import h11
 
 from raftstate._util.address import join_socket_address
+from raftstate._util.tls import name_of
 from raftstate.errors import InvalidArgumentError
 from raftstate.server.node.eager import need_task
 from raftstate.server.rpc.budgets.memory import Account
@@ -42,9 +43,7 @@ class HttpConnection:
         self._wants_body = True
         self.peer = join_socket_address(writer.get_extra_info("peername"))
         self.has_tls = writer.get_extra_info("ssl_object") is not None
-        subject = (writer.get_extra_info("peercert") or {}).get("subject", ())
-        names = (value for part in subject for name, value in part if name == "commonName")
-        self.certificate_name: str = next(names, "")
+        self.certificate_name = name_of(writer.get_extra_info("peercert"))
         self.memory = Account(self.abort)
         connection = writer.get_extra_info("socket")
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

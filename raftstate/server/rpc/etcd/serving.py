@@ -17,7 +17,6 @@ from raftstate.pb.etcd import rpc_pb2 as pb
 from raftstate.server.machine.types import Code
 from raftstate.server.node.eager import need_task
 from raftstate.server.rpc.access import Caller
-from raftstate.server.rpc.etcd.cluster import use_https
 from raftstate.server.rpc.etcd.errors import NO_LEADER, TIMED_OUT, TOO_LARGE, code_of, translate
 from raftstate.server.rpc.etcd.methods import Form, Method, methods_of, refused_methods
 from raftstate.server.rpc.etcd.node import RETRY_S, Node
@@ -166,8 +165,11 @@ class EtcdHandlers:
 
 
 async def _with_https(answering: Awaitable[pb.MembersResponse]) -> pb.MembersResponse:
+    """Change the members' URLs for a client with TLS. While TLS is optional, a node has both kinds."""
     response = await answering
-    use_https(response)
+    for member in response.members:
+        for urls in member.peerURLs, member.clientURLs:
+            urls[0] = urls[0].replace("http:", "https:", 1)
     return response
 
 
