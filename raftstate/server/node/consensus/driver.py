@@ -15,6 +15,7 @@ The driver only uses the clock, disk, network and random source that it is given
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
+from dataclasses import KW_ONLY, dataclass
 from typing import Any, TypeVarTuple
 
 from raftstate._util.logs import get_logger
@@ -61,25 +62,21 @@ before their deadline, so they get no timer unless a tick finds them.
 """
 
 
+@dataclass(eq=False, repr=False)
 class Driver:
     """Runs `raw` in `world`. All methods are called on one thread, and none blocks."""
 
-    def __init__(
-        self,
-        raw: RawNode,
-        machine: Machine,
-        world: World,
-        timing: Timing,
-        *,
-        history_retention_ns: int = 0,
-    ) -> None:
-        self.timing = timing
-        self._tick_ns = timing.heartbeat_ms * 1_000_000
-        self.history_retention_ns = history_retention_ns
-        """The age from which a revision's history may be deleted; 0: never."""
-        self.raw = raw
-        self.machine = machine
-        self.world = world
+    raw: RawNode
+    machine: Machine
+    world: World
+    timing: Timing
+    _: KW_ONLY
+    history_retention_ns: int = 0
+    """The age from which a revision's history may be deleted; 0: never."""
+
+    def __post_init__(self) -> None:
+        raw, machine, world = self.raw, self.machine, self.world
+        self._tick_ns = self.timing.heartbeat_ms * 1_000_000
         self._clock = world.clock
         now_ns = world.clock.monotonic_ns()
         self.lease_clock = LeaseClock(now_ns, machine.lease_clock_ms)
