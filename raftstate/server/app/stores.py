@@ -258,17 +258,22 @@ def open_directory(settings: NodeSettings) -> DataDirectory:
         incarnation=member.incarnation,
         name=member.name,
     )
-    founds_alone = not settings.join and len(settings.cluster.members) == 1
     require_access(path, write=False)  # the contents of a folder look missing if this user may not enter it
-    if (path / "identity").exists():
-        directory = DataDirectory.open(path, identity)
-        try:
+    exists = (path / "identity").exists()
+    directory = DataDirectory.open(path, identity) if exists else _create_directory(settings, identity)
+    try:
+        if exists:
             replacement.finish(directory, lambda new_path: make_data(settings, new_path))
-            data_made(settings)  # repeated if a crash came between the two
-        except BaseException:
-            directory.close()
-            raise
-        return directory
+        data_made(settings)  # at each start, because a crash may have come right after the creation
+    except BaseException:
+        directory.close()
+        raise
+    return directory
+
+
+def _create_directory(settings: NodeSettings, identity: Identity) -> DataDirectory:
+    path = settings.data_path
+    founds_alone = not settings.join and len(settings.cluster.members) == 1
     if settings.require_data:
         require_directory(path)
     if not settings.bootstrap:
@@ -280,7 +285,7 @@ def open_directory(settings: NodeSettings) -> DataDirectory:
         )
 
     def populate(new_path: Path) -> None:
-        founding = begin(member.id, [each.id for each in settings.cluster.members])
+        founding = begin(identity.node_id, [each.id for each in settings.cluster.members])
         if not settings.join:
             write_founding(new_path, founding)
         if founds_alone:  # no other node could say whether it has lost its disk
@@ -290,10 +295,4 @@ def open_directory(settings: NodeSettings) -> DataDirectory:
 
     if founds_alone:
         identity = msgspec.structs.replace(identity, format_version=FORMAT_VERSION)
-    directory = DataDirectory.create(path, identity, populate)
-    try:
-        data_made(settings)
-    except BaseException:
-        directory.close()
-        raise
-    return directory
+    return DataDirectory.create(path, identity, populate)

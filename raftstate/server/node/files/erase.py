@@ -164,7 +164,7 @@ class Eraser(DriverPart):
                 " kept by `raftstate recover` for you to delete"
             )
             return
-        self._begin_step(lambda done: self._files.write_erased(target, done), lambda: self._erased(target))
+        self._begin_step(lambda done: self._files.write_erased(target, done), lambda _: self._erased(target))
 
     def _is_quiet(self, now_ns: int) -> bool:
         """Return whether no more erases are expected right now, or they have been awaited for long enough."""
@@ -183,9 +183,9 @@ class Eraser(DriverPart):
             if self._files.followers_lack(target) and now_ns - self._cut_wanted_ns < FOLLOWERS_NS_MAX:
                 return
             self._cut_wanted_ns = 0
-            self._begin_step(lambda done: self._files.cut_log(target, done), lambda: None)
+            self._begin_step(lambda done: self._files.cut_log(target, done), lambda _: None)
             return
-        self._begin_step(self._files.rewrite_log, lambda: self._log_rewritten(target))
+        self._begin_step(self._files.rewrite_log, lambda _: self._log_rewritten(target))
 
     def _leftovers(self) -> Iterable[str]:
         """Yield names in the data directory that may hold erased data."""
@@ -219,10 +219,7 @@ class Eraser(DriverPart):
                 self._failed(result)
                 return
             self._retry_ns, self._retry_delay_ns = 0, RETRY_NS_MIN
-            if isinstance(result, Rewritten):
-                on_success(result)
-            else:
-                on_success()
+            on_success(result)
 
         try:
             step(done)
