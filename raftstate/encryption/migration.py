@@ -31,6 +31,7 @@ from raftstate.errors import (
     NeededKeyMissingError,
 )
 from raftstate.models.base.middleware import send
+from raftstate.models.base.names import gather_in_batches
 from raftstate.models.base.records import now_ms
 from raftstate.models.things.encrypt_rows import Mover
 from raftstate.protocol.operations import Put
@@ -135,9 +136,8 @@ async def _one_pass(
     done = Progress(before.passes + 1, 0, before.written, 0)
     async for page in pages(client.encryption.raw, None, None, None):
         rows = [row for row in page if not is_unsealed(row.key)]
-        for first in range(0, len(rows), _AT_ONCE):
-            results = await asyncio.gather(*map(write, rows[first : first + _AT_ONCE]))
-            written, waiting = done.written + results.count(True), done.waiting + results.count(None)
-            done = Progress(done.passes, done.read + len(results), written, waiting)
+        results = await gather_in_batches(write, rows, _AT_ONCE)
+        written, waiting = done.written + results.count(True), done.waiting + results.count(None)
+        done = Progress(done.passes, done.read + len(results), written, waiting)
         report(done)
     return done

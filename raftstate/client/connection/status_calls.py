@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from raftstate._util.tasks import mark_error_seen
+from raftstate._util.tasks import Tasks, mark_error_seen
 from raftstate.client.connection.backoff import Latency
 from raftstate.client.connection.discovery import MOMENT_S
 from raftstate.client.connection.errors import RpcFailure
@@ -98,9 +98,7 @@ class StatusCalls:
 
     async def close(self) -> None:
         """End the open calls."""
-        calls = [call for call in (*self._open.values(), *self._earlier) if call.cancel()]
-        if calls:
-            await asyncio.wait(calls)
+        await Tasks(call for call in (*self._open.values(), *self._earlier) if not call.done()).stop()
 
     async def _call(self, address: str, timeout_s: float) -> Status | None:
         loop = asyncio.get_running_loop()

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -81,10 +82,8 @@ def read_founding(data_directory: Path) -> Founding | None:
     content = read_if_there(path)
     if content is None:
         return None
-    try:
+    with suppress(msgspec.DecodeError, UnicodeDecodeError):
         if xxhash.xxh3_64_digest(content[:-8]) == content[-8:]:
             return _decode(content[:-8])
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        pass
     log.warning("the file of a new cluster's agreement is damaged", path=str(path))
     return None

@@ -13,6 +13,7 @@ asks again.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
 from raftstate._util.logs import get_logger
@@ -90,15 +91,13 @@ class RepairSource:
 
     def _acquire_snapshot(self, min_index: int) -> OwnSnapshot | None:
         """Return a snapshot of `min_index` or later, marked as in use. None: it is being made, or gone."""
-        try:
+        with suppress(SnapshotTemporarilyUnavailable):
             snapshot = self.own.use(self.own.snapshot().metadata)
             if snapshot is None or snapshot.index >= min_index:
                 return snapshot
             self.own.retire(snapshot)
             self.own.release(snapshot)
             self.own.snapshot()  # this starts making the next one
-        except SnapshotTemporarilyUnavailable:
-            pass
         return None
 
     def _begin(self, sender: int, id: int, snapshot: OwnSnapshot) -> _Offer:
