@@ -154,11 +154,10 @@ class NodeCalls(BaseClient):
         # This client may not have chosen its cluster yet. The status says that the node belongs to it.
         request, left_s = cluster_pb2.DefragmentRequest(), max(0.001, deadline - connections.loop.time())
         try:
-            return (
-                await connections.transport.unary(found.endpoint, DEFRAGMENT, request, left_s)
-            ).state_bytes
+            reply = await connections.transport.unary(found.endpoint, DEFRAGMENT, request, left_s)
         except RpcFailure as failure:
             raise failure.as_error(write=True) from failure
+        return reply.state_bytes
 
     async def erase_progress(
         self, erased: EraseResult | int, *, timeout: Timeout = None

@@ -29,7 +29,7 @@ from raftstate.integrations.langgraph.reading import Reader
 from raftstate.integrations.langgraph.rows import Content, Namespace, Pointer, TaskWrites, Write
 from raftstate.integrations.langgraph.transcript_rows import Part as TranscriptPart
 from raftstate.integrations.langgraph.transcript_rows import read_part
-from raftstate.integrations.langgraph.values import Tree, chunk_reference, grow, shrink
+from raftstate.integrations.langgraph.values import PLAIN, Tree, chunk_reference, grow, shrink
 from raftstate.models.base import chain
 from raftstate.models.base.change import Change, batches_with_last
 from raftstate.models.base.names import map_in_batches, names
@@ -50,7 +50,6 @@ from raftstate.protocol.operations import Delete, Put
 
 _VALUE, _OBJECT, _BYTES = (f"$langgraph.{name}" for name in ("value", "object", "bytes"))
 _NULL, _RAW = b"null\x00", b"bytes\x00"
-_PLAIN = (int, float, bool, type(None))
 
 
 class ValueLine(Part, frozen=True, kw_only=True, tag="thread value"):
@@ -353,7 +352,7 @@ class _Encoder:
 
     def _tree(self, place: Namespace, value: Any) -> Tree:
         """Return a tree as `values.pack_tree` makes it."""
-        if isinstance(value, list) and not all(isinstance(item, _PLAIN) for item in value):
+        if isinstance(value, list) and not all(isinstance(item, PLAIN) for item in value):
             return [self._item(place, item) for item in value]
         is_special = any(_has_tag(value, tag) for tag in (_VALUE, _OBJECT, _BYTES))
         if isinstance(value, dict) and not is_special and all(isinstance(key, str) for key in value):

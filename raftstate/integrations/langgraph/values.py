@@ -58,12 +58,12 @@ FRAME = b"\x28\xb5\x2f\xfd"
 _DEPTH_MAX = 3
 _ITEM_BYTES = 500
 """The size of a typical message."""
-_PLAIN = (int, float, bool, type(None))
+PLAIN = (int, float, bool, type(None))
 
 
 def pack_tree(value: Any, serde: Any, depth: int = _DEPTH_MAX) -> Tree:
     """Return a value as a tree without chunks. `serde`: LangGraph's serializer."""
-    if depth and type(value) is list and not all(isinstance(item, _PLAIN) for item in value):
+    if depth and type(value) is list and not all(isinstance(item, PLAIN) for item in value):
         return [pack_leaf(item, serde) for item in value]
     if depth and type(value) is dict and all(type(key) is str for key in value):
         return {key: pack_tree(item, serde, depth - 1) for key, item in value.items()}

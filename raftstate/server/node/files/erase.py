@@ -207,7 +207,7 @@ class Eraser(DriverPart):
         *,
         is_rewriting: bool = False,
     ) -> None:
-        """Begin a step. `on_success` is called if it succeeds, unless the state was replaced meanwhile."""
+        """Begin a step. If it succeeds, `on_success` gets its result, unless the state was replaced since."""
         epoch = self._epoch
         self._busy, self._is_rewriting = True, is_rewriting
 

@@ -27,7 +27,7 @@ from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.types import LongApply
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.files.applier import ANSWERS_BYTES_MAX, StateApplier
-from raftstate.server.node.files.checkpoints import log_behind_error
+from raftstate.server.node.files.checkpoints import CHECKPOINT_BYTES, log_behind_error
 from raftstate.server.node.snapshots.build import ADOPT_S, adopt
 from raftstate.server.raft.conf_change import decode_conf_change
 from raftstate.server.raft.errors import Compacted, Unavailable
@@ -45,9 +45,6 @@ BATCH_BYTES = 64 << 10
 these few milliseconds."""
 PAUSE_S = 0.001
 """Pause between two such transactions."""
-CHECKPOINT_BYTES = 32 << 20
-"""A checkpoint of the copy is made after this many changed bytes, as for the state in use. This limits what
-the disk gets at once, and what a crash makes the node do again."""
 LAST_BYTES = 1 << 20
 """Entries in one transaction while the node applies nothing else."""
 FEW_ENTRIES = 100
@@ -104,6 +101,7 @@ class Replay:
         may raise an error to stop."""
         for entries in self._batches(to_index, BATCH_BYTES):
             self._apply(entries)
+            # As for the state in use, this limits what the disk gets at once, and what a crash repeats.
             if self._opened.dirtied_bytes >= CHECKPOINT_BYTES:
                 self.checkpoint()
             pause()

@@ -48,7 +48,7 @@ _MAGIC = b"RSCP"
 _FORMAT = 1
 _HEAD = struct.Struct("<4sIQ")
 _CHECKSUM = struct.Struct("<Q")
-_REPLACE = "replace this node, or recover it if it is the only one"
+REPLACE = "replace this node, or recover it if it is the only one"
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,13 +78,13 @@ class CheckpointRecord:
             content = path.read_bytes()
         except FileNotFoundError as error:
             raise DataLossError(
-                f"{path} is missing, and without it the state beside it can't be trusted: {_REPLACE}"
+                f"{path} is missing, and without it the state beside it can't be trusted: {REPLACE}"
             ) from error
         except OSError as error:
             raise disk_failure("reading the checkpoint", path, error) from error
         body, checksum = content[: -_CHECKSUM.size], content[-_CHECKSUM.size :]
         if len(body) != _HEAD.size + META_BYTES or checksum != _CHECKSUM.pack(xxhash.xxh3_64_intdigest(body)):
-            raise DataLossError(f"{path} is damaged ({len(content)} bytes, checksum mismatch): {_REPLACE}")
+            raise DataLossError(f"{path} is damaged ({len(content)} bytes, checksum mismatch): {REPLACE}")
         magic, file_format, applied_index = _HEAD.unpack_from(body)
         if magic != _MAGIC or file_format != _FORMAT:
             raise DataLossError(

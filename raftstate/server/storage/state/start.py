@@ -43,7 +43,7 @@ from raftstate.server.storage.files import (
 from raftstate.server.storage.pages import check
 from raftstate.server.storage.pages.meta_page import LMDB_VERSION, MetaPage, read_meta_pages
 from raftstate.server.storage.pages.tables import PageTables, mapped
-from raftstate.server.storage.state.checkpoint import CheckpointRecord, sync_data
+from raftstate.server.storage.state.checkpoint import REPLACE, CheckpointRecord, sync_data
 from raftstate.server.storage.state.generation import Generation, current_generation, generations
 from raftstate.server.storage.state.transactions import Handles, Rows, lmdb_errors, table_name
 
@@ -55,7 +55,6 @@ WALKED_ROWS_MAX = 100_000
 
 CLEAN_STOP = "clean-stop"
 _BAD_COPY = "the copy of the state made after a failed sync can't be trusted"
-_REPLACE = "replace this node, or recover it if it is the only one"
 
 
 def open_environment(generation: Generation, map_bytes: int, *, create: bool = False) -> lmdb.Environment:
@@ -134,7 +133,7 @@ def refuse_orphan(generation: Generation) -> None:
     ):
         raise DataLossError(
             f"{generation.data_directory / 'CURRENT'} is missing, but {generation.path} holds a state: "
-            f"{_REPLACE}"
+            f"{REPLACE}"
         )
 
 
@@ -261,7 +260,7 @@ def _verify(generation: Generation) -> None:
     try:
         problems: list[str] = verify_pages(environment_path)  # type: ignore[no-untyped-call]  # has no stub
         if problems:
-            raise DataLossError(f"{_BAD_COPY}: {problems[0]} ({len(problems)} such findings); {_REPLACE}")
+            raise DataLossError(f"{_BAD_COPY}: {problems[0]} ({len(problems)} such findings); {REPLACE}")
         with (
             disk_errors("reading the copy", generation.path),
             lmdb.open(environment_path, max_dbs=len(Table), readonly=True, lock=False) as environment,
@@ -271,7 +270,7 @@ def _verify(generation: Generation) -> None:
     except (lmdb.Error, VerifyError, StorageError) as error:
         if is_shortage(error):
             raise
-        raise DataLossError(f"{_BAD_COPY}: {error}; {_REPLACE}") from error
+        raise DataLossError(f"{_BAD_COPY}: {error}; {REPLACE}") from error
 
 
 def check_pages(generation: Generation) -> None:
@@ -286,18 +285,16 @@ def check_pages(generation: Generation) -> None:
     try:
         problems: list[str] = verify_pages(str(generation.path))  # type: ignore[no-untyped-call]  # has no stub
     except VerifyError as error:
-        raise DataLossError(
-            f"the pages of {generation.data_file} are damaged: {error}; {_REPLACE}"
-        ) from error
+        raise DataLossError(f"the pages of {generation.data_file} are damaged: {error}; {REPLACE}") from error
     except OSError as error:
         if error.errno == errno.EIO:
             # LMDB would be killed by this, because it reads through a map.
-            raise DataLossError(f"{generation.data_file} can't be read: {error}; {_REPLACE}") from error
+            raise DataLossError(f"{generation.data_file} can't be read: {error}; {REPLACE}") from error
         raise disk_failure("checking the pages of the state", generation.data_file, error) from error
     if problems:
         raise DataLossError(
             f"the pages of {generation.data_file} are damaged: {problems[0]} ({len(problems)} such "
-            f"findings); {_REPLACE}"
+            f"findings); {REPLACE}"
         )
 
 
