@@ -179,7 +179,7 @@ def test_a_new_leader_does_not_take_an_unknown_lag_for_none():
 @pytest.mark.parametrize("batch", [renewal(), puts(1)], ids=["renewal", "small write"])
 def test_only_large_batches_wait_for_a_follower(batch):
     bulk = Read(BATCH_MS, writers=2)
-    bulk.leader.driver.requests.admission._lag_wait_ns = lambda _: 50 * MS
+    bulk.leader.driver.requests.admission.lag_wait_ns = lambda _: 50 * MS
     bulk.cluster.run_for(0.3)  # the batch is overdue, and first in line
     done = bulk.done
     bulk.cluster.run_for(0.1)
