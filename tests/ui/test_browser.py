@@ -478,7 +478,7 @@ def test_open_pages_go_on_when_the_leader_is_killed(browser, tmp_path):
         with serving(cluster.url) as server, raftstate.connect(cluster.url, timeout=TIMEOUT_S) as store:
             browser.open(server.url)
             browser.js("window.same = true")
-            browser.sees(f"3 of 3 nodes answer, and {leader} leads")
+            browser.sees(f"{leader} leads, with 3 of 3 voters")
             browser.sees(" ms", "#lag .figure")
             cluster.kill(leader)
             browser.sees(f"now without {leader}", "#lag")
@@ -502,7 +502,7 @@ def test_open_pages_go_on_when_the_leader_is_killed(browser, tmp_path):
                     cluster.kill(node.name)
             browser.sees("This page is not up to date")
             browser.open(server.url)
-            browser.sees("0 of 3 nodes answer")
+            browser.sees("The store does not serve from here")
         browser.sees("the server does not answer")
 
 
@@ -591,4 +591,4 @@ def test_a_question_is_drawn_in_the_order_in_which_the_job_reads_it(browser, tmp
 
 def test_home_has_a_space_between_its_first_sentences(browser, server):
     browser.open(server.url)
-    browser.sees("n1 leads. The store holds")
+    browser.sees("as the only voter. The store holds")
