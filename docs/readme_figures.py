@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from figures import MS, RATE, Figure, lag_ms, of_runs
+from figures import MS, RATE, Figure, failover_ms, lag_ms, of_runs
 from text_blocks import table
 
 OURS = "raftstate"
@@ -31,6 +31,10 @@ def _rows(results: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
     lags = {name: lag_ms(its[f"rate{LAG_LOAD}"]) for name, its in results["lag"]["systems"].items()}
     yield _row(f"lag at {LAG_LOAD:,} writes/s, p99", lags[OURS], BATCHED, lags["etcd-batched"], MS)
 
+    failovers = {name: failover_ms(its) for name, its in results["failover"]["systems"].items()}
+    yield _row("a failover, with default timeouts", failovers[OURS], "etcd", failovers["etcd"], MS)
+
+    yield beside_etcd("one put from Python", "lone", "put", "p50_ms", MS)
     rates = {
         (row["workload"], name): of_runs(its, "ops_per_s")
         for row in (*results["compare"], *results["grpc"])
@@ -39,12 +43,20 @@ def _rows(results: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
     }
     title = "puts/s from Python over our stream, 64 callers"
     yield _row(title, rates["put", OURS], BATCHED, rates["put-pipeline", "etcd"], RATE)
+    yield _row("gets/s in the same way", rates["get", OURS], "etcd", rates["get", "etcd"], RATE)
 
     callers, programs = results["native"]["callers"], results["fleet"]["programs"]
     yield beside_etcd(f"puts/s from etcd's Go client, {callers} callers", "native", "put", "ops_per_s", RATE)
     yield beside_etcd("one put from that client", "native", "lone-put", "p50_ms", MS)
     title, ours, etcd = beside_etcd(f"{programs:,} programs start", "fleet", "fleet", "start.s", " s")
     yield title, ours + _not_started(results, OURS), etcd + _not_started(results, "etcd")
+
+    savers = results["agents"]["systems"]
+    for title, case in (("a turn of a LangGraph chat", "turn"), ("a checkpoint of 1 MB", "checkpoint_1mb")):
+        ours_ms, its_ms = (
+            of_runs(savers[name][case], "p50_ms") for name in (OURS, "langgraph-postgres-standby")
+        )
+        yield _row(title, ours_ms, "PostgreSQL with a standby", its_ms, MS)
 
     systems = results["durable"]["figures"]["postgres"]["systems"]
     for title, figure, unit in (
