@@ -226,7 +226,7 @@ def test_without_the_master_key_the_pages_say_that_it_is_missing(encrypted, monk
     with serving(url, "--timeout", TIMEOUT_S) as server:
         assert server.ask("/keys").status == 200
         with server.events("/live/home") as events:
-            assert any("Something is wrong" in it["data"] and KEYS_VARIABLE in it["data"] for it in events)
+            assert any("but needs a look" in it["data"] and KEYS_VARIABLE in it["data"] for it in events)
         for name in VIEWS.keys() - {"home", "keys", "notes"}:
             assert KEYS_VARIABLE in server.ask(paths[name]).text, name
         for name in ("agents", "conversations", "sessions"):
