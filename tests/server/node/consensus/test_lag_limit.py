@@ -189,6 +189,17 @@ def test_only_large_batches_wait_for_a_follower(batch):
     assert (bulk.done, [type(each) for each in outcomes]) == (done, [Executed])
 
 
+def test_one_client_s_small_writes_pass_together_and_in_order():
+    bulk = Read(BATCH_MS, writers=2)
+    bulk.leader.driver.requests.admission.lag_wait_ns = lambda _: 50 * MS
+    bulk.cluster.run_for(0.3)
+    outcomes = [submit(bulk.leader, "other", puts(1)) for _ in range(20)]
+    bulk.cluster.run_until(lambda: all(outcomes))
+    indexes = [each.index for [each] in outcomes]
+    assert indexes == sorted(indexes)
+    assert len(set(indexes)) <= 3
+
+
 @pytest.mark.gate
 def test_a_renewal_passes_a_crowd_of_small_writes_that_comes_during_a_wait():
     bulk = Read(1.25 * BATCH_MS, writers=2)

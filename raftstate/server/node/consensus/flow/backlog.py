@@ -14,7 +14,7 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator
-from itertools import count
+from itertools import count, takewhile
 from operator import itemgetter
 
 import msgspec
@@ -92,15 +92,18 @@ class Backlog:
         heapq.heapify(self._by_tag)
 
     def promote(self, may_pass: Callable[[Request], bool]) -> bool:
-        """Move each client's next request ahead if it may pass, but not ahead of renewals, whose tag is 0.
-        Return whether there is any.
+        """Move each client's next requests ahead, up to the first that may not pass. Return whether there are
+        any. They stay behind renewals, whose tag is 0.
         """
-        has_moved = False
-        for at, (tag, sequence, request) in enumerate(self._by_tag):
-            if self._queues[request.queue].requests[0][0] is request and may_pass(request):
-                self._by_tag[at], has_moved = (min(tag, 1), sequence, request), True
-        heapq.heapify(self._by_tag)
-        return has_moved
+        queues = (map(itemgetter(0), queue.requests) for queue in self._queues.values())
+        passing = {id(request) for requests in queues for request in takewhile(may_pass, requests)}
+        if passing:
+            self._by_tag = [
+                (min(tag, 1) if id(request) in passing else tag, sequence, request)
+                for tag, sequence, request in self._by_tag
+            ]
+            heapq.heapify(self._by_tag)
+        return bool(passing)
 
     def first(self) -> Request | None:
         """Return the open request whose turn is next; None: there is none."""
