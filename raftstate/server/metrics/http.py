@@ -3,6 +3,9 @@
 It runs on the event loop, not on a thread. So an answer proves that the loop turns, and reads a consistent
 state without a lock. Only slow work, such as writing the text of a scrape, runs on a thread.
 
+People write balancers' probes by hand, and h11 would refuse many of them. So this reads only the request line
+and the token.
+
 It answers one GET or HEAD per connection and closes it. A client can't tie it up: the request head is
 limited in size and time, the answer in time, and the connections in number.
 """
@@ -11,14 +14,11 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-import re
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from types import MappingProxyType
 from typing import NamedTuple
 from urllib.parse import parse_qs, urlsplit
-
-import h11
 
 from raftstate._util import tls_listener
 from raftstate._util.logs import get_logger
@@ -43,7 +43,6 @@ closed.
 PLAIN = "text/plain; charset=utf-8"
 
 
-_BEARER = re.compile(rb"authorization:\s*bearer ", re.IGNORECASE)
 _WANTS_TLS = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\nthis port speaks HTTPS\n"
 
 
@@ -61,6 +60,12 @@ Handler = Callable[[Query], Awaitable[Response]]
 
 
 _NO_TOKENS: Mapping[str, str] = MappingProxyType({})
+
+
+class _BadRequestError(Exception):
+    def __init__(self, status: HTTPStatus, why: str) -> None:
+        super().__init__(why)
+        self.status = status
 
 
 class HttpServer:
@@ -145,18 +150,19 @@ class HttpServer:
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bytes | None:
         """Return the response, or None if the client sent no request."""
-        request = None
+        method = "GET"
         try:
             async with asyncio.timeout(HEAD_S_MAX):
-                request = await _read_request(reader)
+                head = await _read_head(reader)
             self._silent.pop(writer, None)
-            if request is None:
+            if head is None:
                 return None
-            response = await self._respond(request)
+            method, target = _request_line(head)
+            response = await self._respond(method, target, head)
         except TimeoutError:
             response = _text_response(HTTPStatus.REQUEST_TIMEOUT, f"no request within {HEAD_S_MAX:g} s")
-        except h11.RemoteProtocolError as error:
-            response = _text_response(HTTPStatus(error.error_status_hint), f"not an HTTP request: {error}")
+        except _BadRequestError as error:
+            response = _text_response(error.status, str(error))
         except Exception:
             log.exception("a scrape or probe failed")
             response = _text_response(HTTPStatus.INTERNAL_SERVER_ERROR, "see the node's log")
@@ -169,24 +175,25 @@ class HttpServer:
             "Connection: close",
             *(["Allow: GET, HEAD"] if response.status is HTTPStatus.METHOD_NOT_ALLOWED else []),
         ]
-        head = ("\r\n".join(lines) + "\r\n\r\n").encode("ascii")
-        return head if request and request.method.upper() == b"HEAD" else head + response.body
+        head_bytes = ("\r\n".join(lines) + "\r\n\r\n").encode("ascii")
+        return head_bytes if method == "HEAD" else head_bytes + response.body
 
-    async def _respond(self, request: h11.Request) -> Response:
+    async def _respond(self, method: str, target: str, head: bytes) -> Response:
         try:
-            url = urlsplit(request.target.decode())
+            url = urlsplit(target)
             query = parse_qs(url.query, keep_blank_values=True, max_num_fields=16)
         except ValueError as error:
-            return _text_response(HTTPStatus.BAD_REQUEST, f"not a valid URL: {error}")
+            raise _BadRequestError(HTTPStatus.BAD_REQUEST, f"not a valid URL: {error}") from None
         handler = self._handlers.get(url.path)
         if handler is None:
-            return _text_response(HTTPStatus.NOT_FOUND, f"not found; available: {', '.join(self._handlers)}")
+            raise _BadRequestError(HTTPStatus.NOT_FOUND, f"not found; available: {', '.join(self._handlers)}")
         token = self._tokens.get(url.path)
-        if token and not hmac.compare_digest(_bearer_token(request), token.encode()):
-            message = "a token is required; send Authorization: Bearer TOKEN"
-            return _text_response(HTTPStatus.UNAUTHORIZED, message)
-        if request.method.upper() not in (b"GET", b"HEAD"):
-            return _text_response(HTTPStatus.METHOD_NOT_ALLOWED, "only GET and HEAD are allowed")
+        if token and not hmac.compare_digest(_bearer_token(head), token.encode()):
+            raise _BadRequestError(
+                HTTPStatus.UNAUTHORIZED, "a token is required; send Authorization: Bearer TOKEN"
+            )
+        if method not in ("GET", "HEAD"):
+            raise _BadRequestError(HTTPStatus.METHOD_NOT_ALLOWED, "only GET and HEAD are allowed")
         return await handler(query)
 
 
@@ -194,30 +201,38 @@ def _text_response(status: HTTPStatus, what: str) -> Response:
     return Response(status, f"{what}\n".encode())
 
 
-async def _read_request(reader: asyncio.StreamReader) -> h11.Request | None:
-    """Return a request whose only headers are its tokens; None: the client has sent none.
-
-    Raises `h11.RemoteProtocolError`.
-    """
+async def _read_head(reader: asyncio.StreamReader) -> bytes | None:
     try:
-        head = await reader.readuntil(b"\r\n\r\n")
+        return await reader.readuntil(b"\r\n\r\n")
     except ConnectionError:
         return None
     except asyncio.LimitOverrunError:
-        raise h11.RemoteProtocolError(f"its head is longer than {HEAD_BYTES_MAX} bytes", 431) from None
+        raise _BadRequestError(
+            HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE,
+            f"the request head is longer than {HEAD_BYTES_MAX} bytes",
+        ) from None
     except asyncio.IncompleteReadError as error:
-        head = error.partial
-    # People write balancers' probes by hand. So other headers may be malformed, and Host may be missing,
-    # which h11 allows only for HTTP/1.0.
-    first, *headers = head.replace(b" HTTP/1.1\r\n", b" HTTP/1.0\r\n", 1).split(b"\r\n")
-    kept = [line for line in headers if not line or _BEARER.match(line)]
-    parser = h11.Connection(h11.SERVER)
-    parser.receive_data(b"\r\n".join([first, *kept]))
-    parser.receive_data(b"")
-    event = parser.next_event()
-    return event if isinstance(event, h11.Request) else None
+        if error.partial:
+            raise _BadRequestError(HTTPStatus.BAD_REQUEST, "the request is incomplete") from None
+        return None
 
 
-def _bearer_token(request: h11.Request) -> bytes:
-    """Return a request's token; empty: there is none."""
-    return request.headers[0][1].partition(b" ")[2].strip() if request.headers else b""
+def _bearer_token(head: bytes) -> bytes:
+    """Return the token in a request's head; empty: there is none."""
+    for line in head.split(b"\r\n")[1:]:
+        name, _, value = line.partition(b":")
+        scheme, _, token = value.strip().partition(b" ")
+        if name.strip().lower() == b"authorization" and scheme.lower() == b"bearer":
+            return token.strip()
+    return b""
+
+
+def _request_line(head: bytes) -> tuple[str, str]:
+    """Return (method, target). Raises `_BadRequestError` unless it is HTTP/1."""
+    try:
+        method, target, version = head.partition(b"\r\n")[0].decode("ascii").split(" ")
+    except ValueError:
+        raise _BadRequestError(HTTPStatus.BAD_REQUEST, "not an HTTP request") from None
+    if not version.startswith("HTTP/1.") or not target.startswith("/") or not method.isalpha():
+        raise _BadRequestError(HTTPStatus.BAD_REQUEST, "only HTTP/1 is supported")
+    return method.upper(), target

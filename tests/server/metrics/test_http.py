@@ -59,7 +59,7 @@ async def test_a_get_is_answered_and_the_connection_closed(port: int) -> None:
 
 @pytest.mark.parametrize(
     "request_",
-    [b"GET /hello HTTP/1.0", b"GET /hello HTTP/1.1", b"get /hello HTTP/1.1", b"GET http://x/hello HTTP/1.1"],
+    [b"GET /hello HTTP/1.0", b"GET /hello HTTP/1.1", b"get /hello HTTP/1.1"],
 )
 async def test_a_probe_needs_no_header(port: int, request_: bytes) -> None:
     assert (await exchange(port, request_ + b"\r\n\r\n")).startswith(b"HTTP/1.1 200")
@@ -95,7 +95,8 @@ async def test_a_head_has_the_length_and_no_body(port: int) -> None:
         (asked("GET", "//hello/"), b"404 Not Found", b"not found; available"),
         (asked("POST", "/hello"), b"405 Method Not Allowed", b"Allow: GET, HEAD"),
         (asked("POST", "/other"), b"404 Not Found", b"not found; available"),
-        (b"GET /hello HTTP/2\r\n\r\n", b"400 Bad Request", b"not an HTTP request"),
+        (b"GET http://x/hello HTTP/1.1\r\n\r\n", b"400 Bad Request", b"only HTTP/1"),
+        (b"GET /hello HTTP/2\r\n\r\n", b"400 Bad Request", b"only HTTP/1"),
         (b"\xff\xfe\r\n\r\n", b"400 Bad Request", b"not an HTTP request"),
         (b"GET\r\n\r\n", b"400 Bad Request", b"not an HTTP request"),
         (asked("GET", "/hello?" + "a&" * 40), b"400 Bad Request", b"not a valid URL"),
@@ -217,7 +218,10 @@ async def test_a_path_with_a_token_requires_it() -> None:
     try:
         assert await status("/open") == b"HTTP/1.1 200 OK"
         assert await status("/hello", "authorization:  bearer s3cret ") == b"HTTP/1.1 200 OK"
+        assert await status("/hello", "Authorization : Bearer s3cret") == b"HTTP/1.1 200 OK"
+        assert await status("/hello HTTP/1.0\nX: Bearer s3cret\n") == b"HTTP/1.1 400 Bad Request"
         for wrong in (
+            "Authorization: Bearer s3cret\nHost: a",
             "X: s3cret",
             "Authorization: s3cret",
             "Authorization: Bearer s3cre",
