@@ -288,6 +288,14 @@ def test_no_folder_has_too_many_modules() -> None:
     assert [folder for folder, count in counts.items() if count > MODULES_IN_A_FOLDER_MAX] == []
 
 
+def test_no_module_sets_a_constant_twice() -> None:
+    """The second value would win also for the code above it, and neither ruff nor mypy reports that."""
+    for path in modules():
+        lines = re.findall(r"(?m)^([A-Z_][A-Z_0-9, ]*)(?::[^=\n]+)? = ", path.read_text())
+        counts = Counter(name for line in lines for name in line.split(", "))
+        assert [name for name, count in counts.items() if count > 1] == [], path
+
+
 def test_the_core_needs_nothing_but_msgspec() -> None:
     for path in sorted((PACKAGE / "server" / "raft").rglob("*.py")):
         assert all(name.startswith(("server.raft.", "errors.")) for name in imports_of_raftstate(path)), path
