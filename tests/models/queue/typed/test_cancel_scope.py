@@ -169,7 +169,8 @@ async def test_a_step_with_finished_inner_steps_runs_again_for_their_handler(sto
 
     added = await store.queue(order).add()
     job, warnings = await ended(store, added, order)
-    assert (job.status, flaky.calls, warnings) == ("cancelled", {"charge": 1, "refund": 1}, [])
+    assert (job.status, flaky.calls) == ("cancelled", {"charge": 1, "refund": 1})
+    assert ["'ship' had only failed before the cancel" in each for each in warnings] == [True]
 
 
 async def test_a_step_that_outlasts_its_minute_gets_the_cancel_in_an_inner_step(store, monkeypatch):
