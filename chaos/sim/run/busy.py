@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from chaos.sim.run.clients import write_burst
 from chaos.sim.world.clock import MS
-from raftstate.server.node.environment import ApplyTime
+from raftstate.server.node.environment import HARMLESS_LAG_NS, ApplyTime
 
 if TYPE_CHECKING:
     from chaos.sim.run.simulation import Simulation
@@ -19,7 +19,8 @@ BUSY_EVERY, BUSY_HOLDERS = 13, 12
 """Every thirteenth seed is busy, and has this many holders of leases."""
 BULK_EVERY_S, SHORTAGE_S = 3.0, 0.2
 BULK_WRITES, BULK_OPERATIONS = 6, 250
-CONTENDED = ApplyTime(took_ns=5 * MS, waited_ns=3 * MS // 2)
+CONTENDED = ApplyTime(took_ns=HARMLESS_LAG_NS + MS, waited_ns=6 * MS)
+"""The leader waits only for a follower that needs this long."""
 
 
 def is_busy(seed: int) -> bool:

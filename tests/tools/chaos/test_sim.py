@@ -114,7 +114,7 @@ def test_without_faults_everything_is_acknowledged() -> None:
 @pytest.mark.gate
 @pytest.mark.parametrize("pauses", [True, False])
 def test_a_busy_run_gathers_renewals_and_waits_for_followers(pauses: bool) -> None:
-    simulation = Simulation(BUSY_EVERY - 1, 10.0, [])
+    simulation = Simulation(2 * BUSY_EVERY - 1, 10.0, [])
     for node in simulation.cluster.nodes.values():
         node.driver.lag_limit.is_on = pauses
     assert simulation.go().violation == ""
