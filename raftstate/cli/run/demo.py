@@ -245,21 +245,24 @@ class _Demo:
                 yield self._read_reports(process)
             finally:
                 process.kill()
+            for line in process.stdout or ():  # the worker may have been ahead; check these checkpoints, too
+                self._note_report(line)
 
     def _read_reports(self, worker: subprocess.Popen[bytes]) -> Iterator[Report]:
         """Yield a worker's reports, and note them. Raises FailedPreconditionError if it fails."""
-        assert worker.stdout is not None
-        for line in worker.stdout:
-            report = msgspec.json.decode(line, type=Report)
-            self._done = report.done
-            if report.checkpoint is not None:
-                self._acknowledged.append(report.checkpoint)
-                self._create_ms.append((report.ended_s - report.began_s) * 1e3)
-            self._progress.update(self._bar, completed=self._done, checkpoints=len(self._acknowledged))
-            yield report
+        yield from map(self._note_report, worker.stdout or ())
         if status := worker.wait():
             output = self._log.read_text("utf-8", errors="replace").strip()
             raise FailedPreconditionError(f"the worker ended with exit code {status}: {output}")
+
+    def _note_report(self, line: bytes) -> Report:
+        report = msgspec.json.decode(line, type=Report)
+        self._done = report.done
+        if report.checkpoint is not None:
+            self._acknowledged.append(report.checkpoint)
+            self._create_ms.append((report.ended_s - report.began_s) * 1e3)
+        self._progress.update(self._bar, completed=self._done, checkpoints=len(self._acknowledged))
+        return report
 
     def _check(
         self,
