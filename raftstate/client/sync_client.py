@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from contextlib import closing
 from datetime import timedelta
 from itertools import count
+from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from raftstate._util.exit_cleanup import at_end
@@ -101,7 +102,9 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
             raise ClosedError(self._why_closed)
         return self
 
-    def __exit__(self, *exception: object) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         may_reopen = self._may_reopen or not self._closed
         self.close()
         self._may_reopen = may_reopen

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import timedelta
+from types import TracebackType
 from typing import Any, Protocol, Self, TypeVar, runtime_checkable
 from weakref import WeakSet
 
@@ -95,7 +96,9 @@ class BaseClient(HoldsClient):
         self._entered.add(loop)
         return self
 
-    async def __aexit__(self, *exception: object) -> None:
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         loop = asyncio.get_running_loop()
         self._entered.discard(loop)
         self._left.add(loop)

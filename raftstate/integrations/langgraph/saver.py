@@ -19,6 +19,7 @@ from datetime import datetime
 from functools import partial
 from importlib.util import find_spec
 from secrets import token_hex
+from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from langgraph.checkpoint.base import BaseCheckpointSaver
@@ -145,7 +146,9 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
         self._threads.loop = asyncio.get_running_loop()
         return self
 
-    async def __aexit__(self, *exception: object) -> None:
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         await self.aclose()
 
     async def setup(self) -> None:
