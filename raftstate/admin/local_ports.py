@@ -6,6 +6,7 @@ import os
 import random
 import socket
 import sys
+import tempfile
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -69,11 +70,8 @@ def _reserve(port: int) -> bool:
 
 @cache
 def _lock_file() -> int:
-    """Open the empty file for the locks. It stays open, because the locks end when it is closed.
-
-    It is not in TMPDIR, because processes with different values of that share the ports.
-    """
-    path = f"/tmp/raftstate-ports-{os.getuid()}.lock"
+    """Open the empty file for the locks. It stays open, because the locks end when it is closed."""
+    path = os.path.join(tempfile.gettempdir(), f"raftstate-ports-{os.getuid()}.lock")
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
 
 

@@ -26,6 +26,8 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.gate, pytest.mark.processes]
 
 COMMAND = [sys.executable, "-m", "raftstate"]
+PORTS_LOCK = f"raftstate-ports-{os.getuid()}.lock"
+"""This empty file stays, because other processes may have locks in it."""
 
 
 @contextmanager
@@ -241,7 +243,7 @@ def test_the_demo_loses_no_checkpoint(tmp_path: Path) -> None:
     # Each file has a checkpoint. The killed worker may have failed to record the last one.
     assert outcome["checkpoints"] >= 60
     assert outcome["failover_ms"] > 0
-    assert list(temporary.iterdir()) == []
+    assert [path.name for path in temporary.iterdir()] == [PORTS_LOCK]
 
 
 @pytest.mark.slow
@@ -262,7 +264,7 @@ def test_an_interrupted_demo_leaves_no_processes_or_files(tmp_path: Path) -> Non
         process.send_signal(signal.SIGINT)
         assert process.wait(30) == 130
     assert_ends(pids)
-    assert list(temporary.iterdir()) == []
+    assert [path.name for path in temporary.iterdir()] == [PORTS_LOCK]
 
 
 def test_a_path_that_is_no_folder_is_refused(tmp_path: Path, run: Run) -> None:

@@ -7,11 +7,13 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -412,7 +414,9 @@ def ports_of_another_process(candidates):
 
 
 def test_another_process_gets_no_port_that_this_one_keeps(monkeypatch, tmp_path):
-    monkeypatch.setenv("TMPDIR", str(tmp_path))  # the other process has another one
+    monkeypatch.setenv("TMPDIR", str(tmp_path))  # so that other tests can't reserve the released port
+    monkeypatch.setattr(tempfile, "tempdir", None)
+    monkeypatch.setattr(local_ports, "_lock_file", cache(local_ports._lock_file.__wrapped__))
     monkeypatch.setattr(local_ports, "_reserved", deque())
     monkeypatch.setattr(local_ports, "_RESERVED_MAX", 2)
     monkeypatch.setattr(local_ports, "_FREE_PORTS", [9_001, 9_002, 9_003])  # no other test uses these
