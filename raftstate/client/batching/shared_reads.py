@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from raftstate._util.tasks import Tasks
 from raftstate.client.connection.errors import RpcFailure, StatusCode
 from raftstate.client.connection.methods import GET, RANGE, READ
 from raftstate.client.connection.tcp_streams import should_reopen
@@ -123,11 +124,7 @@ class SharedReads:
         """See `transport.Transport.close`."""
         loop = asyncio.get_running_loop()
         nodes = [*self._nodes.values(), *self._retired]
-        nodes = [node for node in nodes if node.task.get_loop() is loop]  # others have ended
-        for node in nodes:
-            node.task.cancel()
-        if nodes:
-            await asyncio.wait([node.task for node in nodes])
+        await Tasks(node.task for node in nodes if node.task.get_loop() is loop).stop()  # others have ended
         await self._transport.close()
 
 

@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import InvalidArgumentError, NotFoundError, OutOfRangeError
-from raftstate.models.base.arguments import check_length, owner_component, plain_owner
+from raftstate.models.base.arguments import check_bytes, check_length, owner_component, plain_owner
 from raftstate.models.base.change import Change, commit
 from raftstate.models.base.log.log import Log, Seen
 from raftstate.models.base.log.rows import LogHead
@@ -218,10 +218,5 @@ def _encode_metadata(metadata: Mapping[Any, Any]) -> bytes:
     if not isinstance(metadata, Mapping):
         raise InvalidArgumentError(f"metadata must be a dict, got {metadata!r:.80}", field="metadata")
     raw = codec.encode(dict(metadata), "metadata") if metadata else b""
-    if len(raw) > METADATA_BYTES_MAX:
-        raise InvalidArgumentError(
-            f"the metadata takes {len(raw):,} bytes; the limit is {METADATA_BYTES_MAX:,}, because each"
-            " message writes it again",
-            field="metadata",
-        )
+    check_bytes("the metadata takes", raw, METADATA_BYTES_MAX, "metadata", "Each message writes it again")
     return raw

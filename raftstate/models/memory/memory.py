@@ -21,7 +21,7 @@ from raftstate.errors import (
     PermissionDeniedError,
     ResourceExhaustedError,
 )
-from raftstate.models.base.arguments import check_whole
+from raftstate.models.base.arguments import check_choice, check_whole
 from raftstate.models.base.filters import Period, wanted_metadata
 from raftstate.models.base.records import id_component
 from raftstate.models.base.store import Store, Timeout
@@ -105,10 +105,7 @@ class AsyncMemory:
                 "embed_query must be a function for questions, and needs `embed` for the memories, too",
                 field="embed_query",
             )
-        if fusion not in ("fixed", "adaptive"):
-            raise InvalidArgumentError(
-                f'fusion must be "fixed" or "adaptive", got {fusion!r:.80}', field="fusion"
-            )
+        check_choice(fusion, ("fixed", "adaptive"), "fusion")
         if fusion == "adaptive" and not hybrid:
             raise InvalidArgumentError(
                 "`fusion` combines words and meaning, so it needs `hybrid`, too", field="fusion"

@@ -36,7 +36,7 @@ from raftstate.errors import (
     NotFoundError,
     OutOfRangeError,
 )
-from raftstate.models.base.arguments import name_component
+from raftstate.models.base.arguments import check_bytes, name_component
 from raftstate.models.base.change import Change, claim_ended, commit
 from raftstate.models.base.log.cleanup import delete_entries
 from raftstate.models.base.log.rows import OPEN, LogHead, overlap, unread
@@ -522,11 +522,8 @@ class Log:
                 continue  # the first page's revision was compacted meanwhile
 
     def _put(self, entry: LogEntry) -> Any:
-        if len(entry.data) > ENTRY_BYTES_MAX:
-            raise InvalidArgumentError(
-                f"this {self._unit} takes {len(entry.data):,} bytes; the limit is {ENTRY_BYTES_MAX:,}. Keep"
-                f" large data elsewhere and its address in the {self._unit}"
-            )
+        advice = f"Keep large data elsewhere and its address in the {self._unit}"
+        check_bytes(f"this {self._unit} takes", entry.data, ENTRY_BYTES_MAX, advice=advice)
         return Put(entry.key, encode_row(_Row(entry.id, entry.data)))
 
     def _entry(self, row: Row) -> LogEntry:

@@ -225,14 +225,7 @@ class LogStore(LogTransactions):
             Damaged: a record is damaged.
             StorageError: one can't be read.
         """
-        if lo <= self._published.boundary_index:
-            raise Compacted(
-                f"entry {lo} is compacted; the first index is {self._published.boundary_index + 1}"
-            )
-        if hi > self._published.last_index + 1:
-            raise Unavailable(
-                f"entry {hi - 1} is not in the log; the last index is {self._published.last_index}"
-            )
+        _check_range(lo, hi, self._published.boundary_index, self._published.last_index)
         start = self._window.first_index
         if lo >= start:
             return limit_entries(self._window.slice(lo, hi), max_bytes)
@@ -296,12 +289,7 @@ class LogStore(LogTransactions):
             with in_use, self._environment.begin(buffers=True) as txn, txn.cursor() as cursor:
                 # The disk may be ahead of the published data, so a gap there need not be damage.
                 meta = format.decode_meta(txn.get(META_KEY))
-                if lo <= meta.boundary_index:
-                    raise Compacted(f"entry {lo} is compacted; the first index is {meta.boundary_index + 1}")
-                if hi > meta.last_index + 1:
-                    raise Unavailable(
-                        f"entry {hi - 1} is not in the log; the last index is {meta.last_index}"
-                    )
+                _check_range(lo, hi, meta.boundary_index, meta.last_index)
                 for index in range(lo, hi):
                     try:
                         entry = format.decode_record(index, stored_record(cursor, index))
@@ -335,3 +323,10 @@ class LogStore(LogTransactions):
         )
         if len(kept) < len(self.damaged):
             self.damaged = kept
+
+
+def _check_range(lo: int, hi: int, boundary_index: int, last_index: int) -> None:
+    if lo <= boundary_index:
+        raise Compacted(f"entry {lo} is compacted; the first index is {boundary_index + 1}")
+    if hi > last_index + 1:
+        raise Unavailable(f"entry {hi - 1} is not in the log; the last index is {last_index}")
