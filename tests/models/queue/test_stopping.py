@@ -199,7 +199,8 @@ async def test_a_cancelled_job_is_kept_as_long_as_its_worker_says(
     else:
         async with at_worker.worker(queues.echo):
             await job.cancel()
-    assert timedelta(milliseconds=job._record.until_ms - job._record.ended_ms) == 90 * DAY
+    # The two times are two readings of the clock.
+    assert round(timedelta(milliseconds=job._record.until_ms - job._record.ended_ms) / DAY) == 90
 
 
 def test_a_stop_lets_the_steps_begin_that_a_step_gives_to_a_pool(url: str) -> None:
