@@ -18,7 +18,12 @@ from chaos.live.released import released_command
 from raftstate.admin import local_directory
 from raftstate.client import Client
 from raftstate.encryption import managing, migration
-from raftstate.errors import FailedPreconditionError, InvalidArgumentError, UnimplementedError
+from raftstate.errors import (
+    FailedPreconditionError,
+    IndefiniteError,
+    InvalidArgumentError,
+    UnimplementedError,
+)
 from raftstate.server.machine.types import MACHINE_VERSION
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster
 from tests.compat.releases import NEWEST
@@ -61,13 +66,15 @@ def test_new_features_work_only_after_the_last_node_is_upgraded(
         if version == 3:
             with pytest.raises(UnimplementedError):
                 client.revision_at(time.time())
-        # An upgraded node says the first, and the other one the second.
-        errors, says = (UnimplementedError, InvalidArgumentError), "version 6|upgrade the nodes"
+        # An upgraded node says the first, and the other one the second. If the write stalls at a node that
+        # has just restarted, the client sends it again, and can't know that the first copy was refused, too.
+        errors = UnimplementedError, InvalidArgumentError, IndefiniteError
+        says = "version 6|upgrade the nodes"
         with pytest.raises(errors, match=says):
             client.put("sealed", b"", needs="k")
         with pytest.raises(errors, match=says):
             client.erase("k", keep_other_history=True)
-        assert client.get("k").value == b"n2"
+        assert (client.get("k").value, client.get("sealed")) == (b"n2", None)
         with raftstate.connect(cluster.url, timeout=30, keys=keyring()) as with_keys:
             with_keys._run(managing.init(with_keys._async.encryption))
             with pytest.raises(errors, match=says):
