@@ -200,6 +200,17 @@ def test_one_client_s_small_writes_pass_together_and_in_order():
     assert len(set(indexes)) <= 3
 
 
+@pytest.mark.parametrize(("requests", "operations"), [(200, 40), (2000, 1)])
+def test_one_client_s_many_small_writes_do_not_shut_others_out(requests, operations):
+    bulk = Read(1.25 * BATCH_MS, writers=4)
+    bulk.cluster.run_until(lambda: bulk.leader.driver.lag_limit._is_waiting)
+    flood = [submit(bulk.leader, "flood", puts(operations)) for _ in range(requests)]
+    bulk.cluster.run_for(0.02)
+    outcomes = submit(bulk.leader, "other", puts(1))
+    bulk.cluster.run_until(lambda: outcomes)
+    assert sum(map(bool, flood)) < requests / 2
+
+
 @pytest.mark.gate
 def test_a_renewal_passes_a_crowd_of_small_writes_that_comes_during_a_wait():
     bulk = Read(1.25 * BATCH_MS, writers=2)

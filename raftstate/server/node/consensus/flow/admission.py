@@ -29,7 +29,6 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 
 from raftstate.server.node.consensus.flow.holds import Hold
-from raftstate.server.node.consensus.request import Request
 from raftstate.server.node.environment import ApplyTime, Clock
 
 BATCH_NS = 6_000_000
@@ -146,9 +145,9 @@ class Admission:
         """Return about how long it takes to apply this much work."""
         return work * self._cost_ns
 
-    def is_small(self, request: Request) -> bool:
-        """Return whether a request never waits for a follower."""
-        return self.apply_ns(request.work) < LITTLE_NS
+    def is_small(self, work: int) -> bool:
+        """Return whether this much work never waits for a follower."""
+        return self.apply_ns(work) < LITTLE_NS
 
     def _transit_ns(self) -> int:
         return min(self._transits_ns, default=0)

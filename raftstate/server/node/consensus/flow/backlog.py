@@ -14,7 +14,7 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator
-from itertools import count, takewhile
+from itertools import count
 from operator import itemgetter
 
 import msgspec
@@ -91,12 +91,17 @@ class Backlog:
         self._by_tag[self._by_tag.index(oldest)] = min(tag, self._tag), sequence, request
         heapq.heapify(self._by_tag)
 
-    def promote(self, may_pass: Callable[[Request], bool]) -> bool:
-        """Move each client's next requests ahead, up to the first that may not pass. Return whether there are
-        any. They stay behind renewals, whose tag is 0.
+    def promote(self, is_small: Callable[[int], bool]) -> bool:
+        """Move each client's next requests ahead, as long as their total work is small. More would shut the
+        other clients out. Return whether there are any. They stay behind renewals, whose tag is 0.
         """
-        queues = (map(itemgetter(0), queue.requests) for queue in self._queues.values())
-        passing = {id(request) for requests in queues for request in takewhile(may_pass, requests)}
+        passing = set()
+        for queue in self._queues.values():
+            work = 0
+            for request, _ in queue.requests:
+                if not is_small(work := work + request.work):
+                    break
+                passing.add(id(request))
         if passing:
             self._by_tag = [
                 (min(tag, 1) if id(request) in passing else tag, sequence, request)
