@@ -174,6 +174,7 @@ class HttpServer:
             "X-Content-Type-Options: nosniff",
             "Connection: close",
             *(["Allow: GET, HEAD"] if response.status is HTTPStatus.METHOD_NOT_ALLOWED else []),
+            *(["WWW-Authenticate: Bearer"] if response.status is HTTPStatus.UNAUTHORIZED else []),
         ]
         head_bytes = ("\r\n".join(lines) + "\r\n\r\n").encode("ascii")
         return head_bytes if method == "HEAD" else head_bytes + response.body
@@ -230,9 +231,9 @@ def _bearer_token(head: bytes) -> bytes:
 def _request_line(head: bytes) -> tuple[str, str]:
     """Return (method, target). Raises `_BadRequestError` unless it is HTTP/1."""
     try:
-        method, target, version = head.partition(b"\r\n")[0].decode("ascii").split(" ")
+        method, target, version = head.lstrip().partition(b"\r\n")[0].decode("ascii").split(" ")
     except ValueError:
         raise _BadRequestError(HTTPStatus.BAD_REQUEST, "not an HTTP request") from None
-    if not version.startswith("HTTP/1.") or not target.startswith("/") or not method.isalpha():
+    if not version.startswith("HTTP/1.") or not target.startswith(("/", "http")) or not method.isalpha():
         raise _BadRequestError(HTTPStatus.BAD_REQUEST, "only HTTP/1 is supported")
     return method.upper(), target

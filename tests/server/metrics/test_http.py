@@ -59,7 +59,13 @@ async def test_a_get_is_answered_and_the_connection_closed(port: int) -> None:
 
 @pytest.mark.parametrize(
     "request_",
-    [b"GET /hello HTTP/1.0", b"GET /hello HTTP/1.1", b"get /hello HTTP/1.1"],
+    [
+        b"GET /hello HTTP/1.0",
+        b"GET /hello HTTP/1.1",
+        b"get /hello HTTP/1.1",
+        b"GET http://x/hello HTTP/1.1",
+        b"\r\nGET /hello HTTP/1.1",
+    ],
 )
 async def test_a_probe_needs_no_header(port: int, request_: bytes) -> None:
     assert (await exchange(port, request_ + b"\r\n\r\n")).startswith(b"HTTP/1.1 200")
@@ -95,7 +101,7 @@ async def test_a_head_has_the_length_and_no_body(port: int) -> None:
         (asked("GET", "//hello/"), b"404 Not Found", b"not found; available"),
         (asked("POST", "/hello"), b"405 Method Not Allowed", b"Allow: GET, HEAD"),
         (asked("POST", "/other"), b"404 Not Found", b"not found; available"),
-        (b"GET http://x/hello HTTP/1.1\r\n\r\n", b"400 Bad Request", b"only HTTP/1"),
+        (b"GET x:80 HTTP/1.1\r\n\r\n", b"400 Bad Request", b"only HTTP/1"),
         (b"GET /hello HTTP/2\r\n\r\n", b"400 Bad Request", b"only HTTP/1"),
         (b"\xff\xfe\r\n\r\n", b"400 Bad Request", b"not an HTTP request"),
         (b"GET\r\n\r\n", b"400 Bad Request", b"not an HTTP request"),
@@ -228,5 +234,6 @@ async def test_a_path_with_a_token_requires_it() -> None:
             "Authorization: Bearer",
         ):
             assert await status("/hello", wrong) == b"HTTP/1.1 401 Unauthorized"
+        assert b"\r\nWWW-Authenticate: Bearer\r\n" in await exchange(port, asked("GET", "/hello"))
     finally:
         await server.close()
