@@ -36,7 +36,7 @@ _PORT_WAIT_S = 5.0
 
 
 def free_ports(count: int, *, offset: int = 0) -> list[int]:
-    """Return ports that are free at the moment, and that no process of this user has got recently.
+    """Return free ports that no process with this user and this TMPDIR has got recently.
 
     A caller may keep a port for later, as for a node that is stopped or not added yet. The port that is
     `offset` above each one is free and reserved, too.
