@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -12,10 +10,9 @@ import pytest
 from chaos.invariants import Violation
 from chaos.sim.run.faults import Fault
 from chaos.sim.run.simulation import Simulation
+from chaos.sim.world.buffered_tables import BufferedTables, View
 from chaos.sim.world.clock import SimTime
 from chaos.sim.world.loop import SimLoop
-from chaos.sim.world.memory_tables import MemoryTables
-from chaos.sim.world.state import SimState
 from raftstate.client import AsyncClient
 from raftstate.client.batching.ledger import Ledger, Write
 from raftstate.client.batching.pipeline import Pipeline
@@ -172,11 +169,9 @@ def test_a_read_that_understates_its_age_is_found(monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.slow
 def test_a_scan_that_sees_later_writes_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    @contextmanager
-    def live(self: Any, _budget: object = None) -> Iterator[MemoryTables]:
-        yield self.tables
-
-    monkeypatch.setattr(SimState, "read", live)
+    monkeypatch.setattr(BufferedTables, "view", lambda tables: tables)
+    for name in ("__enter__", "__exit__", "end"):
+        monkeypatch.setattr(BufferedTables, name, getattr(View, name), raising=False)
     assert found("transfer", seeds=30).startswith("views: ")
 
 
