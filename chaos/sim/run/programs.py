@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Coroutine, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple, cast, get_args
 from unittest import mock
 
@@ -22,7 +22,6 @@ from chaos.sim.run.slots import DEADLINE_S
 from chaos.sim.run.wire import SimWire
 from raftstate.client import AsyncClient, Put, where
 from raftstate.client.batching import pipeline
-from raftstate.client.connection import backoff, leader
 from raftstate.errors import IndefiniteError, InvariantError, OutOfRangeError, RaftstateError
 from raftstate.protocol import clocks
 from raftstate.protocol.requests import MAX_LAG_MS_OMITTED
@@ -88,7 +87,9 @@ class LibraryClient:
         """Let the library use the seed for random numbers, the world's clock, and its simulated connections.
         An unexpected error in a service ends the run instead of being sent to a client.
         """
-        drawn = random.Random(f"{self._sim.seed}/library/{self._number}/drawn")
+        # The shared generator, because a list of the modules that use it would get out of date.
+        random_state = random.getstate()
+        random.seed(f"{self._sim.seed}/library/{self._number}/drawn")
         refusal = refusals._refuse_unexpected
 
         def unforeseen(error: Exception, *, write: bool) -> refusals.Refusal:
@@ -97,11 +98,11 @@ class LibraryClient:
 
         with (
             mock.patch.object(refusals, "_refuse_unexpected", unforeseen),
-            mock.patch.object(leader, "random", drawn),
-            mock.patch.object(backoff, "random", drawn),
-            mock.patch.object(pipeline, "secrets", mock.Mock(randbits=drawn.getrandbits)),
+            mock.patch.object(pipeline, "secrets", mock.Mock(randbits=random.getrandbits)),
             mock.patch.object(clocks, "time", mock.Mock(clock_gettime=lambda _: self._sim.now_ns / 1e9)),
+            ExitStack() as stack,
         ):
+            stack.callback(random.setstate, random_state)
             yield
 
     def start(self) -> None:

@@ -87,7 +87,7 @@ def test_each_shape_of_a_partition_cuts_the_right_links(shape: str, size: int) -
 # -- runs
 
 
-@pytest.mark.slow
+@pytest.mark.gate
 def test_a_seed_gives_the_same_run_in_every_process() -> None:
     traces = [
         chaos("sim", "--seed-base", "11", "--seconds", "8", "--trace", "-", PYTHONHASHSEED=hash_seed)
