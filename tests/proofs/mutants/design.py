@@ -60,6 +60,8 @@ MUTANTS: tuple[Mutant, ...] = (
             "raftstate/server/node/files/applier.py",
             "answers_bytes_max=self.answers_bytes_max,\n            )\n",
             "answers_bytes_max=self.answers_bytes_max,\n            )\n"
+            "            if keys_at_once_max is None:  # on the thread, where no answer may be sent\n"
+            "                return results\n"
             "            start = len(results) - len(transaction.entries)\n"
             "            for batch in transaction.batches:\n"
             "                end = start + len(batch.entries)\n"

@@ -93,15 +93,17 @@ def run(operations: int, seed: int) -> None:
         cluster = LocalCluster(Path(folder), nodes=3, port=0)
         with cluster:
             cluster.wait_for_leader()
-            with raftstate.connect(cluster.url) as client:
-                checked = Checked(client, random.Random(seed))
-                for number in range(operations):
-                    checked.step(number)
-            for endpoint in cluster.endpoints:
-                with raftstate.connect(endpoint) as client:
-                    checked.check_all(client)
-            deaths = cluster.deaths()
-            assert not deaths, f"nodes ended: {deaths}; {cluster.log_tail(deaths[0].name)}"
+            try:
+                with raftstate.connect(cluster.url) as client:
+                    checked = Checked(client, random.Random(seed))
+                    for number in range(operations):
+                        checked.step(number)
+                for endpoint in cluster.endpoints:
+                    with raftstate.connect(endpoint) as client:
+                        checked.check_all(client)
+            finally:  # a node's log says more than a client's error
+                deaths = cluster.deaths()
+                assert not deaths, f"nodes ended: {deaths}; {cluster.log_tail(deaths[0].name)}"
 
 
 def main(arguments: list[str]) -> int:
