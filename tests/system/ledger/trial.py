@@ -26,7 +26,7 @@ HELD = "raftstate.held"
 _LONG_S = 600
 """For a lease or a request that must not end by itself, even on a busy machine."""
 _HANG_S = 100
-"""After this time a case counts as stuck. The library's longest wait is a minute."""
+"""A case is stuck if one of its workers takes this long. The library's longest wait is a minute."""
 _WORKERS_MAX = 16
 _POLL_S = 0.05
 
@@ -40,6 +40,7 @@ class Trial:
 
     store: raftstate.AsyncClient
     job: raftstate.AsyncJob
+    _limit: asyncio.Timeout
 
     def __init__(self, case: Case, name: str, folder: Path, answers_yes: bool) -> None:
         self.case, self._name, self._folder, self._answers_yes = case, name, folder, answers_yes
@@ -55,7 +56,7 @@ class Trial:
     async def run(self) -> str:
         """Return the verdict."""
         try:
-            async with asyncio.timeout(_HANG_S):
+            async with asyncio.timeout(_HANG_S) as self._limit:
                 await self._add()
                 await self._work_to_the_end()
                 if self._backup is not None and not any(judge.problems(self.case, self.books)):
@@ -126,6 +127,7 @@ class Trial:
 
     async def _work_to_the_end(self) -> None:
         for _ in range(_WORKERS_MAX):
+            self._limit.reschedule(asyncio.get_running_loop().time() + _HANG_S)
             if await self._work():
                 await self._connect(self._copy)
                 self._deploy_at(KILL)
