@@ -31,6 +31,7 @@ from raftstate.server.node.consensus.entries import fill_entries, last_stamp
 from raftstate.server.node.consensus.flow.admission import Admission
 from raftstate.server.node.consensus.flow.backlog import Backlog
 from raftstate.server.node.consensus.flow.holds import Hold, HoldMeter
+from raftstate.server.node.consensus.flow.lag_limit import LARGE_WORK
 from raftstate.server.node.consensus.flow.renewals import (
     UPLOAD_BYTES_MIN,
     Gathering,
@@ -348,7 +349,7 @@ class Requests:
             elif hold and not may_exceed:
                 reason = hold(request.work, work, now_ns)
             # Small writes pass a batch that waits for a follower. Once in a turn, because it sorts all anew.
-            if reason is Hold.CONTENTION and not has_promoted and self.held.promote(self.admission.is_small):
+            if reason is Hold.CONTENTION and not has_promoted and self.held.promote(LARGE_WORK):
                 reason, has_promoted = None, True
                 continue
             if reason is not None:

@@ -40,7 +40,7 @@ class Read(Bulk):
                     (now_ns - self.acknowledged_ns.get(each.index, now_ns)) / MS for each in entries
                 ]
                 return apply(tables, entries, conf_states)
-            batches = sum(len(entry.data) // len(self.item.raw) for entry in entries)
+            batches = sum(len(entry.data) / len(self.item.raw) for entry in entries)
             raise LongApply
 
         def run(job, done):
@@ -86,6 +86,27 @@ def test_it_also_keeps_up_while_small_writes_pass(times_slower):
     bulk.cluster.run_for(5)
     assert max(bulk.lags_ms) < 50
     assert all(outcomes[:-5])
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(("clients", "in_flight"), [(1, 4), (16, 1)])
+def test_it_also_keeps_up_beside_batches_that_are_only_just_large(clients, in_flight, monkeypatch):
+    # So the follower takes 1.25 times the leader's time for any put.
+    monkeypatch.setattr(Read, "item", Batch(puts(BATCH_MS * 20).SerializeToString()))
+    bulk, item = Read(1.25 * BATCH_MS, writers=4), Batch(puts(40).SerializeToString())
+
+    def write(client):
+        def answered(outcome):
+            bulk.acknowledged_ns[outcome.index] = bulk.cluster.time.now_ns
+            bulk.cluster.time.call_later(0.0005, lambda: write(client))
+
+        bulk.leader.driver.submit(item, 40, 5_000 * MS, answered, client)
+
+    for client in list(range(clients)) * in_flight:
+        write(client)
+    bulk.lags_ms.clear()
+    bulk.cluster.run_for(1)
+    assert max(bulk.lags_ms) < 50
 
 
 def test_nothing_waits_while_the_lag_is_harmless():

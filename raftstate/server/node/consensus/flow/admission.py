@@ -145,10 +145,6 @@ class Admission:
         """Return about how long it takes to apply this much work."""
         return work * self._cost_ns
 
-    def is_small(self, work: int) -> bool:
-        """Return whether this much work never waits for a follower."""
-        return self.apply_ns(work) < LITTLE_NS
-
     def _transit_ns(self) -> int:
         return min(self._transits_ns, default=0)
 

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Callable, Hashable, Iterator
-from itertools import count
+from collections.abc import Hashable, Iterator
+from itertools import count, islice
 from operator import itemgetter
 
 import msgspec
@@ -91,17 +91,14 @@ class Backlog:
         self._by_tag[self._by_tag.index(oldest)] = min(tag, self._tag), sequence, request
         heapq.heapify(self._by_tag)
 
-    def promote(self, is_small: Callable[[int], bool]) -> bool:
-        """Move each client's next requests ahead, as long as their total work is small. More would shut the
-        other clients out. Return whether there are any. They stay behind renewals, whose tag is 0.
+    def promote(self, large_work: int) -> bool:
+        """Move the requests of each client ahead whose total work is less than `large_work`. More would shut
+        the other clients out. Return whether there are any. They stay behind renewals, whose tag is 0.
         """
-        passing = set()
+        passing: set[int] = set()
         for queue in self._queues.values():
-            work = 0
-            for request, _ in queue.requests:
-                if not is_small(work := work + request.work):
-                    break
-                passing.add(id(request))
+            if sum(request.work for request, _ in islice(queue.requests, large_work)) < large_work:
+                passing.update(id(request) for request, _ in queue.requests)
         if passing:
             self._by_tag = [
                 (min(tag, 1) if id(request) in passing else tag, sequence, request)
