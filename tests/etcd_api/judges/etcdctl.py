@@ -44,7 +44,9 @@ def _history(trial: Trial) -> None:
     trial.will_show("progress", watch.output, "progress notify: 6$")
     compact = "etcdctl compaction 4 --physical; etcdctl get a --rev 2"
     trial.shows("compaction", compact, "compacted revision 4.*has been compacted")
-    trial.shows("a compacted watch", "etcdctl watch a --rev 2", "has been compacted")
+    # As in etcd, a node that has not applied the compaction yet would serve the watch. A read waits for that.
+    read_all = "for each in ${ETCDCTL_ENDPOINTS//,/ }; do ETCDCTL_ENDPOINTS=$each etcdctl get a; done"
+    trial.shows("a compacted watch", f"{read_all}; etcdctl watch a --rev 2", "has been compacted")
 
 
 def _leases(trial: Trial) -> None:
