@@ -93,6 +93,7 @@ def draw_lag(results: dict[str, Any], image: Path) -> None:
         cores = results[part]["cores"]
         axes.set_title(f"All nodes and clients on {'one core' if cores == 1 else f'{cores} cores'}")
         axes.set(xlabel="writes a second", yscale="log", xlim=(0, None))
+        axes.locator_params(axis="x", nbins=5)  # more labels would touch each other
         axes.xaxis.set_major_formatter("{x:,.0f}")
         _tidy(axes)
     panels[0].set_ylabel("a follower's lag, p99 in ms")

@@ -43,8 +43,8 @@ until there are {samples:,} samples.
 """
 TRIALS = """
 These sizes were tried with `python -m bench large`, on three nodes of raftstate. The rows are those of the
-comparison with etcd. A limit of memory includes the page cache, and applies to each node and to the
-commands. An empty cell was not measured.
+comparison with etcd. But these are separate runs on other machines, so don't compare the times. A limit of
+memory includes the page cache, and applies to each node and to the commands. An empty cell was not measured.
 """
 
 
