@@ -89,11 +89,11 @@ def test_it_also_keeps_up_while_small_writes_pass(times_slower):
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize(("clients", "in_flight"), [(1, 4), (16, 1)])
-def test_it_also_keeps_up_beside_batches_that_are_only_just_large(clients, in_flight, monkeypatch):
+@pytest.mark.parametrize(("writers", "clients", "in_flight"), [(4, 1, 4), (4, 16, 1), (0, 16, 1)])
+def test_it_also_keeps_up_with_batches_that_are_only_just_large(writers, clients, in_flight, monkeypatch):
     # So the follower takes 1.25 times the leader's time for any put.
     monkeypatch.setattr(Read, "item", Batch(puts(BATCH_MS * 20).SerializeToString()))
-    bulk, item = Read(1.25 * BATCH_MS, writers=4), Batch(puts(40).SerializeToString())
+    bulk, item = Read(1.25 * BATCH_MS, writers=writers), Batch(puts(40).SerializeToString())
 
     def write(client):
         def answered(outcome):
@@ -208,6 +208,16 @@ def test_only_large_batches_wait_for_a_follower(batch):
     outcomes = submit(bulk.leader, "other", batch)
     bulk.cluster.run_for(2.5 * BATCH_MS / 1e3)
     assert (bulk.done, [type(each) for each in outcomes]) == (done, [Executed])
+
+
+@pytest.mark.parametrize("cost_us", [5, 50])
+@pytest.mark.parametrize("work", [LARGE_WORK - 1, LARGE_WORK])
+def test_a_batch_waits_for_a_follower_by_its_work_however_fast_the_leader_is(work, cost_us):
+    bulk = Bulk(cost_us)
+    admission = bulk.leader.driver.requests.admission
+    admission.lag_wait_ns = lambda _: 50 * MS
+    reason = admission.hold(work, 0, bulk.cluster.time.now_ns)
+    assert reason == (Hold.CONTENTION if work == LARGE_WORK else None)
 
 
 def test_one_client_s_small_writes_pass_together_and_in_order():

@@ -29,6 +29,7 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 
 from raftstate.server.node.consensus.flow.holds import Hold
+from raftstate.server.node.consensus.flow.lag_limit import LARGE_WORK
 from raftstate.server.node.environment import ApplyTime, Clock
 
 BATCH_NS = 6_000_000
@@ -36,7 +37,7 @@ BATCH_NS = 6_000_000
 smaller batches lower the rate.
 """
 LITTLE_NS = BATCH_NS / 2
-"""Less work than this is a small request, or a nearly empty log."""
+"""A log with less work than this is nearly empty."""
 SLOW_BATCH_NS, OPERATIONS_WANTED = 9_000_000, 256
 """On a slow machine, an entry's fixed cost is higher. So a batch may take up to `SLOW_BATCH_NS`, if it needs
 that to hold `OPERATIONS_WANTED` operations.
@@ -135,7 +136,7 @@ class Admission:
             # The log has room, but work must not enter faster than it can be applied.
             self._pause(busy_ns - LOG_BATCHES * self._batch_ns)
             return Hold.APPLY_RATE
-        if work_ns >= LITTLE_NS and (wait_ns := self.lag_wait_ns(now_ns)):
+        if work >= LARGE_WORK and (wait_ns := self.lag_wait_ns(now_ns)):
             self._pause(min(wait_ns, BATCH_NS))  # in case that no report comes
             return Hold.CONTENTION
         self._busy_until_ns = now_ns + int(busy_ns + work_ns)
