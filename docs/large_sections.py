@@ -38,8 +38,8 @@ largest node.
 """
 LAG = """
 Here the lag runs from a write's planned sending until a read at a follower shows it, under {load_per_s:,}
-writes a second. "Steady" is that load alone. raftstate's restart, compaction and backup run again under it,
-until there are {samples:,} samples.
+writes a second. So it includes the write's own time. "Steady" is that load alone. raftstate's restart,
+compaction and backup run again under it, until there are {samples:,} samples.
 """
 TRIALS = """
 These sizes were tried with `python -m bench large`, on three nodes of raftstate. The rows are those of the

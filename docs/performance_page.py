@@ -29,7 +29,7 @@ TRANSPORTS = {
     "raftstate_grpc": """The Python client **over gRPC alone**. It falls back to that if it can't reach the
         port of the streams, for example behind a proxy, or if the nodes have `listen_streams = "off"`.""",
     "generated gRPC code": """Calls by [the contract](../../proto/raftstate/v1/README.md), without our client.
-        Programs in other languages work this way. etcd is always called with generated gRPC code.""",
+        Programs in other languages work this way. Our Python programs call etcd this way, too.""",
 }
 LAG = """
 The lag is the time from a write's acknowledgement until a read at a follower shows the write (`lag`). The
@@ -95,10 +95,11 @@ request. `put-pipeline` sends the puts that are issued together as one message: 
 [`Pipeline.Write`](../../proto/raftstate/v1/README.md#the-pipeline), and to etcd as one transaction.
 """
 OVERLOAD = """
-{writers} programs write as fast as they can for {seconds:g} s (`overload`). For `rows`, each keeps 3,000 puts
-of 200 bytes under way. For `uploads`, each stores up to 80 values of 4 MB, 32 at a time. Meanwhile another
-program makes {reads_per_s} plain gRPC reads a second at the leader, with a deadline of {read_timeout_s:g} s.
-It also holds a lock with `ttl={ttl_s:g}`, and lets new clients ask all nodes for their status.
+In one run, {writers} programs write as fast as they can for {seconds:g} s (`overload`). For `rows`, each
+keeps 3,000 puts of 200 bytes under way. For `uploads`, each stores up to 80 values of 4 MB, 32 at a time.
+Meanwhile another program makes {reads_per_s} plain gRPC reads a second at the leader, with a deadline of
+{read_timeout_s:g} s. It also holds a lock with `ttl={ttl_s:g}`, and lets new clients ask all nodes for their
+status.
 """
 CPU = """
 The next table has the CPU time for each of these requests, in microseconds, of the client and the three

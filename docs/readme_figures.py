@@ -32,7 +32,7 @@ def _rows(results: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
     yield _row(f"lag at {LAG_LOAD:,} writes/s, p99", lags[OURS], BATCHED, lags["etcd-batched"], MS)
 
     failovers = {name: failover_ms(its) for name, its in results["failover"]["systems"].items()}
-    yield _row("a failover, with default timeouts", failovers[OURS], "etcd", failovers["etcd"], MS)
+    yield _row("a failover; our default timeout is shorter", failovers[OURS], "etcd", failovers["etcd"], MS)
 
     yield beside_etcd("one put from Python", "lone", "put", "p50_ms", MS)
     rates = {
@@ -43,7 +43,7 @@ def _rows(results: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
     }
     title = "puts/s from Python over our stream, 64 callers"
     yield _row(title, rates["put", OURS], BATCHED, rates["put-pipeline", "etcd"], RATE)
-    yield _row("gets/s in the same way", rates["get", OURS], "etcd", rates["get", "etcd"], RATE)
+    yield _row("gets/s in the same way", rates["get", OURS], "etcd, unbatched", rates["get", "etcd"], RATE)
 
     callers, programs = results["native"]["callers"], results["fleet"]["programs"]
     yield beside_etcd(f"puts/s from etcd's Go client, {callers} callers", "native", "put", "ops_per_s", RATE)
@@ -52,7 +52,10 @@ def _rows(results: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
     yield title, ours + _not_started(results, OURS), etcd + _not_started(results, "etcd")
 
     savers = results["agents"]["systems"]
-    for title, case in (("a turn of a LangGraph chat", "turn"), ("a checkpoint of 1 MB", "checkpoint_1mb")):
+    for title, case in (
+        ("a turn of a LangGraph chat", "turn"),
+        ("a checkpoint of 1 MB, with 1 KB changed", "checkpoint_1mb"),
+    ):
         ours_ms, its_ms = (
             of_runs(savers[name][case], "p50_ms") for name in (OURS, "langgraph-postgres-standby")
         )

@@ -5,8 +5,8 @@ each stall of its own, and must then share the CPUs with new writes.
 
 A follower with readers reports each large entry that it has applied. If applying has recently taken longer
 than `HARMLESS_LAG_NS` there (see `lag`), the next large batch waits for that report. No acknowledgement
-ever waits. A client with only a few small requests passes such a batch. Small requests start no wait, so very
-many of them can still leave a follower behind.
+ever waits. A client with only a few small requests passes such a batch. Small requests start no wait, so a
+steady flow of them can still leave a follower behind.
 
 One follower must not hold the cluster back:
 
