@@ -142,7 +142,7 @@ chaos: $(VENV)/.dev  ## [Prove] Cut off, kill and pause real nodes under load, a
 
 .PHONY: replays
 replays: $(VENV)/.all  ## [Prove] Judge the ledgers of jobs under each edit and fault. Replay 3,000 random concurrent jobs on SQLite, and 200 each on three nodes and PostgreSQL (an hour).
-	@$(PY) -m tests.system.ledger --processes 2 --against 445a29ab
+	@$(PY) -m tests.system.ledger --processes 2 --against 708c6cac
 	@$(PY) -m tests.system.replays --programs 3000 --store sqlite
 	@$(PY) -m tests.system.replays --programs 200 --store cluster --first-seed 3000
 	@$(PY) -m tests.system.replays --programs 200 --store postgres --first-seed 3200

@@ -25,11 +25,13 @@ Each release has a folder here, named after its commit. So have two commits betw
     434de23a    yes         964cd558
     23b75639    yes         964cd558
     445a29ab    yes         964cd558
+    708c6cac    yes         964cd558
 
 05b4839f has stores with every model, ef8d5cf5 has stores with plain jobs that wait, and 99c2b6cc has stores
 with typed jobs. The jobs of 434de23a have a stored order, labels, rounds and an agent's chat. 23b75639 has
 held and cancelled jobs, keys with a TTL, and PostgreSQL's schema 4. 445a29ab has etcd's API, a backup with
-users, an export with chats, and jobs with interrupted steps, warnings and time rows.
+users, an export with chats, and jobs with interrupted steps, warnings and time rows. 708c6cac has the longest
+keys, of 480 bytes, and one of them has the longest lease, of a day.
 `docs/upgrading.md` has the versions of the releases.
 
 Most tests use only checked-in files. Those that run an old release beside this code take it from the git

@@ -61,6 +61,7 @@ from tests.support.etcd_server import EtcdServer
 
 CLUSTER_PORT = 32_101
 DAY_S = 86_400.0
+LONGEST_KEY_BYTES = 480
 
 
 def main() -> None:
@@ -147,7 +148,20 @@ def fill(client: raftstate.Client) -> None:
         weights[step] = step
         workflow.checkpoint({"step": step, "weights": weights}, metadata={"loss": 1 / (step + 1)})
     fill_state(client)
+    fill_to_the_limits(client)
     client.put("last", b"one")
+
+
+def fill_to_the_limits(client: raftstate.Client) -> None:
+    """Write the longest keys, which differ only in their last byte. One has the longest lease."""
+    stem = b"longest/".ljust(LONGEST_KEY_BYTES - 1, b"k")
+    client.put(stem, b"one byte shorter")
+    for last in (b"\x00", b"a", b"b", b"\xff"):
+        client.put(stem + last, b"first")
+    client.put(stem + b"a", b"second")
+    client.delete(stem + b"b")
+    client.put(stem + b"c", b"for a day", lease=client.lease(DAY_S).grant())
+    client.put(b"\xff" * LONGEST_KEY_BYTES, b"the last of all keys")
 
 
 def fill_state(client: raftstate.Client) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 FOLDER = Path(__file__).parent
-OLDEST, NEWEST = "591387e", "445a29ab"
+OLDEST, NEWEST = "591387e", "708c6cac"
 UNTYPED = "ef8d5cf5"
 """The last release that knows no typed jobs."""
 UNORDERED = "99c2b6cc"
@@ -17,6 +17,8 @@ UNHELD = "434de23a"
 """The last release that knows neither held jobs nor `cancel_scope`."""
 UNTIMED = "23b75639"
 """The last release whose children have no time rows."""
+UNBOUNDED = "445a29ab"
+"""The last release whose nodes have no bound on their memory."""
 
 
 def with_file(name: str) -> list[Path]:

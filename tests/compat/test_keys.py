@@ -11,7 +11,7 @@ import raftstate
 from chaos.live.released import released_command
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.queue.stored.schedules import fire
-from tests.compat.releases import NEWEST, UNHELD, UNTIMED
+from tests.compat.releases import NEWEST, UNBOUNDED, UNHELD, UNTIMED
 from tests.models.queue.queues import Clock, clock  # noqa: F401
 from tests.support.commands import Run
 
@@ -31,7 +31,7 @@ with raftstate.connect(sys.argv[1], timeout=60) as store:
 """
 
 
-@pytest.mark.parametrize("release", [UNHELD, UNTIMED, NEWEST])
+@pytest.mark.parametrize("release", [UNHELD, UNTIMED, UNBOUNDED, NEWEST])
 async def test_the_release_takes_such_jobs_and_keeps_their_keys_and_times(
     release: str,
     tmp_path: Path,

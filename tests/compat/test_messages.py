@@ -9,13 +9,13 @@ import raftstate
 from chaos.live.released import released_command
 from raftstate.errors import FailedPreconditionError
 from tests.compat import messages
-from tests.compat.releases import NEWEST, UNHELD, UNTIMED
+from tests.compat.releases import NEWEST, UNBOUNDED, UNHELD, UNTIMED
 from tests.compat.with_models import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
-@pytest.fixture(scope="module", params=[UNHELD, UNTIMED, NEWEST])
+@pytest.fixture(scope="module", params=[UNHELD, UNTIMED, UNBOUNDED, NEWEST])
 def released(tmp_path_factory, request):
     commit = request.param
     try:

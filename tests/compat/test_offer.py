@@ -96,7 +96,7 @@ def test_modules_keep_all_names_that_they_have_defined(release: Path, tmp_path: 
         short = module.removeprefix("raftstate.integrations.")
         if short not in REMOVED_MODULES.split():
             before[module] = [name for name in defined if name not in REMOVED_NAMES.get(short, ())]
-    assert "connect" in before["raftstate"]
+    assert "RaftstateError" in before["raftstate.errors"]
     check_kept(release.name, before, names.importable())
 
 

@@ -99,7 +99,7 @@ def test_the_release_works_before_during_and_after_the_upgrade(
     assert released.returncode == 0
 
 
-@pytest.mark.parametrize("commit", ["ef8d5cf5", "99c2b6cc", "434de23a", "23b75639", "445a29ab"])
+@pytest.mark.parametrize("commit", ["ef8d5cf5", "99c2b6cc", "434de23a", "23b75639", "445a29ab", "708c6cac"])
 def test_a_release_gets_a_dead_holders_lock_after_the_clock_was_set_back(
     postgres: PostgresServer, tmp_path: Path, commit: str
 ) -> None:

@@ -24,7 +24,7 @@ from raftstate.models.queue.run import journal
 from raftstate.models.queue.run.journal.settling import Pacer
 from raftstate.models.queue.stored.wait_keys import StepRow, below
 from tests.compat import turns
-from tests.compat.releases import NEWEST, UNHELD, UNORDERED, UNTIMED, UNTYPED
+from tests.compat.releases import NEWEST, UNBOUNDED, UNHELD, UNORDERED, UNTIMED, UNTYPED
 from tests.compat.with_models import ROOT
 from tests.support.commands import Run
 
@@ -35,6 +35,7 @@ KINDS = {
     UNORDERED: ("plain", "typed", "strict"),
     UNHELD: ("plain", "scoped", "typed", "strict"),
     UNTIMED: ("plain", "scoped", "typed", "strict"),
+    UNBOUNDED: ("plain", "scoped", "typed", "strict"),
     NEWEST: ("plain", "scoped", "typed", "strict"),
 }
 ORDERED = "gathers", "two_errors", "dies_in_gather"
@@ -235,8 +236,8 @@ def table(release: str, releases: dict[str, Release], tmp_path: Path) -> Iterato
 
 
 each_release = pytest.mark.parametrize("release", KINDS)
-typed = pytest.mark.parametrize("release", [UNORDERED, UNHELD, UNTIMED, NEWEST])
-ordered = pytest.mark.parametrize("release", [UNHELD, UNTIMED, NEWEST])
+typed = pytest.mark.parametrize("release", [UNORDERED, UNHELD, UNTIMED, UNBOUNDED, NEWEST])
+ordered = pytest.mark.parametrize("release", [UNHELD, UNTIMED, UNBOUNDED, NEWEST])
 
 
 @each_release
@@ -253,7 +254,7 @@ def test_jobs_repeat_no_step_while_workers_take_turns(release: str, table: Table
         for label in ORDERED:
             orders = table.orders_seen(queue, label)
             # Older releases record no order. This code then chooses one, and keeps it.
-            allowed = [{"ba"}] if "-n" in queue or release in (UNHELD, UNTIMED, NEWEST) else [{"ab"}, {"ba"}]
+            allowed = [{"ab"}, {"ba"}] if "-n" not in queue and release in (UNTYPED, UNORDERED) else [{"ba"}]
             assert orders in allowed, (queue, label)
 
 
