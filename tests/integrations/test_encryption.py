@@ -10,6 +10,7 @@ import pytest
 
 import raftstate
 from raftstate.encryption import keys
+from raftstate.models.maintenance.langgraph_markers import ended_key
 from tests.encryption.conftest import data_keys, keyring, stored
 
 TEXT = "her secret, which is long enough to be a piece of its own. " * 20
@@ -244,3 +245,13 @@ async def test_a_session_of_claudes_sdk_goes_with_its_owner(url, raw):
         assert not data_keys(raw)
         assert await reader.load(key) is None
         await reader.append(key, [{"type": "user", "text": "anew"}])
+
+
+@pytest.mark.gate
+def test_a_marker_keeps_its_owner_when_it_gets_a_time(store, raw):
+    marker = ended_key("t", "", "id")
+    store.put(marker, b"", owner="ann")
+    store.upkeep()
+    assert store.get(marker).value
+    store.forget("ann")
+    assert raw.get(marker) is None

@@ -8,7 +8,7 @@
     ("graph", thread, "t", namespace, name, last)  messages, see `transcripts`
     ("graph", thread, "w", namespace, id, task)    what a task wrote after a checkpoint
     ("graph", thread, "written")                   how long it is kept, see `base.ttl`
-    ("langgraph-ended", digest)                    nothing that follows this checkpoint is stored
+    ("langgraph-ended", digest)                    refuses late runs, see `maintenance.langgraph_markers`
     ("langgraph-index", ...)                       lists threads by time, owner and deadline, see `base.index`
     ("langgraph-run", id, thread)                  the threads of a run
 
@@ -34,7 +34,8 @@ from raftstate.models.base.chain import pack as pack_state
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import Element, pack, prefix_range, span_behind, unpack
 from raftstate.models.codec.codec import decode_row
-from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, RUNS, digest, ended_key, time_in
+from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, RUNS, time_in
+from raftstate.models.maintenance.langgraph_markers import digest, ended_key
 from raftstate.models.workflow.checkpoints import ROW_BYTES_MAX
 
 CHECKPOINT, CHUNK, TRANSCRIPT, WRITE = "c", "p", "t", "w"

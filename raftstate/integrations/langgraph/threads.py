@@ -54,7 +54,8 @@ from raftstate.models.base.delta import in_thread
 from raftstate.models.base.middleware import send
 from raftstate.models.base.ownership import OwnedThings, Prefix, hash_key
 from raftstate.models.base.store import Store, compare_clocks
-from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, ThreadExpiry, digest, run_keys
+from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, ThreadExpiry, run_keys
+from raftstate.models.maintenance.langgraph_markers import clear_few_markers, digest, put_marker
 
 _SHARED_PUTS_MAX = 100
 """A checkpoint takes writes along only up to so many rows in all. An etcd takes 126 operations."""
@@ -396,7 +397,7 @@ class Threads(Reader):
         the error.
         """
         start, end = place.writes_span(checkpoint_id)
-        mark_ended = raftstate.Put(place.ended_key(checkpoint_id), b"")
+        mark_ended = put_marker(self.store, place.ended_key(checkpoint_id))
         await self.store.txn().then(mark_ended, raftstate.Delete(start, range_end=end)).commit()
         # If the thread was deleted, subgraphs may have stored checkpoints since.
         for _, inner, inner_id, run in self._early_inner.pop(checkpoint_id, ()):
@@ -407,6 +408,7 @@ class Threads(Reader):
                 start, end = span(place.thread, kind, inner.namespace)
                 deletes.append(raftstate.Delete(start, range_end=end))
             await self.store.txn().when(is_deleted, is_last).then(*deletes).commit()
+        await clear_few_markers(self.store, None)
         return error
 
     async def put_writes(self, written: Written, *, may_wait: bool) -> None:

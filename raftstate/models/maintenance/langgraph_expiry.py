@@ -7,7 +7,6 @@ works where LangGraph is not installed.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import lru_cache
@@ -19,17 +18,23 @@ from raftstate.models.base.filters import MICROSECOND, microseconds
 from raftstate.models.base.index.lists import Index
 from raftstate.models.base.index.rows import IndexEntry
 from raftstate.models.base.index.things import Indexed
+from raftstate.models.base.ownership import unowned
 from raftstate.models.base.scan import DELETED_KEYS_MAX, read_keys, scan
 from raftstate.models.base.store import Store, Timeout
 from raftstate.models.base.ttl import Interval, clear_few
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
+from raftstate.models.maintenance.langgraph_markers import (
+    clear_few_markers,
+    clear_markers,
+    ended_key,
+    put_marker,
+)
 from raftstate.protocol.compare import Compare
-from raftstate.protocol.operations import Delete, Put
+from raftstate.protocol.operations import Delete
 
 KIND, HEAD, RUN = "graph", "head", "run"
 RUNS = "langgraph-run"
 INDEX = "langgraph-index"
-_ENDED = "langgraph-ended"
 _UUID_EPOCH = datetime(1582, 10, 15, tzinfo=UTC)
 _GRAPH_HEAD = pack((HEAD, ""))
 
@@ -71,6 +76,7 @@ class ThreadExpiry(Indexed):
 
     async def _delete(self, store: Store, timeout: Timeout) -> None:
         await _delete_rows(store, self._name, timeout)
+        await clear_few_markers(unowned(self._store), timeout)
 
 
 def thread_index(store: Store) -> Index:
@@ -79,8 +85,10 @@ def thread_index(store: Store) -> Index:
 
 
 async def clear_threads(store: Store, timeout: Timeout) -> int:
-    """Delete all threads that have expired, and return how many there were."""
-    return await thread_index(store).clear(timeout)
+    """Delete all threads that have expired, and old markers. Return how many threads there were."""
+    count = await thread_index(store).clear(timeout)
+    await clear_markers(store, timeout)
+    return count
 
 
 async def delete_thread(store: Store, thread: str, timeout: Timeout = None) -> None:
@@ -89,6 +97,7 @@ async def delete_thread(store: Store, thread: str, timeout: Timeout = None) -> N
     """
     await _delete_rows(store, thread, timeout)
     await ThreadExpiry(store, thread).update_entry(timeout)
+    await clear_few_markers(store, timeout)
 
 
 async def _delete_rows(store: Store, thread: str, timeout: Timeout) -> None:
@@ -98,7 +107,7 @@ async def _delete_rows(store: Store, thread: str, timeout: Timeout) -> None:
         unchanged = unmoved(head_key, head)
         txn = store.txn().when(unchanged)
         if head is not None:
-            ended = Put(ended_key(thread, "", head.value.decode()), b"")
+            ended = put_marker(store, ended_key(thread, "", head.value.decode()))
             await txn.then(ended, Delete(head_key, range_end=head_key + b"\xff")).commit(timeout=timeout)
             continue
         if not await _try_delete_runs(store, thread, unchanged, timeout):
@@ -116,24 +125,9 @@ async def _try_delete_runs(store: Store, thread: str, unchanged: Compare, timeou
     return await commit_all(store, changes, unchanged, timeout=timeout)
 
 
-@lru_cache(maxsize=256)
-def ended_key(thread: str, namespace: str, checkpoint_id: str) -> bytes:
-    """Return the key whose presence forbids to store anything after a checkpoint.
-
-    A copy of the thread has the same checkpoints, so the key depends on the place, too. It stays when the
-    thread is deleted, so it must not reveal the name.
-    """
-    return pack((_ENDED, digest(pack((thread, namespace, checkpoint_id)))))
-
-
 def run_keys(run: Element, thread: str) -> tuple[bytes, bytes]:
     """Return the index keys of a run, by its digest: among its threads, and among a thread's runs."""
     return pack((RUNS, run, thread)), pack((KIND, thread, RUN, run))
-
-
-def digest(name: bytes) -> bytes:
-    """Return the hash that replaces a name of any length in a key."""
-    return hashlib.blake2b(name, digest_size=16).digest()
 
 
 def made_at(checkpoint_id: str) -> datetime | None:

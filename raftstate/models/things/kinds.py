@@ -36,6 +36,7 @@ from raftstate.models.conversation.lists import clear_conversations, conversatio
 from raftstate.models.files import files
 from raftstate.models.maintenance import langgraph_expiry as threads
 from raftstate.models.maintenance.cache_rows import CacheRows, clear_cache
+from raftstate.models.maintenance.langgraph_markers import ended_key
 from raftstate.models.memory import index as memory_index
 from raftstate.models.memory.rows import MemoryHead, MemoryRecord, MemoryRows, head_of
 from raftstate.models.memory.writes import clear_memories, delete_owner
@@ -367,9 +368,9 @@ class Threads(Model):
         for [name] in paths:  # remove a delete's marker, which blocks continuing from the last checkpoint
             head = await self.store.get(pack((threads.KIND, name, threads.HEAD, "")))
             if head is not None:
-                ended = threads.ended_key(str(name), "", head.value.decode())
-                is_older = where(ended).mod_revision < head.create_revision
-                await self.store.txn().when(is_older).then(Delete(ended)).commit()
+                ended = ended_key(str(name), "", head.value.decode())
+                is_not_deleted_again = where(head.key).create_revision == head.create_revision
+                await self.store.txn().when(is_not_deleted_again).then(Delete(ended)).commit()
         await _force_index_check(self.store, threads.INDEX)
 
 

@@ -11,6 +11,7 @@ pytest.importorskip("langgraph.graph")
 import raftstate
 from raftstate.integrations.langgraph import RaftCache, RaftSaver, RaftStore
 from tests.integrations.langgraph.test_keep import graph_of, say, thread
+from tests.integrations.langgraph.test_markers import assert_refused, begin_and_delete
 from tests.models.test_engines import engines  # noqa: F401 - a fixture
 from tests.support.clocks import DAY_S, YEAR_S
 from tests.support.stores import emptied
@@ -35,6 +36,18 @@ def test_a_thread_outlasts_a_wrong_clock(store, url, wrong_clock, ahead_s):
             RaftSaver(other, keep=DAY_S).put_writes(config, [("unused", 1)], "task")
     assert store.upkeep()["threads"] == 0
     assert say(graph_of(saver), "a", "2") == ["1", "2"]
+
+
+@pytest.mark.parametrize("ahead_s", [YEAR_S, -YEAR_S])
+def test_the_marker_of_a_deleted_thread_outlasts_a_wrong_clock(store, url, wrong_clock, ahead_s):
+    saver = RaftSaver(store)
+    right = begin_and_delete(saver, "right")
+    with wrong_clock.shifted(ahead_s), raftstate.connect(url, timeout=60) as other:
+        wrong = begin_and_delete(RaftSaver(other), "wrong")
+        other.upkeep()
+    store.upkeep()
+    assert_refused(saver, right)
+    assert_refused(saver, wrong)
 
 
 def test_items_are_kept_by_both_clocks_and_cached_values_end_by_one(store, url, wrong_clock):
