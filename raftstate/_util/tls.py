@@ -8,7 +8,7 @@ Nodes and clients get a folder like the one written by `raftstate certs issue`:
 
 The names are those of Kubernetes' TLS secrets. A client without a certificate of its own only needs `ca.crt`,
 and can be given that file. Changed files are read again. If the new ones are invalid, the old ones stay in
-use.
+use, and the new ones are tried again; see `textfile.Reloaded`.
 """
 
 from __future__ import annotations
@@ -18,19 +18,25 @@ import os
 import ssl
 import stat
 import time
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 
+from raftstate._util.logs import get_logger
 from raftstate._util.shell import quoted
-from raftstate._util.textfile import read_limited
+from raftstate._util.textfile import Reloaded, read_limited
 from raftstate.errors import ConfigError
+
+T = TypeVar("T")
+
+log = get_logger("raftstate.tls")
 
 CA_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.crt", "tls.crt", "tls.key"
 TLS_VARIABLE = "RAFTSTATE_TLS"
 """The environment variable with the path of the certificates. Nodes read it, too, as their setting `tls`."""
 LOOK_S = 1.0
-"""How often to check whether the files have changed."""
+"""How often to check whether the files have changed, and to try invalid ones again."""
 
 _EXPIRED, _NOT_YET_VALID, _WRONG_HOST, _WRONG_IP, _WRONG_PURPOSE = 10, 9, 62, 64, 26
 """Error codes of OpenSSL's verification (X509_V_ERR_...). Nearly all others mean that another authority
@@ -61,6 +67,47 @@ class Loaded(NamedTuple):
     """When the certificate or its authority expires, whichever is first, in seconds since 1970."""
 
 
+class Renewable(Generic[T]):
+    """What `load` makes of the certificates in a folder, kept up to date. Raises as `load` at first.
+
+    `files`: returns the files that `load` reads.
+    """
+
+    def __init__(self, path: Path, files: Callable[[], Iterable[Path | None]], load: Callable[[], T]) -> None:
+        self._path = path
+        self._files = files
+        self._reloaded = Reloaded(load, _warn_of_invalid, self._read_stamps)
+        self._in_use = self._reloaded.read()
+        self._next_check_s = time.monotonic() + LOOK_S
+
+    def now(self) -> T:
+        """Return the current certificates, or the last valid ones. Safe to call on any thread."""
+        if time.monotonic() >= self._next_check_s:
+            self._next_check_s = time.monotonic() + LOOK_S
+            found = self._reloaded.read()
+            if found is not self._in_use:
+                self._in_use = found
+                log.info("new certificates in use", path=str(self._path))
+        return self._in_use
+
+    def _read_stamps(self) -> list[tuple[int, ...] | None]:
+        """Return a value that changes when a file is replaced or modified."""
+        found: list[tuple[int, ...] | None] = []
+        for file in filter(None, self._files()):
+            try:
+                state = file.stat()
+            except OSError:
+                found.append(None)
+            else:
+                # A copy may keep the old file's size and time of modification, but not its ctime.
+                found.append((state.st_ino, state.st_mtime_ns, state.st_ctime_ns, state.st_size))
+        return found
+
+
+def _warn_of_invalid(reason: str) -> None:
+    log.warning("new certificates are invalid; the old ones stay in use", reason=reason)
+
+
 class Certificates:
     """The certificates of a node or a client.
 
@@ -74,32 +121,14 @@ class Certificates:
     def __init__(self, path: Path, *, is_node: bool = False) -> None:
         self.path = path
         self._is_node = is_node
-        self._stamps = self._read_stamps()
         try:
-            self._loaded = self._load()
+            self._loaded = Renewable(path, self._files, self._load)
         except ConfigError as error:
             raise ConfigError(f"{error.message}{_variable_hint(path)}", field=error.field) from error
-        self._next_check_s = time.monotonic() + LOOK_S
 
     def now(self) -> Loaded:
         """Return the current contents of the files, or the last valid ones. Safe to call on any thread."""
-        if time.monotonic() < self._next_check_s:
-            return self._loaded
-        self._next_check_s = time.monotonic() + LOOK_S
-        stamps = self._read_stamps()
-        if stamps != self._stamps:
-            # Imported here, because it is slow to load and most clients never need it.
-            from raftstate._util.logs import get_logger
-
-            log = get_logger("raftstate.tls")
-            self._stamps = stamps
-            try:
-                self._loaded = self._load()
-            except (ConfigError, OSError) as error:
-                log.warning("new certificates are invalid; the old ones stay in use", reason=str(error))
-            else:
-                log.info("new certificates in use", path=str(self.path))
-        return self._loaded
+        return self._loaded.now()
 
     def http1_client(self) -> ssl.SSLContext:
         """Return a context like `Loaded.client`, without HTTP/2. Raises `ConfigError`, `OSError`."""
@@ -117,17 +146,6 @@ class Certificates:
         if not self._is_node and not certificate.exists() and not key.exists():
             return self.path / CA_FILE, None, None
         return self.path / CA_FILE, certificate, key
-
-    def _read_stamps(self) -> list[tuple[int, int, int] | None]:
-        """Return a value that changes when a file is replaced or modified."""
-        found: list[tuple[int, int, int] | None] = []
-        for file in self._files():
-            try:
-                state = None if file is None else file.stat()
-            except OSError:
-                state = None
-            found.append(None if state is None else (state.st_ino, state.st_mtime_ns, state.st_size))
-        return found
 
     def _load(self) -> Loaded:
         ca_file, certificate_file, key_file = self._files()

@@ -106,11 +106,13 @@ async def unwrap(keyring: Keyring, row: KeyValue, kind: type[T]) -> tuple[T, str
     except (InvalidTag, ValueError):
         if wrapped.fingerprint == _fingerprint(secret):
             raise _damaged(row) from None
+        keyring._note_wrong(wrapped.master)
         raise ConfigError(
             f"master key {wrapped.master!r} from {keyring.source} is not this store's key of that name: its"
             f" fingerprint is {_fingerprint(secret).hex()}, and the store's is {wrapped.fingerprint.hex()}",
             field="keys",
         ) from None
+    keyring._note_right(wrapped.master)
     return msgspec.msgpack.decode(content, type=kind), wrapped.master
 
 

@@ -56,7 +56,8 @@ class Keyring:
 
     Args:
         fetch: takes the name of a master key, and returns its 32 bytes, or None if there is no such key. It
-            runs on a separate thread, once for each name.
+            runs on a separate thread, once for each name. It runs again if it has failed, or has returned a
+            wrong key.
         name: the master key that a new store begins with.
         source: where the keys come from, for messages.
     """
@@ -72,6 +73,8 @@ class Keyring:
         self.source = source or f"the function {getattr(fetch, '__qualname__', type(fetch).__name__)}"
         self._fetch = fetch
         self._fetched: dict[str, bytes] = {}
+        self._proven: set[str] = set()
+        """The names of the keys that have opened a row of a store."""
 
     def __repr__(self) -> str:
         return f"Keyring({self.name!r} from {self.source})"
@@ -96,7 +99,8 @@ class Keyring:
     def from_file(cls, path: str | os.PathLike[str]) -> Keyring:
         """Return the keys in a file, one a line. Raises `ConfigError` if it has none, or one is damaged.
 
-        The file is read again when the store names another key. So a rotation needs no restart.
+        The file is read again when the store names another key, or a key turns out to be wrong. So neither a
+        rotation nor a correction needs a restart.
         """
         source = f"the file {os.fspath(path)}"
         if any(map(_decode_key, _TEXT.findall(source))):
@@ -109,7 +113,9 @@ class Keyring:
         first = _read_keys(file, source)
         if found := exposure(file):
             logging.getLogger("raftstate.encryption").warning("%s; %s", *found)
-        return cls(partial(_key_of_file, first, file, source), next(iter(first)), source=source)
+        keyring = cls(partial(_key_of_file, file, source), next(iter(first)), source=source)
+        keyring._fetched.update(first)
+        return keyring
 
     @staticmethod
     def text_of(name: str, key: bytes) -> str:
@@ -124,8 +130,9 @@ class Keyring:
 
     def master(self, name: str) -> bytes:
         """Return a master key. This may block. Raises `ConfigError`."""
-        if name in self._fetched:
-            return self._fetched[name]
+        key = self._fetched.get(name)
+        if key is not None:
+            return key
         try:
             key = self._fetch(name)
         except ConfigError:
@@ -146,6 +153,15 @@ class Keyring:
             )
         self._fetched[name] = key
         return key
+
+    def _note_right(self, name: str) -> None:
+        """Keep a key for good, because a store depends on it."""
+        self._proven.add(name)
+
+    def _note_wrong(self, name: str) -> None:
+        """Fetch a key again at its next use, unless it is right for another store."""
+        if name not in self._proven:
+            self._fetched.pop(name, None)
 
 
 def exposure(path: Path) -> tuple[str, str] | None:
@@ -217,6 +233,6 @@ def _read_keys(file: Path, source: str) -> dict[str, bytes]:
     return _parse_keys(text, source)
 
 
-def _key_of_file(known: dict[str, bytes], file: Path, source: str, name: str) -> bytes | None:
+def _key_of_file(file: Path, source: str, name: str) -> bytes | None:
     """The `fetch` of `Keyring.from_file`. Unlike a closure, it can be sent to a worker's child process."""
-    return known.get(name) or _read_keys(file, source).get(name)
+    return _read_keys(file, source).get(name)

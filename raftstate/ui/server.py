@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import ssl
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,6 +13,7 @@ import uvicorn
 
 from raftstate._util.address import is_loopback, join_address
 from raftstate._util.port_check import listen_error
+from raftstate._util.tls import CERTIFICATE_FILE, KEY_FILE, Renewable
 from raftstate.admin.doctor.access import is_open
 from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.url import endpoints_of
@@ -99,20 +101,39 @@ async def _serve(settings: Settings, listener: socket.socket, announce: Callable
         proxy_headers=False,
         server_header=False,
         timeout_graceful_shutdown=_GRACE_S,
-        ssl_certfile=settings.https and settings.https / "tls.crt",
-        ssl_keyfile=settings.https and settings.https / "tls.key",
     )
-    try:
-        config.load()
-    except (OSError, ssl.SSLError) as error:
-        raise ConfigError(
-            f"can't use tls.crt and tls.key in {settings.https}: {error}. `raftstate certs issue NAME --host"
-            " HOST` makes such a folder"
-        ) from None
+    config.load()
+    if settings.https:
+        config.ssl = _renewing_context(settings.https)
     visitors.start()
     pages.prepare()
     announce(f"{'https' if settings.https else 'http'}://{join_address(settings.host, port)}/")
     await _Server(config, site, visitors).serve([listener])
+
+
+def _renewing_context(folder: Path) -> ssl.SSLContext:
+    """Return a context that gives each connection the folder's current certificate. Raises `ConfigError`."""
+    files = folder / CERTIFICATE_FILE, folder / KEY_FILE
+    contexts = Renewable(folder, lambda: files, partial(_load_context, *files))
+
+    def use_current(connection: ssl.SSLSocket | ssl.SSLObject, *_: object) -> None:
+        connection.context = contexts.now()
+
+    first = contexts.now()
+    first.sni_callback = use_current  # OpenSSL also calls it if the client names no host
+    return first
+
+
+def _load_context(certificate: Path, key: Path) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    try:
+        context.load_cert_chain(certificate, key)
+    except OSError as error:  # includes TLS errors
+        raise ConfigError(
+            f"can't use tls.crt and tls.key in {key.parent}: {error}. `raftstate certs issue NAME --host"
+            " HOST` makes such a folder"
+        ) from None
+    return context
 
 
 def _listen(host: str, port: int) -> socket.socket:

@@ -36,6 +36,33 @@ def test_keys_come_from_the_environment_a_file_or_a_function(url, tmp_path, monk
 
 
 @pytest.mark.gate
+def test_a_client_reads_a_corrected_master_key_without_a_restart(url, store, tmp_path):
+    store.put("a", b"1")
+    file = tmp_path / "keys"
+    file.write_text(new_master_key("first"))
+    with raftstate.connect(url, timeout=30, keys=raftstate.Keyring.from_file(file)) as client:
+        with pytest.raises(raftstate.ConfigError, match="not this store's key"):
+            client.get("a")
+        file.write_text(raftstate.Keyring.text_of("first", MASTERS["first"]))
+        assert client.get("a").value == b"1"
+
+
+def test_a_master_key_stays_if_it_is_wrong_only_for_another_store(url, store, tmp_path):
+    store.put("a", b"1")
+    file, other_url = tmp_path / "keys", f"sqlite:///{tmp_path}/other.db"
+    file.write_text(new_master_key("first"))
+    shared = raftstate.Keyring.from_file(file)
+    file.unlink()
+    with raftstate.connect(other_url, timeout=30, keys=shared) as other:
+        other.put("a", b"2")
+        with (
+            raftstate.connect(url, timeout=30, keys=shared) as client,
+            pytest.raises(raftstate.ConfigError, match="not this store's key"),
+        ):
+            client.get("a")
+        other.conversation("chat", owner="ann").append("this wraps a new key")
+
+
 def test_a_wrong_missing_or_damaged_master_key_is_named_with_its_source(url, store, tmp_path, monkeypatch):
     def unreachable(name):
         raise ConnectionError("no route")

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 import ssl
-from urllib.parse import urlencode
+from urllib.parse import urlencode, urlsplit
 
 import pytest
 
 import raftstate
 from raftstate.cli.run import ui
 from raftstate.supervisor import LocalCluster
+from tests.support.waiting import until
 from tests.ui import shop
 from tests.ui.serving import TIMEOUT_S, close, serving
 
@@ -236,6 +237,21 @@ def test_with_https_the_cookie_is_secure(cluster, tokens, run, tmp_path, monkeyp
     with serving(cluster.url, "--login", "--https", "certs/ui") as server:
         secure = server._replace(tls=ssl.create_default_context(cafile="certs/ca.crt"))
         assert "Secure" in log_in(secure, tokens["reader"]).headers["set-cookie"].split("; ")
+
+
+@pytest.mark.slow
+def test_a_renewed_certificate_needs_no_restart(cluster, tokens, run, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    issue = "certs", "issue", "ui", "--host", "127.0.0.1"
+    assert run("certs", "init").code == run(*issue).code == 0
+    with serving(cluster.url, "--login", "--https", "certs/ui") as server:
+        place = "127.0.0.1", urlsplit(server.url).port
+        for _ in range(2):
+            assert run(*issue).code == 0
+            renewed = (tmp_path / "certs/ui/tls.crt").read_text()
+            until(lambda renewed=renewed: ssl.get_server_certificate(place) == renewed)
+        secure = server._replace(tls=ssl.create_default_context(cafile="certs/ca.crt"))
+        assert secure.ask("/login").status == 200
 
 
 def test_a_form_that_came_without_the_cookie_logs_in(server, tokens):

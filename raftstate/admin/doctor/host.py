@@ -16,7 +16,7 @@ from pathlib import Path
 from raftstate._util.address import join_address, split_address
 from raftstate._util.port_check import why_not
 from raftstate._util.tls import Certificates
-from raftstate.admin.doctor import access
+from raftstate.admin.doctor import access, served
 from raftstate.admin.doctor.finding import Finding, failed, note, ok, warning
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import ConfigError
@@ -53,6 +53,7 @@ def diagnose(settings: NodeSettings | None) -> Iterator[Finding]:
         for path in dict.fromkeys((settings.tls_path, settings.peer_tls_path)):
             if path is not None:
                 yield certificates(path, time.time())
+        yield from served.diagnose(settings)
         yield access.judge_ports(settings)
 
 

@@ -47,7 +47,7 @@ def doctor(
     For a cluster, it says whether it serves, as `status` does. It checks the leader, lag, alarms, versions,
     digests, and whether strangers can use it. It times a linearizable read at each node, and warns of jobs
     that don't move. For a machine, it checks the disk, file system, free space, limits, ports, clocks and
-    access, and times a sync.
+    access, and times a sync. It compares a node's certificate files with what the running node serves.
 
     Nothing is changed. The disk test makes a few hundred small writes in the data directory and removes them.
     The exit code is 1 if a check failed, but not for warnings.

@@ -43,7 +43,8 @@ def ui(
         port: The port to listen on; 0: any free one.
         host: The address to listen on. Unless it is loopback, the cluster must have users.
         login: Require a login on loopback, too, and accept any host name. Use it behind a proxy.
-        https: A folder with tls.crt and tls.key, as `raftstate certs issue` makes it.
+        https: A folder with tls.crt and tls.key, as `raftstate certs issue` makes it. New files need no
+            restart.
         insecure: Serve other machines without --https.
         app: A folder with pages of your own. They are served below /app/, and may use the JSON API.
     """

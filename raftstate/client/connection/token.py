@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from raftstate._util.logs import hiding_logger
-from raftstate._util.textfile import decoded, read_limited
+from raftstate._util.textfile import Reloaded, decoded, read_limited
 from raftstate.errors import ConfigError, InvalidArgumentError
 
 TOKEN_VARIABLE = "RAFTSTATE_TOKEN"
@@ -25,23 +25,14 @@ class Token:
     def __init__(self, token: str = "", file: str = "") -> None:
         self._token = token
         self._file = file
-        self._has_warned = False
+        self._reloaded = Reloaded(self._read_file, _warn_of_file)
 
     def __repr__(self) -> str:
         return f"Token(file={self._file!r})" if self._file else "Token(...)"
 
     def read(self) -> str:
         """Return the token; empty: there is none. Raises if the file has never given a token."""
-        if self._file:
-            try:
-                self._token, self._has_warned = self._read_file(), False
-            except (ConfigError, InvalidArgumentError) as error:
-                if not self._token:
-                    raise
-                if not self._has_warned:
-                    self._has_warned = True
-                    log.warning("%s; going on with the token that the file had before", error.message)
-        return self._token
+        return self._reloaded.read() if self._file else self._token
 
     def _read_file(self) -> str:
         try:
@@ -49,6 +40,10 @@ class Token:
         except (OSError, ValueError) as error:
             raise ConfigError(f"can't read the token in {self._file}: {error}", field="token") from error
         return _check_token(text.strip(), f"the file {self._file}")
+
+
+def _warn_of_file(reason: str) -> None:
+    log.warning("%s; going on with the token that the file had before", reason)
 
 
 NO_TOKEN = Token()

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from raftstate._util.logs import get_logger
-from raftstate._util.textfile import decoded
+from raftstate._util.textfile import Reloaded, decoded
 from raftstate.errors import ConfigError
 
 USER_VARIABLE = "RAFTSTATE_ETCD_USER"
@@ -27,6 +27,7 @@ class Credentials:
         self.user = user
         self._password = password
         self._file = file
+        self._reloaded = Reloaded(self._read, _warn_of_file)
 
     def __repr__(self) -> str:
         return f"Credentials(user={self.user!r})"
@@ -38,15 +39,7 @@ class Credentials:
 
     def password(self) -> str:
         """Return the password. Raises `ConfigError` if its file has never been usable."""
-        if self._file:
-            try:
-                self._password = self._read()
-            except ConfigError as error:
-                if not self._password:
-                    raise
-                # That may pass: somebody is writing the file, or the process has too many open files.
-                log.warning("the login to etcd uses the last password", reason=error.message)
-        return self._password
+        return self._reloaded.read() if self._file else self._password
 
     def _read(self) -> str:
         try:
@@ -59,6 +52,10 @@ class Credentials:
         if not password or "\n" in password:
             raise ConfigError(f"{self._file} must have one line, with the password")
         return password
+
+
+def _warn_of_file(reason: str) -> None:
+    log.warning("the login to etcd uses the last password", reason=reason)
 
 
 def credentials_from_environment() -> Credentials | None:

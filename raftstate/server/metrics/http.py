@@ -59,7 +59,7 @@ Handler = Callable[[Query], Awaitable[Response]]
 """Takes the query string of the URL."""
 
 
-_NO_TOKENS: Mapping[str, str] = MappingProxyType({})
+_NO_TOKENS: Mapping[str, Callable[[], str]] = MappingProxyType({})
 
 
 class _BadRequestError(Exception):
@@ -71,15 +71,15 @@ class _BadRequestError(Exception):
 class HttpServer:
     """Serves handlers by path. Call `start`, then `close`.
 
-    `security`: for HTTPS; None: plain HTTP. `tokens`: path -> the token that a request
-    must send as `Authorization: Bearer TOKEN`.
+    `security`: for HTTPS; None: plain HTTP. `tokens`: path -> a function that returns the token that a
+    request must send as `Authorization: Bearer TOKEN`.
     """
 
     def __init__(
         self,
         handlers: Mapping[str, Handler],
         security: Security | None = None,
-        tokens: Mapping[str, str] = _NO_TOKENS,
+        tokens: Mapping[str, Callable[[], str]] = _NO_TOKENS,
     ) -> None:
         self._handlers = dict(handlers)
         self._security = security
@@ -189,7 +189,7 @@ class HttpServer:
         if handler is None:
             raise _BadRequestError(HTTPStatus.NOT_FOUND, f"not found; available: {', '.join(self._handlers)}")
         token = self._tokens.get(url.path)
-        if token and not hmac.compare_digest(_bearer_token(head), token.encode()):
+        if token is not None and not hmac.compare_digest(_bearer_token(head), token().encode()):
             raise _BadRequestError(
                 HTTPStatus.UNAUTHORIZED, "a token is required; send Authorization: Bearer TOKEN"
             )

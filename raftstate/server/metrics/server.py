@@ -27,18 +27,22 @@ class OpsServer:
         parts: the parts of the node that metrics and probes read.
         now_ns: the driver's monotonic clock.
         security: see `HttpServer`.
-        token: the token that /metrics requires; empty: none.
+        token: returns the token that /metrics requires; None: it needs none.
     """
 
     def __init__(
-        self, parts: Parts, now_ns: Callable[[], int], security: Security | None = None, token: str = ""
+        self,
+        parts: Parts,
+        now_ns: Callable[[], int],
+        security: Security | None = None,
+        token: Callable[[], str] | None = None,
     ) -> None:
         self._parts = parts
         self._now_ns = now_ns
         self._exposition = Exposition()
         self._thread = Workers("raftstate-metrics")
         handlers = {"/metrics": self._metrics, "/livez": self._livez, "/readyz": self._readyz}
-        self._http = HttpServer(handlers, security, {"/metrics": token})
+        self._http = HttpServer(handlers, security, {} if token is None else {"/metrics": token})
 
     async def start(self, host: str, port: int) -> int:
         """Start listening and return the port. Raises `ConfigError` if the address can't be bound."""

@@ -103,7 +103,10 @@ def test_warnings_of_the_client_are_shown_and_a_loss_only_once(
 ) -> None:
     monkeypatch.setattr(logging.getLogger("raftstate"), "propagate", False)  # as without pytest's handlers
     client.ending = LockLostError("lock 'l' is lost: its key was deleted")
-    token = Token("earlier", str(tmp_path / "absent"))
+    (tmp_path / "absent").write_text("earlier")
+    token = Token(file=str(tmp_path / "absent"))
+    token.read()
+    (tmp_path / "absent").unlink()
 
     def warn_and_lose() -> bool:
         token.read()

@@ -214,7 +214,7 @@ async def test_the_error_about_a_used_port_names_the_address_and_the_setting(por
 
 
 async def test_a_path_with_a_token_requires_it() -> None:
-    server = HttpServer({"/hello": hello, "/open": hello}, tokens={"/hello": "s3cret"})
+    server = HttpServer({"/hello": hello, "/open": hello}, tokens={"/hello": lambda: "s3cret"})
     port = await server.start("127.0.0.1", 0)
 
     async def status(path: str, *headers: str) -> bytes:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import datetime
+import errno
+import logging
 import shutil
 import ssl
 import stat
 import time
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from cryptography import x509
@@ -127,6 +130,44 @@ def test_new_files_are_used_and_invalid_ones_are_ignored(node: Path, monkeypatch
     second = certificates.now()
     assert second.certificate == (node / CERTIFICATE_FILE).read_bytes()
     assert second.expires_s < first.expires_s
+
+
+def no_more_files(patch: pytest.MonkeyPatch, node: Path) -> None:
+    patch.setattr(tls, "read_limited", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
+
+
+def not_valid_yet(patch: pytest.MonkeyPatch, node: Path) -> None:
+    patch.setattr(tls, "_verify_own", Mock(side_effect=ConfigError("tls.crt is not valid yet")))
+
+
+def open_key(patch: pytest.MonkeyPatch, node: Path) -> None:
+    (node / KEY_FILE).chmod(0o644)
+
+
+@pytest.mark.parametrize("hinder", [no_more_files, not_valid_yet, open_key])
+def test_refused_files_are_tried_again_and_logged_once(
+    node: Path,
+    hinder: Callable[[pytest.MonkeyPatch, Path], None],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr(tls, "LOOK_S", 0.0)
+    caplog.set_level(logging.INFO, "raftstate.tls")
+    certificates = Certificates(node, is_node=True)
+    first = certificates.now()
+    certs.issue("n1", [LOOPBACK], node.parent)
+    with monkeypatch.context() as patch:
+        hinder(patch, node)
+        assert [certificates.now() for _ in range(3)] == [first] * 3
+    if hinder is open_key:
+        (node / KEY_FILE).chmod(0o600)
+    second = certificates.now()
+    assert second.certificate == (node / CERTIFICATE_FILE).read_bytes()
+    assert certificates.now() is second
+    assert [record.event for record in caplog.records] == [
+        "new certificates are invalid; the old ones stay in use",
+        "new certificates in use",
+    ]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "latin-1"])

@@ -12,6 +12,7 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from http.client import HTTPConnection
 from pathlib import Path
 
 import grpc
@@ -22,6 +23,7 @@ import raftstate
 from raftstate._util import tls
 from raftstate._util.tls import CA_FILE, Certificates, Loaded
 from raftstate.admin.doctor import cluster as doctor
+from raftstate.admin.doctor import host
 from raftstate.admin.doctor.finding import Verdict
 from raftstate.cli.cluster import certs, make_certificates
 from raftstate.client.connection import channels
@@ -30,6 +32,7 @@ from raftstate.client.connection.grpc_failures import fault_at
 from raftstate.client.connection.methods import STATUS
 from raftstate.config.folder import keep_settings
 from raftstate.config.owner_token import owner_token
+from raftstate.config.sources import load_settings
 from raftstate.errors import ConfigError, PermissionDeniedError, UnauthenticatedError
 from raftstate.pb.v1 import cluster_pb2, kv_pb2, kv_pb2_grpc
 from raftstate.supervisor import free_ports
@@ -280,6 +283,59 @@ def test_a_node_uses_new_certificates_without_a_restart(
             shutil.copy(file, node)
         with raftstate.connect(address, tls=other_authority.issue("user")) as store:
             store.put("k", b"1")
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("days", [10, None], ids=["valid", "of another authority"])
+def test_doctor_compares_the_files_with_what_the_node_serves(
+    serve: Serve,
+    node: Path,
+    other_authority: Authority,
+    days: int | None,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def findings() -> list[tuple[Verdict, str]]:
+        found = host.diagnose(settings)
+        return [(each.verdict, each.found) for each in found if each.check == "served certificate"]
+
+    monkeypatch.setattr(tls, "LOOK_S", 0.0)
+    certs.issue("n1", [LOOPBACK], node.parent, days=10)
+    copy = shutil.copytree(node, tmp_path / "copy")  # doctor's files, of which the node knows nothing
+    file = copy / "tls.crt"
+    with serve(tls=str(node)) as address:
+        settings = load_settings(
+            tmp_path / "node" / "node.toml", {"tls": str(copy), "listen_client": address}
+        )
+        assert findings() == [(Verdict.OK, f"{address} shows {file}")]
+        if days:
+            certs.issue("n2", [LOOPBACK], node.parent)
+        renewed = node.with_name("n2") if days else other_authority.issue("n1", LOOPBACK)
+        shutil.copytree(renewed, copy, dirs_exist_ok=True)
+        [(verdict, found)] = findings()
+        says = "it is valid for 10 days" if days else "it is invalid ("
+        assert verdict is Verdict.WARNING
+        assert found.startswith(f"{address} shows another certificate than {file}: {says}")
+        shutil.copytree(renewed, node, dirs_exist_ok=True)
+        assert findings() == [(Verdict.OK, f"{address} shows {file}")]
+    assert findings() == []
+
+
+@pytest.mark.gate
+def test_the_metrics_take_a_new_token_and_keep_the_last_while_its_file_is_unusable(
+    serve: Serve, tmp_path: Path
+) -> None:
+    def admits(token: str) -> bool:
+        with contextlib.closing(HTTPConnection(LOOPBACK, port)) as connection:
+            connection.request("GET", "/metrics", headers={"Authorization": f"Bearer {token}"})
+            return connection.getresponse().status == 200
+
+    port, file = free_ports(1)[0], tmp_path / "token"
+    file.write_text("first")
+    with serve(metrics_token_file=str(file), listen_metrics=f"{LOOPBACK}:{port}"):
+        for text, valid in (("first", "first"), ("", "first"), ("second", "second")):
+            file.write_text(text)
+            assert list(filter(admits, ("", "first", "second"))) == [valid]
 
 
 @pytest.mark.gate
