@@ -12,7 +12,6 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Generic, TypeVar, get_args
-from weakref import WeakValueDictionary
 
 from msgspec import structs
 
@@ -57,15 +56,19 @@ _AT_ONCE = 100
 class AsyncQueue(Generic[In, Out]):
     """A queue of jobs. `AsyncClient.queue` makes it, and explains its arguments."""
 
-    def __init__(self, store: Store, settings: Settings, chore: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self,
+        store: Store,
+        settings: Settings,
+        chore: Callable[[], Awaitable[None]],
+        rows: JobRows | None = None,
+    ) -> None:
         self.name = settings.name
         self._rules = settings.rules
-        self._rows = JobRows(store, settings.rules.name)
+        self._rows = rows or JobRows(store, settings.rules.name)
         self._chore = chore
         self._unstored_limits = settings.limits
         """The limits that the first `add` or worker stores."""
-        self._groups: WeakValueDictionary[object, asyncio.Lock] = WeakValueDictionary()
-        """Held while a job is added to a group. Otherwise all but one of several would have to try again."""
 
     async def add(
         self,
@@ -148,7 +151,9 @@ class AsyncQueue(Generic[In, Out]):
                 log.warning("queue %r: schedule %.200r: %s", self.name, id, doubt)
         group_lock: AbstractAsyncContextManager[object] = nullcontext()
         if group is not None:
-            group_lock = self._groups.setdefault((asyncio.get_running_loop(), group), asyncio.Lock())
+            group_lock = self._rows.group_locks.setdefault(
+                (asyncio.get_running_loop(), group), asyncio.Lock()
+            )
         async with group_lock:
             await self._store_limits(timeout)
             if owner is not None:

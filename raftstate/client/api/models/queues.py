@@ -120,6 +120,7 @@ class QueueCalls:
         """
         from raftstate.models.agent.timeouts import keep_firing
         from raftstate.models.queue.settings import Settings, given_limits
+        from raftstate.models.queue.stored.rows import recent_queues
 
         limits = given_limits(limit, rate, limit_per_key, rate_per_key, fair)
         if not isinstance(name, models.Definition):
@@ -133,14 +134,14 @@ class QueueCalls:
             return models.AsyncQueue(self, settings, partial(keep_firing, self))
         if limits or (retries, wait, timeout, keep, keep_dead, strict) != _DEFAULTS:
             raise InvalidArgumentError(f"job {name.name!r} has its settings; give them to @raftstate.job")
-        # Programs open such a queue for each job that they add. A new object would read its limits each time.
-        opened: dict[models.Definition, models.AsyncQueue] = vars(self).setdefault("_opened_queues", {})
-        if name not in opened:
-            # Only workers store a definition's limits, so adding a job undoes no operator's change.
-            opened[name] = models.AsyncQueue(
-                self, name._checked()._replace(limits={}), partial(keep_firing, self)
-            )
-        return opened[name]
+        # Only workers store a definition's limits, so adding a job undoes no operator's change.
+        settings = name._checked()._replace(limits={})
+        # Programs open such a queue for each job that they add. New rows would read its limits each time.
+        # The client keeps no definition, because that may hold a request's objects.
+        if "_recent_queues" not in vars(self):
+            vars(self)["_recent_queues"] = recent_queues(self)
+        rows = vars(self)["_recent_queues"](settings.rules.name)
+        return models.AsyncQueue(self, settings, partial(keep_firing, self), rows)
 
 
 _DEFAULTS = 4, 1.0, None, 86_400, 30 * 86_400, False

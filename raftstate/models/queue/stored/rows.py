@@ -58,8 +58,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from typing import Literal, Protocol
+from weakref import WeakValueDictionary
 
 import msgspec
 from msgspec.structs import replace
@@ -109,6 +110,7 @@ workers would end jobs faster than expired ones are deleted.
 """
 COPIED = (*WAITING, *BY_KEY)
 """The lists whose rows hold a copy of the job's record."""
+_QUEUES_KEPT = 256
 _packed = lru_cache(maxsize=256)(pack)
 
 
@@ -133,7 +135,15 @@ class JobRows(Records[JobRecord]):
         self.limits_revision = 0
         self.same_limits = Change((unmoved(self.limits_key, None),))
         self._limits_read_at = 0
-        self._others: dict[Element, JobRows] = {}
+
+    @cached_property
+    def group_locks(self) -> WeakValueDictionary[object, asyncio.Lock]:
+        """Held while a job is added to a group. Otherwise all but one of several would have to try again."""
+        return WeakValueDictionary()
+
+    @cached_property
+    def _recent_queues(self) -> Callable[[Element], JobRows]:
+        return recent_queues(self.store)
 
     def key(self, *elements: Element) -> bytes:
         """See `Records.key`. Every job passes through the same few lists, so their prefixes are cached."""
@@ -175,9 +185,7 @@ class JobRows(Records[JobRecord]):
 
     def of_queue(self, name: Element) -> JobRows:
         """Return the rows of a queue in the same store."""
-        if name != self.name and name not in self._others:
-            self._others[name] = JobRows(self.store, name)
-        return self._others.get(name, self)
+        return self if name == self.name else self._recent_queues(name)
 
     def spans_of(self, status: Listed) -> list[tuple[bytes, bytes]]:
         """Return the intervals that list the jobs of a status."""
@@ -487,6 +495,18 @@ class JobRows(Records[JobRecord]):
         timed = self.key("guarded", "later"), self.key("guarded", "later", NEVER_MS)
         guarded = timed, (self.key("guarded", "now"), self.span("guarded with")[1])
         return [plain, self.span("with"), *restricted, *guarded]
+
+
+def recent_queues(store: Store) -> Callable[[Element], JobRows]:
+    """Return a function that opens a queue's rows. It keeps the recent ones, which know their limits."""
+
+    @lru_cache(maxsize=_QUEUES_KEPT)
+    def rows_of(name: Element) -> JobRows:
+        rows = JobRows(store, name)
+        rows._recent_queues = rows_of
+        return rows
+
+    return rows_of
 
 
 def in_batches(changes: list[Change]) -> list[Change]:
