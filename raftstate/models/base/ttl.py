@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from datetime import timedelta
@@ -52,6 +53,7 @@ _FEW = 8
 """How many things `clear_few` checks for each new one. Even without upkeep, only about one stored thing in
 eight is then an expired one.
 """
+_FIRST_BATCHES_MAX = 8
 _ATTEMPTS_MAX = 10
 
 _cursors: dict[str, bytes] = {}
@@ -245,25 +247,45 @@ async def clear_all(named: AsyncIterator[str], clear: Clear) -> int:
 async def clear_few(store: Store, prefix: tuple[Element, ...], clear: Clear, timeout: Timeout) -> None:
     """Check the next few things of a kind, and delete those that have expired.
 
-    `prefix`: the key prefix of a new thing of that kind. A process starts its first scan there, so that
-    short-lived processes don't all check the same things.
+    `prefix`: the key prefix of a new thing of that kind. A process begins its first scan near that. It may
+    never make a second one, so the first goes on for as long as it finds expired things.
     """
     if store.is_one_commit:
         return  # other things have no place in that commit
     kind = str(prefix[0])
-    first, last = prefix_range((kind,))
-    cursor = _cursors.get(kind, pack(prefix))
-    names_to_check: list[str] = []
+    batch_count = 1 if kind in _cursors else _FIRST_BATCHES_MAX
+    _cursors.setdefault(kind, random_key_near(pack(prefix), kind))
     try:
-        for start, end in ((cursor, last), (first, cursor)):
-            async with aclosing(names_in(store, start, end, timeout)) as found:
-                while len(names_to_check) < _FEW and (entry := await anext(found, None)) is not None:
-                    name, _cursors[kind] = entry
-                    names_to_check.append(name)
-        await asyncio.gather(*map(clear, names_to_check))
+        for _ in range(batch_count):
+            if not any(await asyncio.gather(*map(clear, await _next_names(store, kind, timeout)))):
+                return
     except PermissionDeniedError:
         return  # this role has the rights to its own thing only
     except DataLossError as error:  # the damage of another thing is no reason to refuse this write
         hiding_logger("raftstate.models.keeping").warning(
             "something that may have expired was not deleted: %s", error
         )
+
+
+async def _next_names(store: Store, kind: str, timeout: Timeout) -> list[str]:
+    """Return the names of the next few things of a kind, and move its cursor behind them."""
+    (first, last), cursor = prefix_range((kind,)), _cursors[kind]
+    names: list[str] = []
+    for start, end in ((cursor, last), (first, cursor)):
+        async with aclosing(names_in(store, start, end, timeout)) as found:
+            while len(names) < _FEW and (entry := await anext(found, None)) is not None:
+                name, _cursors[kind] = entry
+                names.append(name)
+    return names
+
+
+def random_key_near(key: bytes, kind: str) -> bytes:
+    """Return a key of a kind: `key` with one random byte lowered, which may leave it as it is.
+
+    Names often count up. Then a scan from the newest name always wraps around to the same first things, and
+    those may have no `keep`. From this key, it finds earlier names of any age.
+    """
+    first, _ = prefix_range((kind,))
+    cut = random.randrange(min(len(first), len(key) - 1), len(key))
+    byte = random.randint(key[cut] & 0xF0, key[cut])  # a digit stays a digit
+    return max(first, key[:cut] + bytes([byte]) + key[cut + 1 :])
