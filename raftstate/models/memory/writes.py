@@ -19,11 +19,12 @@ from msgspec.structs import replace
 
 from raftstate.errors import ConflictError, InvalidArgumentError, NotFoundError
 from raftstate.models.base import records
+from raftstate.models.base.arguments import owner_component
 from raftstate.models.base.change import Change, commit, unmoved
 from raftstate.models.base.names import map_in_batches, names
 from raftstate.models.base.scan import read_keys
 from raftstate.models.base.store import Row, Store, Timeout
-from raftstate.models.base.ttl import FOR_EVER
+from raftstate.models.base.ttl import FOR_EVER, clear_few
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import encode_row
 from raftstate.models.memory.rows import (
@@ -44,6 +45,8 @@ RECORD_BYTES_MAX = 100_000
 _OPERATIONS_FULL, _BYTES_FULL = 100, 1_000_000
 """A draft of this size takes no further edit. The edit that crosses it still fits into etcd's limits."""
 _READ_AHEAD = 24
+_CLEARED_PER_OTHER = 200
+"""How many expired memories of each other owner a new owner's first add deletes."""
 _CLEARED_PER_NEW = 2
 _RENEWAL_PART = 100
 """A use is recorded only if it extends the memory's TTL by at least `keep` divided by this."""
@@ -305,10 +308,29 @@ async def write_each(
 
 
 async def add_all(rows: MemoryRows, facts: Sequence[Fact]) -> list[MemoryRecord]:
-    """Add memories, and return them. If any has a TTL, first delete a few expired memories."""
+    """Add memories, and return them. If any has a TTL, first delete a few expired memories.
+
+    A new owner has none. So that deletes those of a few others, who may never come back.
+    """
     if any(fact.keep_ms for fact in facts) and not rows.store.is_one_commit:
-        await clear_expired(rows, _CLEARED_PER_NEW * len(facts))
+        head, _ = await asyncio.gather(rows.head_row(), clear_expired(rows, _CLEARED_PER_NEW * len(facts)))
+        if head is None:
+            await _clear_others(rows)
     return await write_each(rows, Draft.add, facts, lambda draft, fact: draft.same_key(fact.record))
+
+
+async def _clear_others(rows: MemoryRows) -> None:
+    async def clear(owner: str) -> bool:
+        return bool(await _clear_owner(MemoryRows(rows.store, owner, rows.timeout), _CLEARED_PER_OTHER))
+
+    await clear_few(rows.store, (KIND, owner_component(rows.owner, KIND, rows.store)), clear, rows.timeout)
+
+
+async def _clear_owner(rows: MemoryRows, limit: int | None = None) -> int:
+    """Do `clear_expired`, and `retire` an owner who has no memories left."""
+    count = await clear_expired(rows, limit)
+    await retire(rows)
+    return count
 
 
 async def clear_expired(rows: MemoryRows, limit: int | None = None) -> int:
@@ -388,10 +410,7 @@ async def clear_memories(store: Store, timeout: Timeout) -> int:
     """Delete the expired memories of all owners, and return their number."""
 
     async def clear(owner: str) -> int:
-        rows = MemoryRows(store, owner, timeout)
-        count = await clear_expired(rows)
-        await retire(rows)
-        return count
+        return await _clear_owner(MemoryRows(store, owner, timeout))
 
     return sum([count async for _, count in map_in_batches(names(store, KIND, timeout=timeout), clear)])
 
