@@ -252,7 +252,7 @@ class JobDriver:
                 await first.end()
             for rows in (queue._rows for queue in queues):
                 if rows.limits.rate or rows.limits.rate_per_key:  # its worker waits for the rate in real time
-                    await rows.commit(Change((), (Put(rows.key("workers", "look"), b""),)))
+                    await rows.commit(Change((), (Put(rows.look_key, b""),)))
 
     async def _age_rates(self, queues: Sequence[AsyncQueue]) -> None:
         """Pass the skipped time on to the rates. No job may begin meanwhile, or its start would age, too."""

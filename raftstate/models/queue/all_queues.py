@@ -12,6 +12,7 @@ from raftstate.models.base.scan import has_keys, read_keys, scan
 from raftstate.models.base.store import Store, Timeout
 from raftstate.models.base.tuples import pack, prefix_range, unpack
 from raftstate.models.queue.cancelling import finish_cancels
+from raftstate.models.queue.stored.leftovers import delete_look
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.protocol.operations import Delete
 from raftstate.protocol.waiting import limiting_requests
@@ -35,6 +36,7 @@ async def clear_queues(store: Store, timeout: Timeout) -> int:
         with limiting_requests(timeout):  # for repairs
             count += await rows.clear(timeout)
             await _delete_stale_rows(rows, timeout)
+            await delete_look(rows, timeout)
     return count
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import weakref
 
@@ -10,7 +11,11 @@ import pytest
 import raftstate
 from raftstate.models.queue.stored import rows
 from raftstate.models.queue.stored.rows import JobRows
+from raftstate.models.queue.worker import peers, queue_loop
+from tests.models.older import Clock
+from tests.models.queue.queues import echo
 from tests.models.queue.test_idle_workers import Counting
+from tests.support.waiting import until_async
 
 
 class Mailer:
@@ -46,3 +51,54 @@ async def test_a_worker_keeps_only_the_recent_queues_of_children_and_parents(sto
         opened.add(own.of_queue("parent").of_queue(f"grandparent {number}"))
     gc.collect()
     assert len(opened) <= 5
+
+
+async def test_a_queue_is_gone_when_its_running_job_is_deleted_and_its_worker_ends(store):
+    queue, began = store.queue("q"), asyncio.Event()
+
+    async def hang(job):
+        began.set()
+        await asyncio.Event().wait()
+
+    job = await queue.add()
+    async with queue.worker(hang, grace=0):
+        await began.wait()
+        await job.delete()
+    assert (await store.range()).kvs == ()
+
+
+async def test_upkeep_deletes_the_key_that_a_cancel_has_left_without_a_worker(store):
+    await store.put(JobRows(store, "q").look_key, b"")
+    await store.upkeep()
+    assert [name async for name in store.queues()] == []
+
+
+async def test_a_new_queues_worker_clears_queues_without_workers(store, monkeypatch):
+    clock = Clock(monkeypatch)
+    for name, keep in (("expired", 60), ("kept", 600)):
+        await (await store.queue(name, keep=keep).add()).cancel()
+    await store.put(JobRows(store, "cancelled").look_key, b"")
+    clock.tick(60)
+
+    async def is_cleared():
+        return [name async for name in store.queues()] == ["kept", "new"]
+
+    async with store.queue("new").worker(echo):
+        await until_async(is_cleared)
+
+
+async def test_a_worker_that_ends_at_once_deletes_expired_jobs_first(store, monkeypatch):
+    clock, queue, has_left = Clock(monkeypatch), store.queue("q", keep=60), asyncio.Event()
+    await (await queue.add()).cancel()
+    clock.tick(60)
+    requeue_all = queue_loop.JobRunner._requeue_all
+
+    async def leave(runner):
+        await requeue_all(runner)
+        has_left.set()
+
+    monkeypatch.setattr(queue_loop, "_CLEAN_UP_S", 600)
+    monkeypatch.setattr(queue_loop.JobRunner, "_requeue_all", leave)
+    monkeypatch.setattr(peers, "finish_cancels", lambda _: has_left.wait())  # the first part of a clean-up
+    await queue.work(echo, until_empty=True, grace=600)
+    assert (await store.range()).kvs == ()

@@ -243,4 +243,4 @@ async def test_a_queue_does_what_its_twin_does(shared_url: str, seeds: range, cl
             async with program.worker:
                 for _ in range(150):
                     await program.step()
-            assert await leftovers(store, program.queue, clock) in ([], [("workers", "look")])
+            assert await leftovers(store, program.queue, clock) == []

@@ -40,7 +40,8 @@ these rows behind, too.
 The other rows:
 
     ("workers", worker)                       a worker is alive; the row ends with its lease
-    ("workers", "look")                       is written to tell the workers that a job was taken from one
+    ("workers", "look")                       is written to tell the workers that a job was taken from one.
+                                              Only the write counts, so it may be deleted at any time
     ("workers", "limits")                     the limits. Without this row, the queue has no restricted jobs
     ("keep", worker)                          how long a worker keeps ended jobs; see `retention`
     ("starts", key)                           the recent starts under a rate
@@ -130,6 +131,7 @@ class JobRows(Records[JobRecord]):
         self.name = key
         self._of_prefix = self.key("of")
         self.limits_key = self.key("workers", "limits")
+        self.look_key = self.key("workers", "look")
         self.limits = NO_LIMITS
         """The limits as last read. Adds and claims compare `same_limits`, so they notice a change."""
         self.limits_revision = 0
@@ -410,7 +412,7 @@ class JobRows(Records[JobRecord]):
 
     def taken_from_worker(self, job: JobRecord) -> Change:
         """Return the change that tells a job's worker to stop it, if it has one."""
-        return Change((), (Put(self.key("workers", "look"), b""),) if job.worker else ())
+        return Change((), (Put(self.look_key, b""),) if job.worker else ())
 
     async def data_of(self, job: JobRecord, timeout: Timeout = None) -> bytes | None:
         """Return a job's data; None: it has been deleted."""

@@ -20,6 +20,7 @@ from raftstate.models.base.scan import ListReader, scan
 from raftstate.models.base.store import Event, Row
 from raftstate.models.queue.cancelling import finish_cancels
 from raftstate.models.queue.mailbox import adopt_jobs
+from raftstate.models.queue.stored.leftovers import clear_few_queues
 from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import RUNNING, JobRows
 from raftstate.models.queue.worker.finder import ON_DUTY, JobFinder
@@ -60,6 +61,7 @@ class Peers:
         self._recover = recover
         self._updating = asyncio.Lock()
         """Keeps a listing of the workers from replacing what a later event has told."""
+        self._cleaning = asyncio.Lock()
         self.listed = asyncio.Event()
         """Set by the first listing. Until then, the worker takes itself for the only one."""
         self.check_count = 0
@@ -91,6 +93,8 @@ class Peers:
             finder.note_worker_left(event.revision)
             # More workers look, because those on duty may have died a moment later.
             return finder.is_on_duty or finder.rank(event.key) < ON_DUTY
+        if name == "look" and event.kind == "delete":
+            return False
         if finder.is_on_duty:
             return True
         if name == "limits":
@@ -143,17 +147,28 @@ class Peers:
         spans = [rows.span(name, *worker) for name in RUNNING]
         return [row for span in spans async for row in scan(rows.store, *span, keys_only=True)]
 
-    async def clean_up_periodically(self, rules: Rules) -> None:
-        """Do a round of the shared work now, and then whenever it is this worker's turn."""
-        while True:
+    async def clean_up(self, rules: Rules) -> None:
+        """Do a round of the shared work."""
+        async with self._cleaning:
             await finish_cancels(self._rows)
             await adopt_jobs(self._rows, rules)
             await self._rows.clear()
+
+    async def clean_up_periodically(self, rules: Rules) -> None:
+        """Do a round of the shared work whenever it is this worker's turn."""
+        while True:
             await asyncio.sleep(self._ttl_s)
-            while not self.draw_turn():
+            if not self.draw_turn():
                 await self._check_own_tries()
-                await asyncio.sleep(self._ttl_s)
+                continue
             await self.check()  # a restore silently brings claims of dead workers back
+            await self.clean_up(rules)
+
+    async def clear_other_queues(self) -> None:
+        """Clear a few queues that have no workers, if this is the first worker of its own."""
+        await self.listed.wait()
+        if self._finder.workers == [self._id]:
+            await clear_few_queues(self._rows)
 
     def draw_turn(self) -> bool:
         """Return whether this worker does periodic work in this TTL."""
