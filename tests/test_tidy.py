@@ -51,7 +51,7 @@ LAYERS = {
         consensus
         snapshots
         startup reader service applied
-        clock health throttle
+        ages clock health throttle
         environment
         peers""",
     "models": """

@@ -131,7 +131,7 @@ class SimNode:
     def start(self) -> None:
         self.epoch += 1
         self.alive = True
-        self.is_switched = self.log_is_held = False
+        self.is_switched = self.log_is_held = self._log_is_verified = False
         self.state = SimState(self)
         self.machine = SimMachine(self.state)
         self.storage.find_damage(after=self.machine.applied_index)
@@ -201,6 +201,7 @@ class SimNode:
             damaged=lambda error: self.integrity.damaged(error),
             is_logged=lambda index: index <= self.storage.last_index(),
             log_needed_from=lambda: 0 if self.log_is_held else self.driver.snapshots.log_needed_from(),
+            may_cut=lambda _is_overdue: self._log_is_verified,
         )
         applier = StateApplier(
             self.machine,
@@ -225,6 +226,9 @@ class SimNode:
     def _find_damage(self) -> None:
         self.storage.find_damage()
         self.driver.check_log_damage()
+        self._log_is_verified = True
+        if self.cluster.log_margin is not None:
+            self.applier.log.cut()
 
     def crash(self) -> None:
         if self.log_disk is not None and self.cluster.crashes_keep_writes:

@@ -12,6 +12,7 @@ from chaos.sim.world.memory_storage import MemoryStorage
 from raftstate.errors import StorageError
 from raftstate.server.node.environment import Done
 from raftstate.server.raft.errors import Damaged
+from raftstate.server.raft.storage import payload_bytes
 from raftstate.server.raft.types import Entry, HardState, Snapshot
 
 if TYPE_CHECKING:
@@ -176,6 +177,15 @@ class LogDisk:
     def compact(self, to_index: int, done: Done) -> None:
         self._chores.append(_Write(lambda: self._node.storage.compact(to_index), done))
         self._begin()
+
+    def first_index(self) -> int:
+        return self._node.storage.first_index()
+
+    def size_bytes(self) -> int:
+        log = self._node.storage
+        if log.last_index() < log.first_index():
+            return 0
+        return payload_bytes(MemoryStorage.entries(log, log.first_index(), log.last_index() + 1, 1 << 60))
 
     def _submit(self, write: _Write) -> None:
         self._unreported += 1

@@ -431,8 +431,12 @@ class EmbeddedNode:
             await node.start()
             self.methods, self._problem = node.methods, ""
             restarts.started()
+            if node.catch_up.is_overdue:
+                await node.catch_up.run()
             self._set_started()
             await either(self._stop, halted, self._handover_requested)
+            if self._stop.is_set() and self.failure is None:
+                await node.catch_up.run()
         finally:
             is_transient = isinstance(node.failure, StorageError | None) or shortage_behind(node.failure)
             if self._stop.is_set() or not is_transient:

@@ -18,6 +18,7 @@ from raftstate._util.threads import Workers
 from raftstate.config.disk_floors import SOFT_FLOOR_BYTES_MAX
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import FailedPreconditionError, ListenError, StorageError
+from raftstate.server.app.catch_up import CatchUp
 from raftstate.server.app.directory_watch import DirectoryWatch
 from raftstate.server.app.heap import Heap
 from raftstate.server.app.parameters import peer_addresses, timing_of
@@ -36,6 +37,7 @@ from raftstate.server.node.files.disk_space import DiskSettings, DiskWatch
 from raftstate.server.node.files.erase import Eraser
 from raftstate.server.node.files.erase_files import NodeFiles
 from raftstate.server.node.files.old_entries import OldEntries
+from raftstate.server.node.files.saved_ages import SavedAges
 from raftstate.server.node.files.state_swap import StateRebuilder
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.members.founding import read_founding
@@ -129,6 +131,7 @@ class Node(DriverPart):
         """What the processes that name the node's folder can call."""
         self._folder_server = FolderServer(self.methods, hand_over)
         self._watch_disk()
+        self.catch_up = CatchUp(stores, self.driver, self._applier, self._eraser, self._defragmenter)
         self.driver.add(self)
 
     def applied(self, results: Sequence[EntryResult]) -> None:
@@ -181,7 +184,7 @@ class Node(DriverPart):
                 needs_before=lambda revision: self.service.watch_hub.groups.needs_before(revision),
                 log_needed_from=self._log_needed_from,
                 is_logged=lambda index: index <= stores.log.last_index(),
-                may_cut=lambda: self._scrubber.may_cut_log(),
+                may_cut=lambda is_overdue: self._scrubber.may_cut_log(is_overdue=is_overdue),
                 sleep_s=self._throttle.sleep_s,
                 has_room=self._has_room_for_answers,
             ),
@@ -210,6 +213,12 @@ class Node(DriverPart):
         self.driver.housekeeping.late_grace_ms = settings.lease_grace_ms
         self.driver.lag_limit.is_on = settings.contention_pause
         self._directory_watch = DirectoryWatch(self.driver, self._stores.directory)
+        self._saved_ages: SavedAges | None = None
+        if self.driver.housekeeping.ages is not None and self._listen_peers:
+            self._saved_ages = SavedAges(
+                self.driver, self.driver.housekeeping.ages, self._stores.directory.path
+            )
+            self.driver.add(self._saved_ages)
         LeaderLogging(self.driver)
         self.driver.lag.on_peak = self._throttle.note_lag
         self._stores.log.budget = WaitBudget()
@@ -288,6 +297,7 @@ class Node(DriverPart):
             on_damage=lambda error, hidden: self.integrity.damaged(error, hidden=hidden),
             on_log_damage=self.driver.check_log_damage,
             on_log_lost=self.driver.halt,
+            on_log_verified=self._applier.log.cut,
             may_scrub=lambda: not self.integrity.quarantined and not self.driver.is_installing,
         )
         self.driver.add(self._scrubber)
@@ -482,6 +492,8 @@ class Node(DriverPart):
                 self.service.close()
                 await self._defragmenter.close()
                 await self._member_cache.close()
+                if self._saved_ages is not None:
+                    await self._saved_ages.close()
                 await self._repair.close()
                 await self._scrubber.close()
                 clean = await self._applier.close()

@@ -35,6 +35,8 @@ SWEEP_WINDOW_CHANGES = 32_768
 """About 5 MB of memory during a sweep, and 10 ms to sort. If changes are spread evenly over the keys, most
 rows to delete then share their page with others.
 """
+SWEEP_WINDOW_BYTES = 64 << 20
+"""A window of large values ends sooner, because a node that stops loses the walk of an unfinished window."""
 
 _NOT_BEGUN = SweepProgress(1, 0, 0)
 
@@ -60,7 +62,8 @@ class Sweeper:
         self._at = (0, 0)
         """The current or final position of the walk; (0, 0): there is no window."""
         self._target = 0
-        self._walked = 0
+        self._walked = self._walked_bytes = 0
+        self.finished_windows = 0
         self._to_delete: list[tuple[bytes, bytes]] = []
         """Rows to delete, as (key in CHANGES, key of its milestone or nothing). They are in walking order at
         first, and after the walk the remaining ones are in descending order.
@@ -98,7 +101,7 @@ class Sweeper:
             return False
         self._start = self._at = (revision, sub)
         self._target = compacted_revision
-        self._walked = 0
+        self._walked = self._walked_bytes = 0
         self._is_walking = True
         return True
 
@@ -111,7 +114,7 @@ class Sweeper:
         for row_key, row in change_rows(tables, *self._at, self._target + 1):
             if walked == changes_max or used_bytes >= SWEEP_BYTES_MAX:
                 return walked
-            if self._walked == SWEEP_WINDOW_CHANGES:
+            if self._walked == SWEEP_WINDOW_CHANGES or self._walked_bytes >= SWEEP_WINDOW_BYTES:
                 break
             revision, sub = read_change_key(row_key)
             (_, kind, _, _, version, _, previous_revision, previous_sub), key = read_head(row_key, row)
@@ -127,6 +130,7 @@ class Sweeper:
                 to_delete.append((row_key, milestone_key(key, revision)))
             self._at = revision, sub + 1
             self._walked += 1
+            self._walked_bytes += len(row)
             walked += 1
             used_bytes += len(row)
         else:
@@ -147,6 +151,7 @@ class Sweeper:
             position = revision, sub + 1
         if not to_delete:
             position, self._at = self._at, (0, 0)
+            self.finished_windows += 1
         position = max(position, self._start)
         tables.put(Table.HOT, SWEEP_KEY, sweep_row(SweepProgress(*position, self._target)))
         return len(rows)

@@ -48,6 +48,10 @@ class Times:
         self._points = list(points)
         self._is_changed = False
 
+    def points(self) -> list[Point]:
+        """Return all points in order, the newest one included."""
+        return [*self._points, self.newest]
+
     def note(self, revision: int, now_ms: int) -> bytes:
         """Record the latest revision after a log entry. Return the data for the digest."""
         newest = self.newest
@@ -64,7 +68,7 @@ class Times:
 
     def compact(self, revision: int) -> None:
         """Forget the points before a compacted revision, except the newest one that is not after it."""
-        after = bisect_right([*self._points, self.newest], revision, key=lambda point: point.revision)
+        after = bisect_right(self.points(), revision, key=lambda point: point.revision)
         if after > 1:
             del self._points[: after - 1]
             self._is_changed = True

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import lmdb
+import xxhash
 
 from raftstate._util.fsync import sync_file, sync_folder
 from raftstate._util.permissions import FILE_MODE, data_opener, inherit_owner
@@ -154,6 +155,20 @@ def durable_write(path: Path, content: bytes) -> None:
             sync_file(file.fileno())
         os.replace(temporary, path)
     fsync_directory(path.parent)
+
+
+def with_checksum(content: bytes) -> bytes:
+    """Return the bytes of a file that `read_checksummed` can read."""
+    return content + xxhash.xxh3_64_digest(content)
+
+
+def read_checksummed(path: Path) -> bytes:
+    """Return the content of an optional file. Empty: it is missing, unreadable or damaged."""
+    try:
+        stored = path.read_bytes()
+    except OSError:
+        return b""
+    return stored[:-8] if with_checksum(stored[:-8]) == stored else b""
 
 
 @contextmanager

@@ -44,7 +44,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit(
             "raftstate/server/node/files/log_compaction.py",
             "        durable_index = self.state.durable_applied_index\n        margin_bytes",
-            "        durable_index = self._sizes[-1][0] if self._sizes else 0\n        margin_bytes",
+            "        durable_index = self.log_writer._log.last_hard_state.commit\n        margin_bytes",
         ),
         caught_by="test_the_log_is_not_cut_beyond_a_checkpoint_that_is_not_durable_yet",
     ),

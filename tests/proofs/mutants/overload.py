@@ -18,7 +18,7 @@ MUTANTS = (
     Mutant(
         124,
         "each stall begins the grace for leases again, without a bound",
-        Edit("raftstate/server/node/consensus/housekeeping.py", "self._led_ticks_ms[0] - waited_ms", "0"),
+        Edit("raftstate/server/node/consensus/housekeeping.py", "led_ms - waited_ms", "0"),
         caught_by="test_repeated_stalls_and_elections_keep_only_a_renewed_lease",
     ),
     Mutant(

@@ -2,9 +2,8 @@
 compaction by age, and newer machine versions.
 
 Nobody waits for these proposals, and they can be repeated, because the machine checks each one again when it
-applies it. So a new leader needs nothing from the old one except the ages of the revisions. Every node notes
-those in its own memory, so that compaction goes on after a change of leader. After a restart, a node knows no
-ages at first, and compacts later than it could.
+applies it. So a new leader needs nothing from the old one except the ages of the revisions. Every node
+measures those itself (`node.ages`), so that compaction goes on after a change of leader.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from raftstate.server.machine.limits import BATCH_COMMANDS_MAX
 from raftstate.server.machine.types import (
@@ -24,6 +23,7 @@ from raftstate.server.machine.types import (
     Item,
     MoveTo,
 )
+from raftstate.server.node.ages import RevisionAges, ages_by_wall_clock
 from raftstate.server.node.consensus.flow.expiry import Expiry
 from raftstate.server.node.consensus.write_gate import Writes
 from raftstate.server.raft.types import NONE
@@ -51,55 +51,17 @@ CHECK_NS = 250_000_000
 """The minimum time between two checks for the other proposals. Leases are checked with every heartbeat."""
 TICK_NS = 1_000_000_000
 """The interval between ticks of the lease clock, while there are leases or sessions."""
+YOUNG_NS = GRACE_MS_MAX * 1_000_000
+"""For this long after its node's start, a leader ticks with every check. If all nodes end, the time after the
+last tick is lost, and nodes that have just started may be in a loop of restarts.
+"""
 FIRST_REVISION = 1
 """The revision of a store before its first write."""
-SAMPLES_MAX = 100
-"""The number of samples in the retention time. So ages are precise to a hundredth of it."""
-SAMPLE_NS_MIN = 1_000_000_000
-"""The minimum time between two samples."""
-
-
-class _Sample(NamedTuple):
-    monotonic_ns: int
-    revision: int
-
-
-class RevisionAges:
-    """Remembers which revision was the latest at which time, up to `retention_ns` ago.
-
-    The times are precise to a hundredth of `retention_ns`, but at best to a second. So a returned revision
-    can be that much older than necessary.
-    """
-
-    def __init__(self, retention_ns: int) -> None:
-        self._retention_ns = retention_ns
-        self._interval_ns = max(SAMPLE_NS_MIN, retention_ns // SAMPLES_MAX)
-        self._due_ns: int | None = None
-        self._samples: deque[_Sample] = deque()
-        """Both the times and the revisions ascend."""
-
-    def note(self, now_ns: int, revision: int) -> None:
-        """Note the latest revision, if the next sample is due."""
-        if self._due_ns is not None and now_ns < self._due_ns:
-            return
-        self._due_ns = now_ns + self._interval_ns
-        if not self._samples or self._samples[-1].revision != revision:
-            self._samples.append(_Sample(now_ns, revision))
-
-    def revision_before(self, now_ns: int) -> int | None:
-        """Return the revision that was the latest `retention_ns` before `now_ns`, or slightly earlier; None:
-        unknown. Older samples are forgotten.
-        """
-        samples = self._samples
-        kept_ns = now_ns - self._retention_ns
-        while len(samples) > 1 and samples[1].monotonic_ns <= kept_ns:
-            samples.popleft()
-        return samples[0].revision if samples and samples[0].monotonic_ns <= kept_ns else None
 
 
 class Housekeeping:
     """Makes the leader's own proposals. The methods that use the machine must not be called while a thread is
-    applying entries: `note_revision`, `check` and `applied`.
+    applying entries: `note_revision`, `check`, `check_now` and `applied`.
     """
 
     def __init__(self, driver: Driver) -> None:
@@ -113,11 +75,18 @@ class Housekeeping:
         self._longest_wait_ns = driver.requests.held.longest_wait_ns
         self._draw_number = partial(driver.world.random.getrandbits, 64)
         retention_ns = driver.history_retention_ns
-        self._ages = RevisionAges(retention_ns) if retention_ns else None
+        clock = driver.world.clock
+        self._started_ns = clock.monotonic_ns()
+        self.ages = RevisionAges(retention_ns) if retention_ns else None
+        """None: the history is never compacted."""
+        if self.ages is not None and not self._other_members():
+            known = ages_by_wall_clock(self._machine.revision_times(), clock.wall_ns() // 1_000_000)
+            self.ages.begin(known, self._started_ns)
         self._versions: dict[int, int] = {}
         """Connected member -> the newest machine version that its code supports."""
-        self._led_ticks_ms = deque([0], maxlen=GRACE_MS_MAX // driver.timing.heartbeat_ms + 2)
-        """The lease clock at the latest ticks with a leader. They span `GRACE_MS_MAX`."""
+        self._led_ticks_ms = deque[int](maxlen=GRACE_MS_MAX // driver.timing.heartbeat_ms + 2)
+        """The lease clock at the latest ticks with a leader. They span `GRACE_MS_MAX`, or this node's run.
+        The time before that run counts in full, or each restart would give all leases a new grace."""
         self.late_grace_ms = GRACE_MS_MAX
         self._peer_lost_ns = 0
         self.began_to_lead(0)
@@ -133,8 +102,8 @@ class Housekeeping:
 
     def note_revision(self, now_ns: int) -> None:
         """Note the time of the latest revision, if the next sample is due."""
-        if self._ages is not None:
-            self._ages.note(now_ns, self._machine.revision)
+        if self.ages is not None:
+            self.ages.note(now_ns, self._machine.revision)
 
     def note_version(self, peer: int, machine_version: int) -> None:
         """Take note of the newest machine version that a peer's code supports."""
@@ -200,11 +169,18 @@ class Housekeeping:
             self._propose_compaction(now_ns)
         needs_ticks = self._machine.session_count or self._machine.lease_count
         if now_ns >= self._tick_due_ns and needs_ticks and self._tick_index <= applied_index:
-            # The process that runs an embedded node may end within a tick, and the time after its last
-            # entry is lost. So a lone node ticks more often at first.
-            age_ns = TICK_NS if self._other_members() else now_ns - self._leads_since_ns
-            self._tick_due_ns = now_ns + min(TICK_NS, age_ns)
+            self._tick_due_ns = now_ns + (TICK_NS if now_ns > self._started_ns + YOUNG_NS else 0)
             self._propose_tick(now_ns)
+
+    def check_now(self, now_ns: int, applied_index: int) -> None:
+        """Propose what is due without regard to the intervals, because this node is about to stop."""
+        self._check_due_ns = self._tick_due_ns = 0
+        self.check(now_ns, applied_index)
+
+    @property
+    def is_ending_leases(self) -> bool:
+        """Whether proposals that end leases are under way. More may follow when they are applied."""
+        return self._expiry.last_index > 0
 
     def applied(self, now_ns: int, applied_index: int) -> None:
         """Make up for a missed check, or continue to end leases once the last such proposals are applied."""
@@ -237,7 +213,8 @@ class Housekeeping:
             return clock_ms
         if self._other_members() or self._lease_clock.stalled_ns > self._leads_since_ns:
             # A leader may have set this clock back since those ticks, so they alone prove nothing.
-            return min(clock_ms - GRACE_MS_MAX, self._led_ticks_ms[0] - waited_ms)
+            led_ms = self._led_ticks_ms[0] if self._led_ticks_ms else 0
+            return min(clock_ms - GRACE_MS_MAX, led_ms - waited_ms)
         # Processes may take turns running an embedded node, each for less than the grace. So the grace is
         # measured on the lease clock, which goes on from one process to the next.
         return clock_ms - GRACE_NS // 1_000_000
@@ -253,7 +230,7 @@ class Housekeeping:
         self._tick_index = self._propose([Expire(session, clock_ms) for session in due]) or 0
 
     def _propose_compaction(self, now_ns: int) -> None:
-        revision = self._ages.revision_before(now_ns) if self._ages is not None else None
+        revision = self.ages.revision_before(now_ns) if self.ages is not None else None
         # Before the first write there is nothing to compact.
         if revision is not None and revision > max(FIRST_REVISION, self._machine.compacted_revision):
             self._compaction_index = self._propose([CompactTo(revision)]) or 0

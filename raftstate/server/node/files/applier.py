@@ -82,8 +82,9 @@ class ApplierEvents:
     is_logged: Callable[[int], bool] = lambda _: True
     """Returns whether this node's log has an applied entry. No checkpoint may be ahead of the log, but
     applying may be: see `Leadership.applies_unstable`."""
-    may_cut: Callable[[], bool] = lambda: True
-    """Returns whether the log may be cut now. Not asked while disk space is short."""
+    may_cut: Callable[[bool], bool] = lambda _: True
+    """Called with whether a cut is overdue. Returns whether the log may be cut now. Not asked while disk
+    space is short."""
     sleep_s: Callable[[float], float] = lambda _: 0.0
     """See `Throttle.sleep_s`."""
     has_room: Callable[[], bool] = lambda: True
@@ -129,7 +130,7 @@ class StateApplier:
             margin_bytes=log_margin_bytes,
             boundary=log_boundary,
             needed_from=lambda: self._events.log_needed_from(),
-            may_cut=lambda: self._events.may_cut(),
+            may_cut=lambda is_overdue: self._events.may_cut(is_overdue),
             on_halt=self._fail,
         )
         apply_thread, checkpoint_thread = thread("raftstate-apply"), thread("raftstate-checkpoint")
@@ -149,7 +150,7 @@ class StateApplier:
             is_cold=self._budget.is_cold,
             on_halt=self._fail,
         )
-        self._sweep = Sweep(
+        self.sweep = Sweep(
             machine,
             state,
             clock,
@@ -187,8 +188,9 @@ class StateApplier:
         """Durations of the transactions that apply entries, including their commit."""
 
     def start(self) -> None:
-        """Continue a sweep that was in progress when the node stopped."""
-        self._sweep.resume()
+        """Continue the sweep and the cut of the log that earlier runs have left."""
+        self.sweep.resume()
+        self.log.cut()
 
     @property
     def is_busy(self) -> bool:
@@ -293,7 +295,7 @@ class StateApplier:
 
     def _resume(self) -> None:
         self._apply_in_turn()
-        self._sweep.resume()
+        self.sweep.resume()
 
     def _finish(
         self, transaction: Transaction, began_ns: int, result: list[EntryResult] | BaseException
@@ -319,10 +321,9 @@ class StateApplier:
         if self.full is not None:
             self._clear_full()
         self.commands_applied += commands
-        size_bytes = payload_bytes(transaction.entries)
-        self.log.applied(transaction.entries[-1].index, size_bytes)
         # If the state was replaced, the new one may already contain the first entries. These have no results.
         start, is_shared = len(result) - len(transaction.entries), len(transaction.batches) > 1
+        size_bytes = payload_bytes(transaction.entries)
         for batch in transaction.batches:
             end = start + len(batch.entries)
             share = (payload_bytes(batch.entries) if is_shared else size_bytes) / max(1, size_bytes)
@@ -330,7 +331,7 @@ class StateApplier:
             batch.done(result[max(0, start) : max(0, end)])
             start = end
         self._notify()
-        self._sweep.applied()
+        self.sweep.applied()
         self.checkpoints.applied(commands)
         if self.checkpoints.is_due() and not self._is_yielding:
             self._yield_until_ns = now_ns + max(took_ns, YIELDED_NS)
@@ -373,7 +374,7 @@ class StateApplier:
         if revisions != self._notified:
             _, compacted_before = self._notified
             if self._machine.compacted_revision != compacted_before:
-                self._sweep.compacted()
+                self.sweep.compacted()
             self._notified = revisions
             self._events.changed()
 

@@ -96,13 +96,21 @@ class Defragmenter:
         if self._closing:
             return
         self.clock.call_later(AUTO_CHECK_S, self._poll)
+        self.begin_if_due()
+
+    def is_due(self) -> bool:
+        """Return whether an automatic rewrite should begin. Raises `StorageError`."""
         size_bytes = self.state.size_bytes()
-        if (
-            size_bytes <= self.bytes_min
-            or self.why
-            or self.clock.monotonic_ns() < self._auto_after_ns
-            or self.free_bytes() <= size_bytes // 2
-        ):
+        return (
+            0 < self.bytes_min < size_bytes
+            and not self.why
+            and self.clock.monotonic_ns() >= self._auto_after_ns
+            and self.free_bytes() > size_bytes // 2
+        )
+
+    def begin_if_due(self) -> None:
+        """Begin an automatic rewrite if `is_due`."""
+        if not self.is_due():
             return
         try:
             self.begin("defragment", self._auto_rewrite_ended)

@@ -45,7 +45,9 @@ FOLLOWERS_NS_MAX = 10_000_000_000
 cut, those without them need a snapshot."""
 RETRY_NS_MIN, RETRY_NS_MAX = 5_000_000_000, 300_000_000_000
 """Delay after a failure. It doubles with each failure in a row."""
-_LEFTOVERS = ("state-", "log.", "aside", "blanking")
+_ASIDE = "aside"
+"""Prefix of files that only an operator deletes."""
+_LEFTOVERS = ("state-", "log.", _ASIDE, "blanking")
 """Prefixes of names in the data directory that may hold erased data, apart from the current generation: old
 generations, unfinished copies, and files put aside when this node was replaced or recovered."""
 _SNAPSHOT = "snapshot-"
@@ -90,7 +92,7 @@ class Eraser(DriverPart):
 
     def applied(self, results: Sequence[EntryResult]) -> None:
         """See `DriverPart.applied`."""
-        if self._machine.last_erase_index > self.erased_index:
+        if self.is_pending:
             self._check_later()
 
     def close(self) -> None:
@@ -128,21 +130,35 @@ class Eraser(DriverPart):
         if self._timer is None and not self._closing:
             self._timer = self._clock.call_later(POLL_S, self._poll)
 
+    @property
+    def is_pending(self) -> bool:
+        """Whether this node's files may hold erased data."""
+        return self._machine.last_erase_index > self.erased_index
+
     def _poll(self) -> None:
         self._timer = None
-        if self._closing or self._machine.last_erase_index <= self.erased_index:
-            return
-        self._check_later()
+        if not self._closing and self.is_pending:
+            self._check_later()
+            self._try_step(expects_more=True)
+
+    def advance_now(self) -> bool:
+        """Take the next step without waiting for more erases, because a program waits for this node's end.
+        Return whether another call can get further."""
+        if not self.is_pending or any(name.startswith(_ASIDE) for name in self._names()):
+            return False
+        self._try_step(expects_more=False)
+        return not self._retry_ns
+
+    def _try_step(self, *, expects_more: bool) -> None:
         now_ns = self._clock.monotonic_ns()
         if not self._busy and now_ns >= self._retry_ns:
             try:
-                self._advance(now_ns)
+                self._advance(now_ns, is_quiet=not expects_more or self._is_quiet(now_ns))
             except RaftstateError as error:
                 self._failed(error)
 
-    def _advance(self, now_ns: int) -> None:
+    def _advance(self, now_ns: int, *, is_quiet: bool) -> None:
         """Take the next step."""
-        is_quiet = self._is_quiet(now_ns)
         # A round that has rewritten the state is finished first. Otherwise steady erases would keep the log
         # from ever being cut.
         if self._clean_index <= self.erased_index:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raftstate._util.threads import Workers
-from raftstate.errors import ClosedError, RaftstateError
+from raftstate.errors import RaftstateError
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.files.defragment import Defragmenter, Rewritten
 from raftstate.server.raft.roles import Role
@@ -84,10 +84,12 @@ class NodeFiles:
             if error is not None:
                 done(error)
                 return
+            # A damaged record can keep a cut from getting as far as it should.
+            go_on = self.rewrite_log if self.log_boundary() >= to_index else self.log_writer.rewrite
             try:
-                self.log_writer.rewrite(done)
-            except ClosedError as closed:
-                done(closed)
+                go_on(done)
+            except RaftstateError as failure:
+                done(failure)
 
         self.log_writer.compact(to_index, cut)
 

@@ -1,10 +1,14 @@
-"""Removes old entries from the log when a checkpoint of the state contains them."""
+"""Removes old entries from the log when a checkpoint of the state contains them.
+
+Each cut is decided from the stored log alone: its number of entries and its size. So the margin holds across
+restarts, and the node keeps no record of single writes.
+"""
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
+from math import ceil
 
 from raftstate._util.logs import get_logger
 from raftstate._util.shortages import is_shortage
@@ -17,6 +21,8 @@ log = get_logger("raftstate.node.files.log_compaction")
 CUT_ENTRIES_MIN = 2_000
 """The log is cut only when at least this many entries can go, or as many as the margin has. Each cut costs a
 transaction."""
+KEPT_FRACTION = 7 / 8
+"""A log that exceeds its margin of bytes is cut to this part of it, so that the next writes need no cut."""
 SCARCE_MARGIN_BYTES, SCARCE_MARGIN_ENTRIES = 8 << 20, 1_000
 """The margin while disk space is short."""
 
@@ -44,7 +50,7 @@ class LogCompaction:
     boundary: int
     """The log is cut up to here, or will be soon."""
     needed_from: Callable[[], int | None]
-    may_cut: Callable[[], bool]
+    may_cut: Callable[[bool], bool]
     on_halt: Callable[[BaseException], None]
 
     def __post_init__(self) -> None:
@@ -52,20 +58,10 @@ class LogCompaction:
         self.is_under_way = False
         self.space_is_short = False
         self._closing = False
-        self._applied_bytes = self._cut_bytes = self._before_margin_index = 0
-        self._sizes: deque[tuple[int, int]] = deque()
-        """(last index, bytes applied by then) for each transaction in the margin."""
-
-    def applied(self, index: int, size_bytes: int) -> None:
-        """Take note that a transaction has applied entries: the last one's index, and the size of all."""
-        self._applied_bytes += size_bytes
-        self._sizes.append((index, self._applied_bytes))
 
     def restart(self, index: int) -> None:
         """Take note that the log was emptied, and continues after the entry `index`."""
-        self._cut_to = self.boundary = self._before_margin_index = index
-        self._cut_bytes = self._applied_bytes
-        self._sizes.clear()
+        self._cut_to = self.boundary = index
 
     def set_space_short(self, *, short: bool) -> None:
         """Take note whether disk space is short. If so, cut the log at once, with the small margin."""
@@ -74,7 +70,10 @@ class LogCompaction:
             self.cut()
 
     def cut_index(self, *, closely: bool) -> int:
-        """Return the index up to which the log may be cut now. `closely`: with the small margin."""
+        """Return the index up to which the log may be cut now. `closely`: with the small margin.
+
+        If the older entries are smaller than the newer ones, the log is still too large after that cut.
+        """
         durable_index = self.state.durable_applied_index
         margin_bytes, margin_entries = self.margin_bytes, self.margin_entries
         if closely:
@@ -87,39 +86,46 @@ class LogCompaction:
         return min(to_index, durable_index, durable_index if needed_from is None else needed_from)
 
     def _index_before_margin(self, margin_bytes: int) -> int:
-        """Return the last index that is followed by more than `margin_bytes`. 0: there is none."""
-        while self._sizes:
-            index, applied_bytes = self._sizes[0]
-            if self._applied_bytes - applied_bytes <= margin_bytes:
-                break
-            self._before_margin_index = index
-            self._sizes.popleft()
-        return self._before_margin_index
+        """Estimate the last index that must go for the log to fit into `margin_bytes`. 0: it fits."""
+        size_bytes = self.log_writer.size_bytes()
+        if size_bytes <= margin_bytes:
+            return 0
+        boundary = self.log_writer.first_index() - 1
+        excess = 1 - KEPT_FRACTION * margin_bytes / size_bytes
+        return boundary + ceil(excess * (self.state.durable_applied_index - boundary))
+
+    def due_index(self) -> int:
+        """Return the index up to which the log should be cut now. 0: a cut isn't worth it yet."""
+        to_index = self.cut_index(closely=self.space_is_short)
+        if to_index <= self._cut_to:
+            return 0
+        is_urgent = self.space_is_short or self.log_writer.size_bytes() > self.margin_bytes
+        is_worth_it = to_index - self._cut_to >= min(CUT_ENTRIES_MIN, self.margin_entries)
+        return to_index if is_urgent or is_worth_it or not self._cut_to else 0
+
+    def _is_overdue(self, to_index: int) -> bool:
+        """Return whether the log has twice its margin."""
+        return (
+            to_index - self._cut_to >= max(CUT_ENTRIES_MIN, self.margin_entries)
+            or self.log_writer.size_bytes() > 2 * self.margin_bytes
+        )
 
     def cut(self) -> None:
         """Cut the log up to the last checkpoint, except for the margin. Does nothing while a cut is in
         progress, or if it isn't worth it yet."""
         if self.is_under_way or self._closing or self.log_writer.is_closed:
             return
-        to_index = self.cut_index(closely=self.space_is_short)
-        if to_index <= self._cut_to:
-            return
-        if not self.space_is_short and not self.may_cut():
-            return
-        is_urgent = self._applied_bytes - self._cut_bytes > self.margin_bytes or self.space_is_short
-        entries_min = min(CUT_ENTRIES_MIN, self.margin_entries)
-        if to_index - self._cut_to < entries_min and self._cut_to and not is_urgent:
+        to_index = self.due_index()
+        if not to_index or not (self.space_is_short or self.may_cut(self._is_overdue(to_index))):
             return
         self.is_under_way = True
         self.boundary = to_index
-        self._cut_bytes = self._applied_bytes
 
         def done(error: BaseException | None) -> None:
             self.is_under_way = False
             if error is None:
-                self._cut_to = to_index
-                if self.space_is_short:
-                    self.cut()  # space may have become short since this cut began
+                self._cut_to = max(self._cut_to, to_index)
+                self.cut()  # the log may still be too large, or space may have become short
             elif is_shortage(error):
                 log.warning("log not cut", reason=str(error))  # a later checkpoint tries again
             elif not self._closing and not isinstance(error, ClosedError):

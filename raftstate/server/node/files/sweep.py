@@ -14,7 +14,8 @@ its window of changes again.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass
 
 from raftstate._util.logs import get_logger
@@ -82,7 +83,7 @@ class Sweep:
         self._is_cold = False
         self._is_busy = False
         """Whether entries were applied since the last slice."""
-        self._is_pending = False
+        self._is_pending = self._is_hurried = False
         self._steps_per_change = 0
         self._owed = 0
         """The steps that the sweep lacks to keep up with the writes."""
@@ -102,14 +103,24 @@ class Sweep:
                 max(self._steps_per_change + 1, STEPS_PER_CHANGE_MIN), STEPS_PER_CHANGE_MAX
             )
 
-    def resume(self) -> None:
+    @contextmanager
+    def hurrying(self) -> Iterator[None]:
+        """Make long slices without pauses for a while, because a program waits for the sweep."""
+        self._is_hurried = True
+        try:
+            yield
+        finally:
+            self._is_hurried = False
+
+    def resume(self, *, must_pause: bool = False) -> None:
         """Schedule the next slice, if anything is left to sweep."""
         self._is_pending = self.machine.sweep_pending
         if not self._is_pending:
             self._steps_per_change, self._owed, self._rows = 0, 0, None
         elif not self._is_scheduled:
             pause_s = PAUSE_BUSY_S if self._is_busy else PAUSE_S
-            pause_s = 0.0 if self._owed > self._changes else pause_s + self.sleep_s(pause_s)
+            is_urgent = self._owed > self._changes or (self._is_hurried and not must_pause)
+            pause_s = 0.0 if is_urgent else pause_s + self.sleep_s(pause_s)
             self._is_busy = False
             self._is_scheduled = True
             self.clock.call_later(pause_s, self._put_slice)
@@ -123,7 +134,7 @@ class Sweep:
             return  # another state may have replaced the one that was to be swept
         if self.needs_before(self.machine.compacted_revision):
             self._owed, self._rows = 0, None  # or it would ask again without a pause
-            self.resume()
+            self.resume(must_pause=True)
             return
         if self._is_cold or self.is_disk_slow():
             self._sweep_on_thread(was_tried=False)
@@ -137,7 +148,8 @@ class Sweep:
         except Exception as error:  # noqa: BLE001 - not swallowed: it is passed on
             self.failed(error)
         else:
-            self._finish(began_ns, LONG_SLICE_NS if self._owed > FAR_BEHIND_STEPS else SLICE_NS, swept)
+            is_long = self._is_hurried or self._owed > FAR_BEHIND_STEPS
+            self._finish(began_ns, LONG_SLICE_NS if is_long else SLICE_NS, swept)
 
     def _sweep(self) -> int:
         with self.state.write(self._budget) as tables:

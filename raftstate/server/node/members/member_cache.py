@@ -14,14 +14,13 @@ from functools import partial
 from pathlib import Path
 
 import msgspec
-import xxhash
 
 from raftstate._util.logs import get_logger
 from raftstate._util.threads import Workers
 from raftstate.errors import StorageError
 from raftstate.server.machine.types import Birth, Member
 from raftstate.server.raft.types import NONE
-from raftstate.server.storage.files import durable_write
+from raftstate.server.storage.files import durable_write, read_checksummed, with_checksum
 
 log = get_logger("raftstate.node.members.known")
 
@@ -83,8 +82,7 @@ def note_members(
 ) -> bool:
     """Store the members. `birth`: None keeps the stored one. Return False if the disk failed."""
     birth = birth or noted_birth(data_directory, cluster_id)
-    content = msgspec.msgpack.encode(_Known(cluster_id, list(members), birth, called_by))
-    content += xxhash.xxh3_64_digest(content)
+    content = with_checksum(msgspec.msgpack.encode(_Known(cluster_id, list(members), birth, called_by)))
     path = data_directory / FILE
     try:
         if not path.exists() or path.read_bytes() != content:
@@ -107,10 +105,8 @@ def noted_birth(data_directory: Path, cluster_id: int) -> Birth | None:
 
 def _read(data_directory: Path, cluster_id: int) -> _Known:
     """Return the file's content. It counts as empty if it is unreadable, or from another cluster."""
-    with suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
-        content = (data_directory / FILE).read_bytes()
-        if xxhash.xxh3_64_digest(content[:-8]) == content[-8:]:
-            known = _decode(content[:-8])
-            if known.cluster_id == cluster_id:
-                return known
+    with suppress(msgspec.DecodeError, UnicodeDecodeError):
+        known = _decode(read_checksummed(data_directory / FILE))
+        if known.cluster_id == cluster_id:
+            return known
     return _Known(cluster_id, [])

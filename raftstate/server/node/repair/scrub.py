@@ -73,6 +73,7 @@ class Scrubber(DriverPart):
         on_damage: called with damage found in the state, and whether reads can't notice it.
         on_log_damage: called when more damaged log records were found.
         on_log_lost: called with an error if more than single log records is damaged. The node must then halt.
+        on_log_verified: called once the old part of the log is verified.
         may_scrub: returns whether to scrub the state. That is useless if the state is about to be replaced.
     """
 
@@ -86,6 +87,7 @@ class Scrubber(DriverPart):
     on_damage: Callable[[DataLossError, bool], object]
     on_log_damage: Callable[[], None]
     on_log_lost: Callable[[StorageError], object]
+    on_log_verified: Callable[[], None]
     may_scrub: Callable[[], bool]
 
     def __post_init__(self) -> None:
@@ -131,6 +133,7 @@ class Scrubber(DriverPart):
         except StorageError as error:
             self.on_log_lost(error)
             return
+        self.on_log_verified()
         if self._only_on_demand:
             await self._damage_suspected.wait()
             self._damage_suspected.clear()
@@ -189,12 +192,13 @@ class Scrubber(DriverPart):
         await wait_for_event(self._damage_suspected, None if pause_s is None else pause_s - RETRY_S)
         self._damage_suspected.clear()
 
-    def may_cut_log(self) -> bool:
+    def may_cut_log(self, *, is_overdue: bool) -> bool:
         """Return whether the log may be compacted: only after its old part is verified.
 
-        An earlier compaction would have to wait, and appends would wait behind it.
+        An earlier compaction would have to wait, and appends would wait behind it. An overdue one speeds the
+        verification up, because this node may never run for long enough otherwise.
         """
-        if not self.log_store.is_verified and self.log_store.grown_bytes() > GROWN_BYTES_MAX:
+        if not self.log_store.is_verified and (is_overdue or self.log_store.grown_bytes() > GROWN_BYTES_MAX):
             self.log_store.hurry_verifying()
         return self.log_store.is_verified
 

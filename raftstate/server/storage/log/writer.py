@@ -218,6 +218,14 @@ class LogWriter:
         self._check_open()
         self._queue.put(_Compaction(to_index, done))
 
+    def first_index(self) -> int:
+        """See `LogStore.first_index`."""
+        return self._log.first_index()
+
+    def size_bytes(self) -> int:
+        """See `LogStore.size_bytes`."""
+        return self._log.size_bytes()
+
     @property
     def damaged(self) -> Sequence[int]:
         """The indexes of the damaged records found so far, ascending. A new object whenever this changes."""

@@ -30,6 +30,8 @@ from tests.support.seeds import seeds
 TTL_MS = 5_000
 LATE_MS_MAX = 3_000
 """While one node leads, a lease ends at most this long after its time to live."""
+LOST_S_MAX = 0.35
+"""The time after the last tick of the lease clock, which a restart of young nodes loses."""
 LEASE = 77
 
 
@@ -322,6 +324,26 @@ def test_repeated_stalls_and_elections_keep_only_a_renewed_lease(size: int, trou
         cluster.run_for(1.2)
         done(cluster, cluster.renew(cluster.elect().id, LEASE + 1))
     assert cluster.time.now_ns // MS >= asked_ms + 2_000 + GRACE_MS_MAX
+    assert cluster.elect().machine.lease_count == 1
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("led_s", [0.7, 1.3, 1.9])
+def test_restarts_of_all_nodes_in_a_row_keep_only_a_renewed_lease(size: int, led_s: float) -> None:
+    cluster = SimCluster(size, 1)
+    granted(cluster, cluster.elect().id, 2_000, ids=[LEASE, LEASE + 1])
+    grace_s = GRACE_MS_MAX / 1_000 if size > 1 else GRACE_NS / 1e9
+    runs = 0
+    while has_lease(cluster.elect()):
+        assert runs * (led_s - LOST_S_MAX) < 2 + grace_s + led_s
+        for node in cluster.nodes.values():
+            node.crash()
+        for node in cluster.nodes.values():
+            node.start()
+        done(cluster, cluster.renew(cluster.elect().id, LEASE + 1))
+        cluster.run_for(led_s)
+        runs += 1
+    assert runs * (led_s + 0.1) >= 2 + grace_s
     assert cluster.elect().machine.lease_count == 1
 
 

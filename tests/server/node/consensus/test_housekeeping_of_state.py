@@ -13,7 +13,7 @@ from raftstate.server.machine.types import (
     CompactTo,
     MoveTo,
 )
-from raftstate.server.node.consensus.housekeeping import (
+from raftstate.server.node.ages import (
     SAMPLES_MAX,
     RevisionAges,
 )
@@ -58,6 +58,56 @@ def test_a_new_leader_knows_the_age_of_history_from_before_its_election() -> Non
     cluster.run_until(lambda: new.machine.compacted_revision == 3, 5)
 
 
+YEAR_S = 365 * 86_400
+
+
+def restart_all(cluster: SimCluster, *, wall_step_s: int = 0) -> None:
+    """Restart all nodes after their checkpoints, and move their wall clocks meanwhile."""
+    cluster.run_for(2.1)
+    for node in cluster.nodes.values():
+        node.crash()
+    cluster.time.wall_offset_ns += wall_step_s * 1_000 * MS
+    for node in cluster.nodes.values():
+        node.start()
+    cluster.elect()
+    cluster.run_for(0.5)
+
+
+@pytest.mark.parametrize(
+    ("size", "steps_s", "compacted"),
+    [
+        (1, [40, 40, 40], 3),
+        (1, [0, 0, YEAR_S], 4),
+        (1, [0, 0, -YEAR_S], 0),
+        (1, [-YEAR_S, YEAR_S, 0], 0),  # one write seems a year old, but is newer than the one before it
+        (1, [-YEAR_S, 40, 40], 3),  # the clock was a year ahead at first
+        (3, [0, 0, YEAR_S], 0),
+        (3, [0, 0, -YEAR_S], 0),
+        (3, [-YEAR_S, 0, YEAR_S], 0),
+    ],
+)
+def test_only_a_lone_node_takes_the_age_of_history_from_its_wall_clock(
+    size: int, steps_s: list[int], compacted: int
+) -> None:
+    cluster = SimCluster(size, 11, retention_s=60, log_margin=10)
+    for step_s in steps_s:
+        done(cluster, cluster.put(cluster.elect().id, "a"))
+        restart_all(cluster, wall_step_s=step_s)
+    assert cluster.elect().machine.compacted_revision == compacted
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("step_s", [YEAR_S, -YEAR_S])
+def test_a_jump_of_a_running_node_s_wall_clock_moves_no_compaction(size: int, step_s: int) -> None:
+    cluster = SimCluster(size, 11, retention_s=5)
+    leader = cluster.elect()
+    done(cluster, cluster.put(leader.id, "a"))
+    cluster.time.wall_offset_ns = step_s * 1_000 * MS
+    cluster.run_for(4.9)
+    assert leader.machine.compacted_revision == 0
+    cluster.run_until(lambda: leader.machine.compacted_revision == 2, 2)
+
+
 def test_without_a_retention_nothing_is_compacted() -> None:
     cluster = SimCluster(1, 12, retention_s=0)
     leader = cluster.elect()
@@ -86,6 +136,13 @@ def test_the_ages_of_revisions_take_bounded_memory_and_are_precise_to_a_hundredt
             assert known is not None
             assert 3_600 <= second - known <= 3_636
     assert len(ages._samples) <= SAMPLES_MAX + 2
+
+
+def test_a_follower_forgets_old_ages_although_it_never_compacts() -> None:
+    ages = RevisionAges(100_000 * MS)
+    for second in range(1_000):
+        ages.note(second * 1_000 * MS, second)
+    assert len(ages.at(1_000_000 * MS)) <= SAMPLES_MAX + 2
 
 
 # -- the machine version

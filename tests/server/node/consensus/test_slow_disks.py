@@ -301,7 +301,7 @@ def test_an_idle_leader_ends_leases_between_the_slices_of_a_cold_sweep(
         monkeypatch.setattr(f"raftstate.server.node.files.sweep.{pause}", 0)
     applier = leader.driver.world.applier
     assert isinstance(applier, StateApplier)
-    applier._sweep._is_cold, applier._sweep._changes = True, 1
+    applier.sweep._is_cold, applier.sweep._changes = True, 1
     leader.page_throttle.set(0.5)
     leader.driver.requests.propose_own([CompactTo(leader.machine.revision)])
     cluster.run_until(lambda: not leader.machine.lease_count, 30)

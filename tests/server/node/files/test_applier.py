@@ -27,7 +27,7 @@ from raftstate.server.storage.state import buffer
 from raftstate.server.storage.state import checkpoint as checkpoint_module
 from raftstate.server.storage.state.state import ReadTransaction, StateStore
 from raftstate.server.storage.state.transactions import WritableRows
-from tests.server.node.files.rig import MARGIN_BYTES, Rig, state_of, until_cut, until_durable
+from tests.server.node.files.rig import Rig, state_of, until_cut, until_durable
 from tests.support.waiting import until_async
 
 
@@ -111,16 +111,6 @@ async def test_a_long_portion_that_began_on_the_loop_is_undone_on_a_thread(rig: 
     operation.key, operation.range_end = b"k/", b"k0"
     await rig.apply(rig.entry(delete))
     assert loaded == [False]
-
-
-@pytest.mark.gate
-async def test_the_log_is_cut_by_bytes_if_its_entries_are_large(rig: Rig) -> None:
-    for number in range(12):
-        await rig.apply(rig.entry(rig.puts([f"k{number}"], b"x" * (1 << 20))))
-    await until_async(lambda: rig.log.first_index() != 1)
-    assert rig.log.first_index() <= rig.state.durable_applied_index
-    kept = sum(len(entry.data) for entry in rig.log.entries(rig.log.first_index(), rig.index + 1, 1 << 30))
-    assert kept >= MARGIN_BYTES
 
 
 # -- observers

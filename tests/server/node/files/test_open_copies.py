@@ -235,6 +235,7 @@ async def scrub(rig: Rig) -> list[DataLossError]:
         on_damage=lambda error, _hidden: found.append(error),
         on_log_damage=pytest.fail,
         on_log_lost=rig.halts.append,
+        on_log_verified=lambda: None,
         may_scrub=lambda: True,
     )
     scrubber.start()

@@ -85,7 +85,7 @@ async def test_the_end_of_a_sweep_is_logged_once(rig: Rig, caplog: pytest.LogCap
 
 
 async def test_slices_grow_while_they_are_quick_and_shrink_when_they_are_not(rig: Rig) -> None:
-    sweep = rig.applier._sweep
+    sweep = rig.applier.sweep
     sizes = []
     for took_ns in [SLICE_NS // 4, SLICE_NS // 4, SLICE_NS * 2, SLICE_NS - 1, *[SLICE_NS * 2] * 12]:
         sweep._set_pace(sweep._changes, took_ns, SLICE_NS)
@@ -100,7 +100,7 @@ async def test_slices_grow_while_they_are_quick_and_shrink_when_they_are_not(rig
 async def test_a_sweep_does_not_pause_while_it_is_behind_the_writes(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    clock, sweep = rig.applier._clock, rig.applier._sweep
+    clock, sweep = rig.applier._clock, rig.applier.sweep
     pauses: list[float] = []
     call_later = clock.call_later
 
@@ -176,7 +176,7 @@ async def test_a_sweep_waits_for_a_transaction_on_a_thread(rig: Rig) -> None:
     async with asyncio.timeout(20):
         while not rig.applier.is_busy:  # noqa: ASYNC110 - there is no event for it
             await asyncio.sleep(0)
-    rig.applier._sweep._put_slice()  # its timer may do this at any time
+    rig.applier.sweep._put_slice()  # its timer may do this at any time
     result = (await deleting)[0].items[0]
     assert isinstance(result, BatchResult)
     assert result.answers[0].deleted == 2_500

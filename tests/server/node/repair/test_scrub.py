@@ -31,6 +31,7 @@ class ReportingScrubber:
 
     def __init__(self, log: LogStore) -> None:
         self.log_damage = 0
+        self.verified = asyncio.Event()
         self.lost: list[RaftstateError] = []
         self.applier = SimpleNamespace(between_transactions=lambda job: job())
         self.scrubber = Scrubber(
@@ -43,9 +44,10 @@ class ReportingScrubber:
             on_damage=lambda error, hidden: pytest.fail(f"damage of the state: {error}"),
             on_log_damage=self._count,
             on_log_lost=self.lost.append,
+            on_log_verified=self.verified.set,
             may_scrub=lambda: False,
         )
-        self.applier.may_cut = self.scrubber.may_cut_log
+        self.applier.may_cut = lambda: self.scrubber.may_cut_log(is_overdue=False)
 
     def _count(self) -> None:
         self.log_damage += 1
@@ -102,14 +104,18 @@ async def test_a_node_that_stops_does_not_wait_for_the_verification(
 
 
 @pytest.mark.gate
-async def test_the_verification_speeds_up_when_the_log_grows(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_overdue", [False, True])
+async def test_the_verification_speeds_up_when_the_log_grows_or_its_cut_is_overdue(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_overdue: bool
 ) -> None:
     log, told = await slowly_verified(tmp_path / "log", monkeypatch)
     assert not told.applier.may_cut()
-    put(log, [entry(9, data=bytes(scrub.GROWN_BYTES_MAX + (1 << 20)))])
+    if not is_overdue:
+        put(log, [entry(9, data=bytes(scrub.GROWN_BYTES_MAX + (1 << 20)))])
+    told.scrubber.may_cut_log(is_overdue=is_overdue)
     async with asyncio.timeout(10):  # shorter than an unhurried verification
-        await until_async(told.applier.may_cut)
+        await told.verified.wait()
+    assert told.applier.may_cut()
     await told.scrubber.close()
     log.close()
 
@@ -136,6 +142,7 @@ async def test_a_damaged_snapshot_starts_a_scrub_of_the_state_soon(
         on_damage=lambda error, hidden: found.append(error),
         on_log_damage=lambda: pytest.fail("damage of the log"),
         on_log_lost=lambda error: pytest.fail(f"the log is lost: {error}"),
+        on_log_verified=lambda: None,
         may_scrub=lambda: True,
     )
     scrubber.start()

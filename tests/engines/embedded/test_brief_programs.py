@@ -1,0 +1,186 @@
+"""A folder stays small although no program keeps it open until one of its node's timers fires."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+import raftstate
+from raftstate.errors import OutOfRangeError
+from raftstate.server.app import catch_up
+from raftstate.server.machine import compaction
+from raftstate.server.node.consensus import housekeeping
+from raftstate.server.node.consensus.ticker import Ticker
+from raftstate.server.node.files import checkpoints, erase, sweep
+from raftstate.server.node.files.applier import StateApplier
+
+MARGIN_BYTES = 1 << 20
+VALUE_BYTES = 100_000
+SECRET = b"the secret that must go"
+
+
+class Folder:
+    """A folder whose programs run at the times that the test chooses."""
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.url = path, f"embedded:{path}"
+        self.ahead_s = 0
+
+    def connect(self, *, after_s: int = 0) -> raftstate.Client:
+        self.ahead_s += after_s
+        return raftstate.connect(self.url, timeout=60)
+
+    def status(self) -> raftstate.NodeStatus:
+        with self.connect() as store:
+            [status] = store.status()
+            return status
+
+    def file_bytes(self, pattern: str) -> int:
+        [file] = self.path.glob(f"data/{pattern}/data.mdb")
+        return file.stat().st_size
+
+    def holds(self, content: bytes) -> bool:
+        return any(content in file.read_bytes() for file in self.path.rglob("*") if file.is_file())
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Folder:
+    """No timer of its nodes fires, as if all programs were very quick."""
+    folder, time_ns = Folder(tmp_path / "store"), time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: time_ns() + folder.ahead_s * 10**9)
+    monkeypatch.setattr(Ticker, "start", lambda self: None)
+    monkeypatch.setattr(checkpoints, "CHECKPOINT_NS", 3_600 * 10**9)
+    monkeypatch.setattr(erase, "POLL_S", 3_600)
+    monkeypatch.setattr(catch_up, "STEP_NS", 60 * 10**9)
+    monkeypatch.setattr(catch_up, "TOTAL_NS", 60 * 10**9)
+    monkeypatch.setenv("RAFTSTATE_LOG_MARGIN_BYTES", str(MARGIN_BYTES))
+    return folder
+
+
+def as_if_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let programs end without their node's last work, and without a checkpoint."""
+    run, close = catch_up.CatchUp.run, StateApplier.close
+
+    async def only_at_the_start(self: catch_up.CatchUp) -> None:
+        if self.is_overdue:
+            self.is_overdue = False
+            await run(self)
+
+    async def without_checkpoint(self: StateApplier) -> bool:
+        self.is_stalled = True
+        return await close(self)
+
+    monkeypatch.setattr(catch_up.CatchUp, "run", only_at_the_start)
+    monkeypatch.setattr(StateApplier, "close", without_checkpoint)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("are_killed", [False, True], ids=["closed", "killed"])
+def test_the_files_level_off(folder: Folder, monkeypatch: pytest.MonkeyPatch, are_killed: bool) -> None:
+    if are_killed:
+        as_if_killed(monkeypatch)
+    sizes = []
+    for _ in range(3):
+        for _ in range(5 * catch_up.UNFINISHED_RUNS if are_killed else 20):
+            with folder.connect(after_s=1_000) as store:
+                store.put("report", os.urandom(VALUE_BYTES))
+        sizes.append(folder.file_bytes("state-*") + folder.file_bytes("log"))
+    assert sizes[2] - sizes[1] < 5 * VALUE_BYTES
+
+
+def test_history_is_kept_for_its_time_across_programs_and_no_longer(folder: Folder) -> None:
+    revisions = []
+    for after_s in (0, 10, 2_000, 2_000):
+        with folder.connect(after_s=after_s) as store:
+            revisions.append(store.put("report", b"%d" % len(revisions)).revision)
+    with folder.connect() as store:
+        assert store.get("report", revision=revisions[1]).value == b"1"
+        with pytest.raises(OutOfRangeError):
+            store.get("report", revision=revisions[0])
+
+
+@pytest.mark.gate
+def test_a_log_of_small_entries_keeps_to_its_margin(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTSTATE_LOG_MARGIN_ENTRIES", "50")
+    for _ in range(8):
+        with folder.connect() as store:
+            for _ in range(20):
+                store.put("k", b"v")
+    status = folder.status()
+    assert 50 <= status.last_log_index - status.first_log_index + 1 <= 110
+
+
+def test_leases_end(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(housekeeping, "GRACE_NS", 0)
+    with folder.connect() as store:
+        store.put("draft", b"", lease=store.lease(1).grant())
+    for _ in range(1_000):
+        with folder.connect() as store:
+            if store.get("draft") is None:
+                return
+            time.sleep(0.05)  # the lease clock counts the time for which the folder is open
+    pytest.fail("the lease has not ended")
+
+
+def test_each_program_deletes_a_part_of_a_long_history(
+    folder: Folder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(catch_up, "STEP_NS", 0)
+    monkeypatch.setattr(compaction, "SWEEP_WINDOW_BYTES", 5 * VALUE_BYTES)
+    monkeypatch.setattr(sweep, "CHANGES", 1)
+    monkeypatch.setattr(sweep, "CHANGES_MAX", 1)
+    with folder.connect() as store:
+        for _ in range(20):
+            store.put("report", os.urandom(VALUE_BYTES))
+    for _ in range(5):
+        folder.connect(after_s=4_000).close()
+    status = folder.status()
+    assert status.state_bytes - status.state_free_bytes < 3 * VALUE_BYTES
+
+
+@pytest.mark.parametrize("are_killed", [False, True], ids=["closed", "killed"])
+def test_an_erase_reaches_the_files(
+    folder: Folder, monkeypatch: pytest.MonkeyPatch, are_killed: bool
+) -> None:
+    if are_killed:
+        as_if_killed(monkeypatch)
+    with folder.connect() as store:
+        store.put("secret", SECRET)
+        store.erase("secret")
+    for _ in range(catch_up.UNFINISHED_RUNS if are_killed else 0):
+        folder.connect().close()
+    assert not folder.holds(SECRET)
+
+
+def too_large(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(catch_up, "REWRITE_BYTES_MAX", 0)
+
+
+def put_aside(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+    (folder.path / "data/aside-damaged-1").mkdir()
+
+
+@pytest.mark.parametrize("hinder", [too_large, put_aside])
+def test_a_program_is_told_of_an_erase_that_it_cannot_finish(
+    folder: Folder, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, hinder: Callable
+) -> None:
+    with caplog.at_level(logging.WARNING), folder.connect() as store:
+        store.put("secret", SECRET)
+        hinder(folder, monkeypatch)
+        store.erase("secret")
+    assert "erased data is still in the folder's files" in caplog.text
+    assert folder.holds(SECRET)
+
+
+def test_a_file_that_is_mostly_free_shrinks(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTSTATE_DEFRAGMENT_BYTES_MIN", str(10 * VALUE_BYTES))
+    with folder.connect() as store:
+        for _ in range(20):
+            store.put("report", os.urandom(VALUE_BYTES))
+    folder.connect(after_s=4_000).close()
+    assert folder.file_bytes("state-*") < 10 * VALUE_BYTES
