@@ -267,7 +267,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The last backup of {{ $labels.job }} failed."
-          action: "Run raftstate doctor --url ... to see why. The alert ends when a backup into the same place succeeds."
+          action: "Run raftstate doctor --url ... to see where and why. The alert ends when a backup into the same place succeeds, or when you delete the note that doctor names."
       - alert: RaftstateErasePending
         expr: raftstate_server_erase_pending > 0
         for: 1h

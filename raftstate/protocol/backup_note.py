@@ -15,7 +15,9 @@ PREFIX = b"raftstate/backup/"
 """The prefix of all keys about backups."""
 LAST_KEY = PREFIX + b"last"
 FAILED_PREFIX = PREFIX + b"failed/"
-"""Below it, each place whose last backup failed has a key. The next one that succeeds deletes the key."""
+"""Below it, each place whose last backup failed has a key. The next one that succeeds there deletes the key.
+Any backup deletes the keys that no longer count.
+"""
 FAILED_END = PREFIX + b"failed0"
 """The end of the range of these keys."""
 KEYS_PREFIX = PREFIX + b"keys/"
@@ -42,11 +44,15 @@ class LastBackup(msgspec.Struct, frozen=True):
 
 
 class FailedBackup(msgspec.Struct, frozen=True):
-    """A backup that failed, when (in ms since 1970) and why, and the cluster that was to be backed up."""
+    """A backup that failed, when (in ms since 1970) and why, and the cluster that was to be backed up.
+
+    `place`: its name, without secrets; empty: 0.7.0 or earlier wrote the note.
+    """
 
     time_ms: int
     why: str
     cluster_id: int
+    place: str = ""
 
     def counts(self, cluster_id: int, now_ms: int) -> bool:
         """Return whether it was recent, and of this cluster, not of one that this was restored from."""

@@ -22,7 +22,13 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
-from raftstate.admin.backup.locations import ArchivedError, BucketFullError, RefusedError, pause_before_retry
+from raftstate.admin.backup.locations import (
+    ArchivedError,
+    BucketFullError,
+    RefusedError,
+    pause_before_retry,
+    place_name,
+)
 from raftstate.errors import ConfigError, DataLossError, StorageError
 
 if TYPE_CHECKING:
@@ -116,9 +122,9 @@ def open_bucket(url: str, environment: Mapping[str, str], *, machine_identity: b
     """
     parts = urlsplit(url)
     kind = _KINDS.get(parts.scheme)
-    if kind is None or not parts.netloc or parts.query or parts.fragment or "@" in parts.netloc:
+    if kind is None or not parts.netloc or place_name(url) != url:
         raise ConfigError(
-            f"{_without_secrets(url)} is no place for a backup; give a folder, s3://BUCKET/PATH,"
+            f"{place_name(url)} is no place for a backup; give a folder, s3://BUCKET/PATH,"
             " gs://BUCKET/PATH or az://CONTAINER/PATH"
         )
     if not machine_identity:
@@ -162,12 +168,6 @@ def _require_credentials(url: str, kind: _Kind, environment: Mapping[str, str]) 
         f"there are no credentials for {url}: {kind.advice}. On a machine of that cloud with a role of its"
         " own, `backup` and `restore` take --machine-identity instead"
     )
-
-
-def _without_secrets(url: str) -> str:
-    """Return a URL for an error message, without its user, password and query, which may be secret."""
-    scheme, _, rest = url.partition("://")
-    return f"{scheme}://{rest.rpartition('@')[2].partition('?')[0]}"
 
 
 class Bucket:

@@ -16,6 +16,8 @@ from contextvars import copy_context
 from operator import attrgetter
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from raftstate._util.threads import Workers
 from raftstate.admin.backup.claims import only_claim
 from raftstate.admin.backup.key_file import is_key_file, last_writer, newest_key_file
@@ -147,8 +149,19 @@ class Catalog:
                 raise
             return chains[0].cluster_id
 
-    def claim(self, cluster_id: int) -> PlaceNote:
+    def birth(self) -> int:
+        """Return the birth of the cluster whose backups these are; 0: none is recorded."""
+        with suppress(DataLossError):
+            birth = self.place().birth
+            if birth:
+                return birth
+        recovered = self.recovered_place()  # the file is lost, or a bucket forbids replacing it
+        return 0 if recovered is None else recovered.birth
+
+    def claim(self, cluster_id: int, birth: int = 0) -> PlaceNote:
         """Check that the place belongs to a cluster, and return its ids. An empty place is assigned to it.
+
+        A place without a birth accepts any. `renew` then records it.
 
         Raises:
             WrongClusterError: the place holds backups of another cluster.
@@ -159,7 +172,7 @@ class Catalog:
         if self._is_empty():
             with only_claim(self.files):
                 if self._is_empty():
-                    self._assign(cluster_id)
+                    self._assign(cluster_id, birth)
         try:
             place = self.place()  # another process may have created the file first
         except DataLossError as error:
@@ -167,17 +180,20 @@ class Catalog:
             if recovered is None:
                 raise DataLossError(f"{error.message}. {PLACE_LOST}") from error
             place = recovered
-        self._require_cluster(place, cluster_id)
-        return place
+        own = PlaceNote(id=place.id, cluster_id=cluster_id, birth=birth)
+        self._require_cluster(replace(place, birth=place.birth or self.birth()), own)
+        return own
 
-    def _assign(self, cluster_id: int) -> None:
+    def _assign(self, cluster_id: int, birth: int) -> None:
         """Give an empty place to a cluster. A key file may be left from backups that have expired."""
-        if last_writer(self.files) and newest_key_file(self.files, cluster_id) is None:
+        has_keys = bool(last_writer(self.files))
+        if has_keys and newest_key_file(self.files, cluster_id) is None:
             raise WrongClusterError(
                 f"{self.files.name} holds encryption keys of another cluster, or damaged ones; give another"
                 " place"
             )
-        new = PlaceNote(id=secrets.token_hex(8), cluster_id=cluster_id)
+        # The keys may be those of another birth, which the backup has yet to check.
+        new = PlaceNote(id=secrets.token_hex(8), cluster_id=cluster_id, birth=0 if has_keys else birth)
         if not self.files.create(PLACE_FILE, seal(new)):
             return
         # A slow write may outlast its claim, and replace the file of another backup. If so, put that back.
@@ -208,14 +224,21 @@ class Catalog:
         """Return what `backup.json` had, from the newest chain with a mark. None: there is no such chain."""
         for chain in (*reversed(self.chains()), self.begun()):
             if chain is not None and chain.mark is not None:
-                return PlaceNote(id=place_id_of(chain.mark), cluster_id=chain.cluster_id)
+                return PlaceNote(id=place_id_of(chain.mark), cluster_id=chain.cluster_id, birth=chain.birth)
         return None
 
-    def _require_cluster(self, place: PlaceNote, cluster_id: int) -> None:
-        if place.cluster_id != cluster_id:
+    def _require_cluster(self, found: PlaceNote, own: PlaceNote) -> None:
+        if found.cluster_id != own.cluster_id:
             raise WrongClusterError(
-                f"{self.files.name} holds backups of cluster {place.cluster_id:016x}, and this is cluster"
-                f" {cluster_id:016x}; give another place. A cluster made by restore or recover is a new one"
+                f"{self.files.name} holds backups of cluster {found.cluster_id:016x}, and this is cluster"
+                f" {own.cluster_id:016x}; give another place. A cluster made by restore or recover is a new"
+                " one"
+            )
+        if found.birth not in (0, own.birth):
+            raise WrongClusterError(
+                f"{self.files.name} holds backups of another cluster with the same id: one of the two has"
+                " begun anew from the same settings. Give another place, and keep this one. If this cluster"
+                " has lost its data, `raftstate restore` brings them back from there"
             )
 
     def confirm(self, place: PlaceNote) -> None:
@@ -228,7 +251,7 @@ class Catalog:
             found = place if file is None else unseal(f"{self.files.name}/{PLACE_FILE}", file, PlaceNote)
         except DataLossError:  # `renew` writes the file again
             return
-        self._require_cluster(found, place.cluster_id)
+        self._require_cluster(found, place)
         if found.id != place.id:
             raise FailedPreconditionError(
                 f"another backup has begun anew in {self.files.name}; run only one backup into a place"

@@ -68,7 +68,7 @@ class ChainWriter:
     _client: AsyncClient
     _catalog: Catalog
     _lock: AsyncLock
-    _place: PlaceNote
+    place: PlaceNote
     _warn: Callable[[str], None]
     _progress: Callable[[Progress], None]
     saves_users: bool
@@ -78,7 +78,7 @@ class ChainWriter:
         files = self._catalog.files
         self._parts = PartWriter(self._client, files, self._lock)
         self.marks = Marks(self._client, self._lock, files.name)
-        self.keys = KeyFileWriter(self._client, files, self._place, self._lock.token, self._confirm)
+        self.keys = KeyFileWriter(self._client, files, self.place, self._lock.token, self._confirm)
 
     def provisional(self) -> ChainWriter:
         """Return a writer for another task. It saves chains as unfinished copies, which no restore sees."""
@@ -88,7 +88,7 @@ class ChainWriter:
 
     async def _confirm(self) -> None:
         """Raise unless the place still belongs to this cluster, and its lock to this process."""
-        await to_thread(self._catalog.confirm, self._place)
+        await to_thread(self._catalog.confirm, self.place)
         await self.marks.confirm()
 
     async def _with_users(self, chain: Chain) -> Chain:
@@ -136,7 +136,8 @@ class ChainWriter:
             self._warn(f"the unfinished copy of revision {begun.base_revision:,} {why}; a new one begins")
             await self.remove(await to_thread(self._catalog.files.list, begun.folder))
         new = Chain(
-            cluster_id=self._place.cluster_id,
+            cluster_id=self.place.cluster_id,
+            birth=self.place.birth,
             writer=self._lock.token,
             base_revision=target.mark.revision,
             base_time_ms=target.time_ms,

@@ -2,7 +2,7 @@
 
 A *place*, the folder or bucket with the backups of one cluster, contains:
 
-    backup.json                 the id of the place, and the id of the cluster that it belongs to
+    backup.json                 the id of the place, and the id and birth of the cluster that it belongs to
     backup.json.<random>.claim  exists for a moment, while an empty place is assigned: see `claims`
     <base revision>/            a chain: a full copy as of one revision, and the changes after it
         base-00000-W            the first part of the copy, sorted by key; then base-00001-W, ...
@@ -56,12 +56,14 @@ class PlaceNote(msgspec.Struct, frozen=True, kw_only=True):
     """The content of `backup.json`.
 
     `id` identifies the place, because the same folder can have several paths or URLs. `cluster_id` is the
-    cluster whose backups the place holds.
+    cluster whose backups the place holds. A cluster that begins anew from its settings has the same id, but
+    another `birth`. 0: the store has no birth, or 0.7.0 or earlier wrote this file and dropped that field.
     """
 
     format_version: int = _FIRST_FORMAT
     id: str
     cluster_id: int
+    birth: int = 0
 
 
 class BackupRecord(msgspec.Struct, array_like=True, frozen=True):
@@ -155,6 +157,7 @@ class Chain(msgspec.Struct, frozen=True, kw_only=True):
     Every revision from `base_revision` to `last` can be restored from it.
 
     Attributes:
+        birth: as in `PlaceNote`, for a place that has lost that file or forbids replacing it.
         writer: the fencing token of the lock that the writer of this list held.
         base_time_ms: a time at which the base's revision existed.
         base: the parts of the full copy.
@@ -170,6 +173,7 @@ class Chain(msgspec.Struct, frozen=True, kw_only=True):
 
     format_version: int = _FIRST_FORMAT
     cluster_id: int
+    birth: int = 0
     writer: int
     base_revision: int
     base_time_ms: int

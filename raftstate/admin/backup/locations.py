@@ -29,6 +29,8 @@ T = TypeVar("T")
 _TEMPORARY = ".new"
 """The suffix of a file that is still being written. It is renamed when it is complete."""
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+://")
+_PLAIN_URL = re.compile(rf"{_URL.pattern}[^/:@?#]*(/[^?#]*)?")
+"""A URL without a user, a password and a query."""
 _cancelled: ContextVar[threading.Event] = ContextVar("cancelled")
 """In a thread of `run_to_end`: set once its caller is cancelled."""
 
@@ -109,8 +111,16 @@ def open_place(place: str, *, machine_identity: bool = False) -> Files:
 
 
 def place_name(place: str) -> str:
-    """Return the `Files.name` of a place, also of one that can't be opened."""
-    return place if _URL.match(place) else str(Path(place).absolute())
+    """Return the `Files.name` of a place, also of one that can't be opened. It contains no secrets."""
+    if not _URL.match(place):
+        return str(Path(place).absolute())
+    if _PLAIN_URL.fullmatch(place):
+        return place
+    # A password may contain a slash or a question mark, and a query an at sign.
+    scheme, _, rest = place.partition("://")
+    before_query = re.split("[?#]", rest)[0]
+    is_ambiguous = "@" in rest[len(before_query) :]
+    return f"{scheme}://{'***' if is_ambiguous else before_query.rpartition('@')[2]}"
 
 
 async def run_to_end(function: Callable[..., T], *args: Any) -> T:

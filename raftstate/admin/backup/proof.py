@@ -15,10 +15,14 @@ from raftstate.admin.backup.layout import Chain, Mark
 from raftstate.client import AsyncClient, AsyncLock, KeyValue, Put, where
 from raftstate.errors import LockLostError
 from raftstate.protocol import wrapped_keys
-from raftstate.protocol.backup_note import PREFIX
+from raftstate.protocol.backup_note import LAST_KEY, PREFIX
 from raftstate.protocol.requests import interval_to_read
+from raftstate.server.machine.types import BIRTH_SINCE
 
 LOCKS_PREFIX = PREFIX + b"lock/"
+_BIRTH_POLLS = 100
+_BIRTH_POLL_S = 0.05
+"""A new cluster takes writes at once, but gets its birth only with its leader's next heartbeat."""
 
 
 class Marks:
@@ -89,6 +93,19 @@ class Marks:
 def place_id_of(mark: Mark) -> str:
     """Return the id of the place for which a mark was put. The lock is named after it."""
     return mark.key.removeprefix(LOCKS_PREFIX.decode()).partition("/")[0]
+
+
+async def read_birth(client: AsyncClient) -> int:
+    """Return the cluster's birth; 0: its engine or its machine version has none, or it doesn't come."""
+    # A node that is behind may not know the birth. The node that answers this read does.
+    await client.get(LAST_KEY)
+    for _ in range(_BIRTH_POLLS):
+        nodes = await client.status()
+        birth = max(node.birth for node in nodes)
+        if birth or all(node.machine_version < BIRTH_SINCE for node in nodes):
+            return birth
+        await asyncio.sleep(_BIRTH_POLL_S)
+    return 0
 
 
 async def count_keys(client: AsyncClient, revision: int) -> int:

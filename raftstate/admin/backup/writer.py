@@ -33,7 +33,7 @@ from raftstate.admin.backup.chain_writer import ChainWriter, Progress, Target, i
 from raftstate.admin.backup.layout import Chain, Moment, PlaceNote, is_part
 from raftstate.admin.backup.locations import BucketFullError, Files, NoRoomError, run_to_end
 from raftstate.admin.backup.pending import PendingChanges
-from raftstate.admin.backup.proof import LOCKS_PREFIX, count_keys
+from raftstate.admin.backup.proof import LOCKS_PREFIX, count_keys, read_birth
 from raftstate.admin.backup.status_notes import note_success
 from raftstate.admin.backup.times import latest
 from raftstate.admin.backup.users import newest_users, read_users
@@ -124,6 +124,7 @@ class Backup:
 
         Raises:
             StorageError: the place failed.
+            WrongClusterError: another cluster has claimed the place meanwhile.
             FailedPreconditionError: the place holds later revisions than the cluster, or keys that it lost.
             LockLostError: the cluster was unreachable for so long that the lock expired, or it went back.
             DataLossError: the store is damaged, so that a copy would lack keys. Or a new copy can't be read.
@@ -131,6 +132,8 @@ class Backup:
             RaftstateError: the cluster did not answer.
         """
         self._has_checked_revisions = False
+        if not self._place.birth:  # an upgrade may have given the cluster one
+            self._place = self._chains.place = replace(self._place, birth=await read_birth(self._client))
         mark = await self._marks.put()
         # Ask now: storing the changes may take minutes, in which others write.
         time_ms = (await latest(self._client)).time_ms
@@ -206,6 +209,7 @@ class Backup:
     async def prune(self, keep: int) -> list[Chain]:
         """See `Catalog.prune`. This also removes the files that an earlier reader has kept in place."""
         self._lock.check()
+        await to_thread(self._catalog.confirm, self._place)
         removed = await run_to_end(self._catalog.prune, keep, self._warn)
         if removed:
             self._freed_at = time.monotonic()
@@ -219,9 +223,11 @@ class Backup:
 
         None: there is no chain that can be extended, so everything must be copied.
         """
-        await run_to_end(self._catalog.renew, self._place, self._warn)
+        await to_thread(self._catalog.confirm, self._place)
         chain = await self._take_over(target.mark.revision)
         await self._keys.store()
+        # Both may refuse this cluster. Then a place without a birth must not get this cluster's.
+        await run_to_end(self._catalog.renew, self._place, self._warn)
         if chain is None:
             return None
         if self._keys.are_in_parts_of(chain):
@@ -298,7 +304,7 @@ class Backup:
     async def _add_restore_point(self, chain: Chain) -> Chain:
         """Add a restore point to the chain, and tell the cluster the time of its last backup."""
         point = Moment(chain.last, time.time_ns() // 1_000_000)
-        chain = self._keys.stamp(replace(chain, points=(*chain.points, point)))
+        chain = self._keys.stamp(replace(chain, birth=self._place.birth, points=(*chain.points, point)))
         chain = await self._chains.save(chain)
         await note_success(self._client, point, self._catalog.files.name, self._place.cluster_id)
         return chain
@@ -397,7 +403,7 @@ async def begin_backup(
         with_users: save users and roles, too. Then this also raises as `read_users`.
 
     Raises:
-        WrongClusterError: the place holds backups of another cluster.
+        WrongClusterError: the place holds backups of another cluster, even if that has the same id.
         PlaceInUseError: another backup is writing to the place.
         FailedPreconditionError: the place holds other files.
         StorageError: the place failed.
@@ -413,7 +419,7 @@ async def begin_backup(
     if with_users:
         await read_users(client)  # if that is refused, fail before anything is written
     catalog = Catalog(files, warn)
-    place = await run_to_end(catalog.claim, nodes[0].cluster_id)
+    place = await run_to_end(catalog.claim, nodes[0].cluster_id, await read_birth(client))
     lock = client.lock(LOCKS_PREFIX + place.id.encode(), ttl=LOCK_TTL_S)
     try:
         await lock.acquire(LOCK_WAIT_S)

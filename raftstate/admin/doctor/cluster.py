@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftstate._connect import connect
+from raftstate._util.shell import command
 from raftstate.admin.doctor import access, clocks, jobs, postgres, progress, sqlite
 from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed, note, ok, warning
 from raftstate.admin.looking import allow_making, missing_store
@@ -172,11 +173,13 @@ def judge_backup(pair: KeyValue | None, notes: Sequence[KeyValue], cluster_ids: 
 
     `pair`: the pair of `LAST_KEY`. `notes`: those below `FAILED_PREFIX`.
     """
-    for failure in (decode(each.value, FailedBackup) for each in notes):
+    failures = []
+    for each in notes:
+        failure = decode(each.value, FailedBackup)
         if failure is not None and any(failure.counts(id, time.time_ns() // 1_000_000) for id in cluster_ids):
-            return warning(
-                "backup", f"the last one failed: {failure.why}", "fix this, and run raftstate backup again"
-            )
+            failures.append((each.key, failure))
+    if failures:
+        return _report_failures(failures)
     last = None if pair is None else decode(pair.value, LastBackup)
     if last is None:
         return note(
@@ -195,6 +198,20 @@ def judge_backup(pair: KeyValue | None, notes: Sequence[KeyValue], cluster_ids: 
     if hours > HOURS_MAX:
         return warning("backup", found, "look into the log of the service that takes it")
     return ok("backup", found)
+
+
+def _report_failures(failures: list[tuple[bytes, FailedBackup]]) -> Finding:
+    """Describe the newest of some failures. Each comes with the key of its note."""
+    key, newest = max(failures, key=lambda each: each[1].time_ms)
+    found = f"the last one{f' into {newest.place}' if newest.place else ''} failed: {newest.why}"
+    if len(failures) > 1:
+        found += f" (backups into {len(failures)} locations have failed)"
+    return warning(
+        "backup",
+        found,
+        "fix this, and back up into the same location again. If you no longer use that location, delete this"
+        f" note ({command('delete', key.decode(errors='replace'))}), or wait {HOURS_MAX} hours",
+    )
 
 
 def ask(client: Client, now_ms: Callable[[], int]) -> Look:

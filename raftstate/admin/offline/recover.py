@@ -161,6 +161,12 @@ def _plan_salvage(
         raise WrongClusterError(
             f"the backup is of cluster {backup.cluster_id():016x}, and {data} of {old.cluster_id:016x}"
         )
+    birth = state.metas[-1].birth if state.metas else None
+    if backup is not None and birth is not None and backup.birth() not in (0, birth.number):
+        raise WrongClusterError(
+            f"the backup is of another cluster with the same id as {data}: one of the two has begun anew."
+            " Give this cluster's own backup, or none"
+        )
     identity = resumed or _successor(old)
     members = state.metas[-1].members if state.metas else noted_members(data, old.cluster_id)
     member = _new_member(members, identity, settings)

@@ -79,12 +79,15 @@ def backup(
 
     During a new full copy, the old one keeps getting changes, and can be restored. The cluster records the
     outcome of each backup under raftstate/backup/. The alert about a failure ends when a backup into the same
-    location succeeds, or after 26 hours. After a restore, the alert about age fires until the new cluster has
-    a backup of its own.
+    location succeeds, after 26 hours, or when you delete the note that `doctor` names. After a restore, the
+    alert about age fires until the new cluster has a backup of its own.
+
+    A location belongs to one cluster, and refuses any other before it changes a file. It also refuses one
+    that has begun anew with the same id, unless 0.7.0 or earlier made the last backup there.
 
     For an encrypted store, --follow writes the whole key file whenever a key changes. With a steady flow of
-    new owners, --every writes far less. A backup refuses to run if the cluster has lost encryption keys:
-    after an empty restart with the same id, or on an old copy of its data.
+    new owners, --every writes far less. A backup refuses to run if the cluster has lost encryption keys,
+    as on an old copy of its data.
 
     Each backup compares its number of keys with the store's. If they differ, it copies everything again. If
     they still differ, it drops that copy and fails; older backups stay. On SQLite, it also reads all keys,

@@ -7,16 +7,21 @@ import json
 import math
 import os
 import re
+import shlex
 import signal
 import sys
+import time
 import tomllib
 from pathlib import Path
+from types import SimpleNamespace
 from urllib.request import urlopen
 
 import msgspec
 import pytest
 
-from raftstate._connect import connect
+from raftstate._connect import connect, connect_async
+from raftstate._util.shell import with_commands
+from raftstate.admin.backup import status_notes
 from raftstate.admin.backup.bucket import open_bucket
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain, Part, PartNote
@@ -30,9 +35,18 @@ from raftstate.config.folder import HOST, PEER_PORT_OFFSET
 from raftstate.config.settings import ClusterConfig
 from raftstate.config.sources import load_settings
 from raftstate.errors import ConfigError, NoLeaderError, StorageError
-from raftstate.protocol.backup_note import FAILED_PREFIX, FailedBackup
+from raftstate.protocol.backup_note import FAILED_PREFIX, FailedBackup, encode, failed_key
 from raftstate.supervisor import LocalCluster, free_ports, is_free
 from tests.support.commands import Result, Run
+
+WITH_SECRETS = {
+    "ftp://user:secret@host/x": "ftp://host/x",
+    "s3://key:secret/secret@bucket/x": "s3://bucket/x",
+    "s3://key:secret?secret@bucket/x": "s3://***",
+    "az://bucket/x?sig=secret@secret": "az://***",
+    "gs://bucket/x#secret": "gs://bucket/x",
+}
+"""Locations that are refused, and how messages name them."""
 
 
 def done(result: Result, code: int = 0) -> str:
@@ -123,7 +137,7 @@ def test_a_backup_and_the_note_of_its_failure_share_an_event_loop(
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("place", ["file", "ftp://user:secret@host/x", "gs://bucket/x"])
+@pytest.mark.parametrize("place", ["file", "gs://bucket/x", *WITH_SECRETS])
 def test_a_failed_backup_is_noted_until_one_into_the_same_place_succeeds(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, place: str
 ) -> None:
@@ -136,13 +150,44 @@ def test_a_failed_backup_is_noted_until_one_into_the_same_place_succeeds(
         found = doctor._check_backup(store)
         (note,) = store.range(prefix=FAILED_PREFIX)
     assert found.verdict is Verdict.WARNING
-    assert found.found.removeprefix("the last one failed: ") in " ".join(told.split())
-    assert b"secret" not in note.value
+    name = WITH_SECRETS.get(place, place) if "://" in place else tmp_path / place
+    assert found.found.removeprefix(f"the last one into {name} failed: ") in " ".join(told.split())
+    assert "secret" not in note.value.decode() + told
     if place == "file":
         Path("file").unlink()
         done(run("backup", tmp_path / "file", "--url", url))
-        with connect(url) as store:
-            assert doctor._check_backup(store).verdict is Verdict.OK
+    else:
+        (command,) = with_commands(found.advice)[1::2]
+        done(run(*shlex.split(command)[1:], "--url", url))
+    with connect(url) as store:
+        assert doctor._check_backup(store).verdict is Verdict.OK
+
+
+@pytest.mark.parametrize("place", ["backup", "ftp://host/x"], ids=["succeeds", "fails"])
+def test_any_backup_removes_the_notes_that_no_longer_count(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, place: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    url, now_ms, hour_ms = f"sqlite:///{tmp_path}/state.db", time.time_ns() // 1_000_000, 3_600_000
+    with connect(url) as store:
+        id = store.status()[0].cluster_id
+        for name, age_h, of in (("recent", 25, id), ("old", 27, id), ("restored", 0, id + 1)):
+            store.put(failed_key(name), encode(FailedBackup(now_ms - age_h * hour_ms, "full", of)))
+        assert doctor._check_backup(store).found == "the last one failed: full"  # as 0.7.0 notes it
+        run("backup", place, "--url", url)
+        left = {pair.key for pair in store.range(prefix=FAILED_PREFIX)}
+    assert left == {failed_key("recent"), *([failed_key(place)] if "://" in place else [])}
+
+
+async def test_a_backup_with_a_clock_that_is_ahead_removes_no_recent_note(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with connect_async(f"sqlite:///{tmp_path}/state.db") as client:
+        await status_notes.note_failure(client, "s3://first", StorageError("full"))
+        next_year_ns = time.time_ns() + 365 * 86_400 * 10**9
+        monkeypatch.setattr(status_notes, "time", SimpleNamespace(time_ns=lambda: next_year_ns))
+        await status_notes.note_failure(client, "not UTF-8: \udcff", StorageError("full"))
+        assert len((await client.range(prefix=FAILED_PREFIX)).kvs) == 2
 
 
 def test_only_recent_failures_of_the_same_cluster_count() -> None:

@@ -18,6 +18,7 @@ import pytest
 from raftstate import Client, Keyring, connect
 from raftstate.admin.offline.check import check, examine
 from raftstate.admin.offline.recover import look, recover
+from raftstate.config.folder import keep_settings
 from raftstate.config.tomlfile import read_toml
 from raftstate.errors import ClosedError, DataLossError, RaftstateError
 from raftstate.models.queue.stored import adding
@@ -30,6 +31,7 @@ from tests.admin.offline.folders import copied, cut_power, image, rows_of, state
 from tests.compat import models
 from tests.compat.with_models import keys_of
 from tests.support.commands import Run
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.gate, pytest.mark.in_clear]
 SAMPLE = (0, 3, 6, 12, 15, 18)
@@ -183,6 +185,21 @@ def test_a_backup_gives_only_current_values(folder: Path, tmp_path: Path, run: R
     done = run("recover", str(folder), "--accept-loss", "--backup", str(tmp_path / "backup"))
     assert b"key 'replaced' is lost" in done.out
     assert {key: value for key, value in values_of(folder).items() if key.isalpha()} == {b"same": b"hit here"}
+
+
+@pytest.mark.slow
+def test_the_backup_of_another_birth_gives_no_values(folder: Path, tmp_path: Path, run: Run) -> None:
+    with opened(folder) as store:
+        store.put("key", b"hit here")
+        until(lambda: store.status()[0].birth)
+    anew = tmp_path / "anew"
+    anew.mkdir()
+    keep_settings(Path(shutil.copy(folder / "node.toml", anew)), {"bootstrap": True})
+    assert run("backup", tmp_path / "backup", "--url", f"embedded:{anew}").code == 0
+    shutil.rmtree(folder / "data" / "log")
+    wipe(state_file(folder), b"hit here")
+    done = run("recover", folder, "--accept-loss", "--backup", tmp_path / "backup")
+    assert (done.code, "another cluster with the same id" in " ".join(done.err.split())) == (1, True)
 
 
 @pytest.mark.slow
