@@ -8,10 +8,9 @@ A `chain` file lists the parts of a finished chain, and a `begun` file those of 
 from __future__ import annotations
 
 import secrets
-import time
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import FIRST_EXCEPTION, wait
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
 from operator import attrgetter
 from typing import TypeVar
@@ -38,18 +37,14 @@ from raftstate.admin.backup.layout import (
 )
 from raftstate.admin.backup.locations import ArchivedError, Files, RefusedError
 from raftstate.admin.backup.proof import place_id_of
+from raftstate.admin.backup.reader_marks import has_readers, marked, old_marks
+from raftstate.admin.backup.retention import kept_points
 from raftstate.errors import DataLossError, FailedPreconditionError, StorageError, WrongClusterError
 
 T = TypeVar("T")
 R = TypeVar("R")
 
 PLACE_LOST = "The backups there can be restored, but new backups need another place"
-_READING = "reading"
-"""The folder for marks of readers. While there is a file in it, no chain is removed. The file's name begins
-with the time in ms at which the reader began.
-"""
-_READING_MS_MAX = 24 * 3_600_000
-"""An older mark is ignored, because its reader must have died."""
 _workers = Workers("raftstate-files", 16)
 """Probe or remove many files at a time. In a bucket, doing that one by one for a large chain would take
 minutes, in which no changes are stored.
@@ -306,11 +301,14 @@ class Catalog:
             raise DataLossError(lost[max(lost)])
         self.skipped = skipped = skipped | lost
         for folder, message in skipped.items():
-            if self._warn is not None and folder not in self._warned:
-                self._warned.add(folder)
-                self._warn(message)
+            self._warn_once(folder, message)
         self.has_chain = bool(found)
         return sorted(found, key=attrgetter("last"))
+
+    def _warn_once(self, path: str, message: str) -> None:
+        if self._warn is not None and path not in self._warned:
+            self._warned.add(path)
+            self._warn(message)
 
     def _judge_unlisted(self, listing: list[str], chains: list[Chain]) -> tuple[dict[str, str], list[str]]:
         """Look at the folders that have no `chain` file, but later revisions than all chains.
@@ -434,10 +432,10 @@ class Catalog:
         A reader that still uses an old list of a chain set its mark before it read that list, so the mark is
         seen here.
         """
-        if paths and not self._has_readers():
+        if paths and not has_readers(self.files):
             _map(self.files.remove, paths)
 
-    def prune(self, keep: int, warn: Callable[[str], None]) -> list[Chain]:
+    def prune(self, keep: int, warn: Callable[[str], None], every_s: float = 0) -> list[Chain]:
         """Remove the chains that the newest restore points don't need, and return them.
 
         The newest chain always stays, and so does the newest that can be read now. While there are readers,
@@ -447,11 +445,12 @@ class Catalog:
             keep: how many restore points to keep. Those of a chain with missing or truncated parts are not
                 counted.
             warn: called with a message for the user.
+            every_s: see `kept_points`.
         """
         chains = self.chains()
         whole = [chain for chain in chains if not self.incomplete_parts(chain)]
         points = [point for chain in whole for point in chain.points]
-        kept = {point.revision for point in points[-keep:]}
+        kept = {point.revision for point in kept_points(points, keep, every_s)}
         old = [chain for chain in chains[:-1] if kept.isdisjoint(point.revision for point in chain.points)]
         readable = (chain for chain in reversed(whole) if not self.why_unreadable(chain))
         spared = next(readable, None) if old else None
@@ -469,7 +468,7 @@ class Catalog:
 
     def _remove(self, chain: Chain) -> bool:
         """Remove a chain, unless there are readers. Return whether it was removed."""
-        if self._has_readers():
+        if has_readers(self.files):
             return False
         # All `chain` files first. If only the newest was removed, an older one would become valid, and list
         # parts that no longer exist.
@@ -477,32 +476,24 @@ class Catalog:
             if kind_of(path) == "chain":
                 self.files.remove(path)
         # A reader that began since the first check may have read the list already.
-        if self._has_readers():
+        if has_readers(self.files):
             self.save(chain)
             return False
         _map(self.files.remove, self.files.list(chain.folder))
         return True
 
-    def _has_readers(self) -> bool:
-        now_ms = time.time_ns() // 1_000_000
-        since = [path.split("/")[-1].partition("-")[0] for path in self.files.list(_READING)]
-        # `abs`, so that a mark from a clock that was far ahead is ignored, too.
-        return any(abs(now_ms - int(each)) < _READING_MS_MAX for each in since if each.isdigit())
+    def remove_old_marks(self) -> None:
+        """Remove readers' marks that no longer count. They may be another user's, so a refusal only warns."""
+        for path in old_marks(self.files):
+            try:
+                self.files.remove(path)
+            except RefusedError as error:
+                advice = "A killed restore or `backup verify` has left it; delete it"
+                self._warn_once(path, f"{error.message}. {advice}")
 
-    @contextmanager
-    def reading(self) -> Iterator[bool]:
+    def reading(self) -> AbstractContextManager[bool]:
         """Keep backups from removing chains within this context.
 
         Yields False if this user can't write to the place. Then chains may be removed.
         """
-        path = f"{_READING}/{time.time_ns() // 1_000_000}-{secrets.token_hex(4)}"
-        try:
-            self.files.write(path, b"")
-        except StorageError:
-            yield False
-            return
-        try:
-            yield True
-        finally:
-            with suppress(StorageError):  # a mark that stays is ignored after a day
-                self.files.remove(path)
+        return marked(self.files)

@@ -10,6 +10,7 @@ A *place*, the folder or bucket with the backups of one cluster, contains:
         chain-W.json            lists the parts with their sizes and checksums; written after the parts
         begun-W.json            the same list for an unfinished copy, which can't be restored yet
     keys/                       the wrapped encryption keys, if the store has any: see `key_file`
+    reading/                    exists while a restore or `verify` runs: see `reader_marks`
 
 W is the fencing token of the lock that the writer held. A paused process may lose the lock during a write,
 and finish the write after another process has taken the lock. The token keeps their files apart. If a folder

@@ -34,6 +34,7 @@ from raftstate.admin.backup.layout import Chain, Moment, PlaceNote, is_part
 from raftstate.admin.backup.locations import BucketFullError, Files, NoRoomError, run_to_end
 from raftstate.admin.backup.pending import PendingChanges
 from raftstate.admin.backup.proof import LOCKS_PREFIX, count_keys, read_birth
+from raftstate.admin.backup.retention import listed_points
 from raftstate.admin.backup.status_notes import note_success
 from raftstate.admin.backup.times import latest
 from raftstate.admin.backup.users import newest_users, read_users
@@ -110,7 +111,13 @@ class Backup:
         return self._catalog.has_chain
 
     async def take(
-        self, *, full: bool = False, store_s: float = STORE_S, base_age_s_max: float = inf
+        self,
+        *,
+        full: bool = False,
+        store_s: float = STORE_S,
+        base_age_s_max: float = inf,
+        keep: int | None = None,
+        every_s: float = 0,
     ) -> Chain:
         """Store everything up to now, and add a restore point.
 
@@ -118,6 +125,7 @@ class Backup:
             full: copy a new base, even if storing the changes would be enough.
             store_s: how long a change may wait to be stored while a new base is copied, in seconds.
             base_age_s_max: a base of this age, in seconds, has the effect of `full`.
+            keep, every_s: as for `prune`. They limit the restore points that the chain lists.
 
         Returns:
             The chain with the new restore point. It has every write that was acknowledged before the call.
@@ -165,7 +173,7 @@ class Backup:
             chain = (await to_thread(self._catalog.chains))[-1]  # read again, because it has got more changes
         if chain is not probed:
             await self._probe(chain)
-        return await self._when_there_is_room(partial(self._add_restore_point, chain))
+        return await self._when_there_is_room(partial(self._add_restore_point, chain, keep, every_s))
 
     async def follow(self, chain: Chain, *, for_s: float, store_s: float) -> Chain:
         """Add changes to a chain as they are made.
@@ -206,11 +214,11 @@ class Backup:
                     await self._probe(chain)
                     probe_at = loop.time() + PROBE_S
 
-    async def prune(self, keep: int) -> list[Chain]:
+    async def prune(self, keep: int, every_s: float = 0) -> list[Chain]:
         """See `Catalog.prune`. This also removes the files that an earlier reader has kept in place."""
         self._lock.check()
         await to_thread(self._catalog.confirm, self._place)
-        removed = await run_to_end(self._catalog.prune, keep, self._warn)
+        removed = await run_to_end(self._catalog.prune, keep, self._warn, every_s)
         if removed:
             self._freed_at = time.monotonic()
         if self._has_taken_over:  # until then, the lock's previous holder might still list these files
@@ -292,6 +300,7 @@ class Backup:
             begun = replace(begun, writer=writer)
             await self._chains.save_begun(begun)
         self._has_taken_over = True
+        await run_to_end(self._catalog.remove_old_marks)
         await self._chains.remove(await to_thread(self._catalog.unreferenced, begun))
         lost = await to_thread(self._catalog.incomplete_parts, chain) if chain is not None else []
         if lost:
@@ -301,10 +310,11 @@ class Backup:
             return None
         return chain
 
-    async def _add_restore_point(self, chain: Chain) -> Chain:
+    async def _add_restore_point(self, chain: Chain, keep: int | None, every_s: float) -> Chain:
         """Add a restore point to the chain, and tell the cluster the time of its last backup."""
         point = Moment(chain.last, time.time_ns() // 1_000_000)
-        chain = self._keys.stamp(replace(chain, birth=self._place.birth, points=(*chain.points, point)))
+        points = listed_points((*chain.points, point), keep, every_s)
+        chain = self._keys.stamp(replace(chain, birth=self._place.birth, points=points))
         chain = await self._chains.save(chain)
         await note_success(self._client, point, self._catalog.files.name, self._place.cluster_id)
         return chain

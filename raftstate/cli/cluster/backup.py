@@ -7,6 +7,7 @@ import signal
 import sys
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from math import inf
 from typing import Annotated, Any
 
@@ -101,6 +102,10 @@ def backup(
 
     A new full copy is due when the saved changes exceed both the last full copy and 64 MiB. --keep removes a
     full copy only together with all its changes, and never the newest one that can be read.
+
+    With --every or --follow, each start takes a backup at once. So that restarts don't push out older
+    backups, --keep also keeps the last backup of each of that many periods. Of the backups that --keep
+    doesn't need, `list` shows at most 1,000 for each full copy, but each revision can still be restored.
 
     After damage or an early compaction, later changes can be restored only once the new full copy is
     complete. If a new full copy is due but there is no space for it, the backup warns, and keeps adding
@@ -231,13 +236,16 @@ def _run_backups(
             connect_async(options.url, timeout=options.timeout, keys=False) as client,
             begin_backup(client, files, warn=tell, progress=progress, with_users=with_users) as backup,
         ):
-            removed = 0 if keep is None else len(await backup.prune(keep))  # make room first
-            chain = await backup.take(full=full, store_s=store_s, base_age_s_max=full_every_s)
+            take = partial(
+                backup.take, store_s=store_s, base_age_s_max=full_every_s, keep=keep, every_s=every_s or 0
+            )
+            removed = 0 if keep is None else len(await backup.prune(keep, every_s or 0))  # make room first
+            chain = await take(full=full)
             has_finished_one = True
             if backup.cluster_has_users and chain.users is None:
                 tell("the users were not saved, so a restored cluster would be open; add --with-users")
             while True:
-                removed += 0 if keep is None else len(await backup.prune(keep))
+                removed += 0 if keep is None else len(await backup.prune(keep, every_s or 0))
                 _report(files, chain, removed, json=options.json)
                 removed = 0
                 if every_s is None:
@@ -249,7 +257,7 @@ def _run_backups(
                 except (DataLossError, NoRoomError) as error:
                     # `take` copies everything again if a part can't be read, and makes room.
                     tell(error.message)
-                chain = await backup.take(store_s=store_s, base_age_s_max=full_every_s)
+                chain = await take()
 
     try:
         run_on_loop(run())

@@ -91,7 +91,7 @@ async def test_an_unfinished_copy_does_not_carry_an_erased_value_into_the_next_f
         await client.put("other" if is_in_base else "card", ANNS)
         return await take_base(chains, target)
 
-    async def fail(backup: Backup, chain: Chain) -> Chain:
+    async def fail(backup: Backup, chain: Chain, *_: object) -> Chain:
         raise StorageError("cut short")
 
     await client.put_many([("kept", b"1"), *[("card", ANNS)] * is_in_base])

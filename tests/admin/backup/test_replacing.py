@@ -118,7 +118,7 @@ async def test_an_unfinished_copy_is_continued_if_its_changes_are_damaged(
 ) -> None:
     await take(client, files)
 
-    async def fail(backup: Backup, chain: Chain) -> Chain:
+    async def fail(backup: Backup, chain: Chain, *_: object) -> Chain:
         raise StorageError("cut short")
 
     with monkeypatch.context() as patch:
