@@ -45,8 +45,10 @@ from raftstate.errors import (
     NeededKeyMissingError,
     OutOfRangeError,
     RaftstateError,
+    ResourceExhaustedError,
 )
 from raftstate.models.base import records
+from raftstate.models.base.scan import delete_in_batches
 from raftstate.pb.v1 import txn_pb2
 from raftstate.protocol import limits, wrapped_keys
 from raftstate.protocol.compare import Compare, where
@@ -508,13 +510,19 @@ class AsyncTogether(ModelCalls):
         token, unchanged = token_bytes(8), where(mark.key).mod_revision == mark.revision
         txn = self._client.txn().when(unchanged, *self._compares()).when(*guards)
         txn.then(Put(mark.key, token), *self._writes())
+        past_days = _MARKS, _day_prefix(oldest - _DAYS_KEPT)
         if not mark.revision:
-            txn.then(Delete(_MARKS, range_end=_day_prefix(oldest - _DAYS_KEPT)))
+            txn.then(Delete(past_days[0], range_end=past_days[1]))
         try:
             done = await txn.otherwise(Get(mark.key)).commit(timeout=self._timeout)
             is_committed = done.succeeded
         except InvalidArgumentError:
             free.append(mark)  # or each commit whose guards don't fit would leave a row behind
+            raise
+        except ResourceExhaustedError:
+            # Each short program leaves a mark, and a day's marks may be too many for one commit.
+            if not mark.revision and await delete_in_batches(self._client, *past_days, self._timeout):
+                return await self._commit(*guards)
             raise
         except IndefiniteError as error:
             done = await self._find_outcome(mark.key, unchanged, error)

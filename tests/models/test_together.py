@@ -206,6 +206,18 @@ async def test_a_new_mark_deletes_those_of_past_days(store: raftstate.AsyncClien
     assert not mark.key.endswith(b"old")
 
 
+async def test_marks_that_are_too_many_for_one_delete_dont_refuse_a_commit(
+    store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftstate.server.machine.limits.RANGE_DELETE_KEYS_MAX", 10)
+    monkeypatch.setattr("raftstate.models.base.scan.DELETED_KEYS_MAX", 10)
+    old = (raftstate.Put(together._day_prefix(19_000) + b"%d" % number, b"") for number in range(25))
+    await store.txn().then(*old).commit()
+    await store.together(lambda t: t.put("k", b""))
+    assert (await store.range(prefix=MARKS)).count == 1
+    assert await store.get("k") is not None
+
+
 @pytest.mark.gate
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.in_clear
