@@ -18,6 +18,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 try:
+    from key_value.aio.errors import DeserializationError
     from key_value.aio.stores.base import BaseCullStore, BaseDestroyCollectionStore
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
@@ -28,13 +29,14 @@ import raftstate
 from raftstate._util.private_names import PrivateNames, require
 from raftstate.client.runtime.pickling import HoldsClient
 from raftstate.integrations._shared.clients import for_asyncio
-from raftstate.integrations._shared.expiry import sweep
+from raftstate.integrations._shared.expiry import sweep, sweep_few
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.change import unmoved
 from raftstate.models.base.scan import delete_in_batches
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element, pack, prefix_range
 
+_KIND = "key-value"
 _NAME_BYTES_MAX = 100
 """A longer key or collection is hashed. So a key of the store has room for both, even if they consist of zero
 bytes.
@@ -66,8 +68,8 @@ class RaftKeyValue(HoldsClient, BaseCullStore, BaseDestroyCollectionStore):
     store.
 
     If two servers change the same key of a session, or the same other entry, the last write wins. A session
-    that has ended stays ended. An expired entry is not returned, but takes space until `cull`. Calls raise
-    the client's `RaftstateError`s.
+    that has ended stays ended. An expired entry is not returned. Each new entry with a TTL deletes a few of
+    them, and `cull` all. Calls raise the client's `RaftstateError`s.
 
     On Python 3.11, give the client a `timeout` instead of using py-key-value's `TimeoutWrapper`. That reads
     and writes in different tasks, so the last write of a session wins.
@@ -101,7 +103,16 @@ class RaftKeyValue(HoldsClient, BaseCullStore, BaseDestroyCollectionStore):
         put = raftstate.Put(row_key, self._encode(managed_entry))
         if read is None or (read.store, read.key) != (self._store, row_key):
             await self._store.txn().then(put).commit()
-            return
+            is_new = True  # perhaps
+        else:
+            await self._put_session(read, put, managed_entry)
+            is_new = read.row is None
+        if is_new and managed_entry.expires_at is not None:
+            await sweep_few(self._store, _KIND, [row_key], self._expires_s)
+
+    async def _put_session(self, read: _Read, put: raftstate.Put, managed_entry: Any) -> None:
+        """Store a session that this task has read, and merge it with what others have written since."""
+        row_key = read.key
         before, newest = self._value(read.row), read.row
         while True:
             if (await self._store.txn().when(unmoved(row_key, newest)).then(put).commit()).succeeded:
@@ -120,15 +131,18 @@ class RaftKeyValue(HoldsClient, BaseCullStore, BaseDestroyCollectionStore):
         return any(not self._entry(row).is_expired for row in done.responses[0].prev_kvs)
 
     async def _delete_collection(self, *, collection: str) -> bool:
-        prefix = ("key-value", _component(collection, "collection"))
+        prefix = (_KIND, _component(collection, "collection"))
         return await delete_in_batches(self._store, *prefix_range(prefix))
 
     async def _cull(self) -> None:
-        def expires_s(row: Row) -> float:
-            expires_at = self._entry(row).expires_at
-            return 0 if expires_at is None else float(expires_at.timestamp())
+        await sweep(self._store, _KIND, self._expires_s)
 
-        await sweep(self._store, "key-value", expires_s)
+    def _expires_s(self, row: Row) -> float:
+        try:
+            expires_at = self._entry(row).expires_at
+        except (DeserializationError, UnicodeDecodeError):  # it must not fail the puts of other entries
+            return 0
+        return 0 if expires_at is None else float(expires_at.timestamp())
 
     def _encode(self, entry: Any) -> bytes:
         text: str = self._serialization_adapter.dump_json(entry=entry)
@@ -165,7 +179,7 @@ def _merge_sessions(before: Any, theirs: Any, ours: Any) -> Any:
 
 
 def _row_key(collection: str, key: str) -> bytes:
-    return pack(("key-value", _component(collection, "collection"), _component(key, "key")))
+    return pack((_KIND, _component(collection, "collection"), _component(key, "key")))
 
 
 def _component(name: str, field: str) -> Element:

@@ -1,21 +1,25 @@
-"""Deletes rows that have expired, once or regularly."""
+"""Deletes rows that have expired: a few with each new one, all at once, or regularly."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from threading import Event, Thread
 
 import raftstate
 from raftstate._util.logs import hiding_logger
-from raftstate.errors import ClosedError, RaftstateError
+from raftstate.errors import ClosedError, PermissionDeniedError, RaftstateError
 from raftstate.models.base.names import gather_in_batches
-from raftstate.models.base.scan import scan
+from raftstate.models.base.scan import read_around, scan
 from raftstate.models.base.store import Row, Store, clocks_of, compare_clocks
+from raftstate.models.base.ttl import random_key_near
 from raftstate.models.base.tuples import prefix_range
 
+log = hiding_logger("raftstate.integrations.expiry")
+
 _DELETES_AT_ONCE = 500
+_FEW = 8
 
 
 async def sweep(
@@ -26,16 +30,50 @@ async def sweep(
     `expires_s`: returns a row's deadline, in seconds since 1970; 0: none. It must have passed by this
     machine's clock, `now`, and by the store's.
     """
+    earlier_s = await _earlier_s(store, now)
+    rows = scan(store, *prefix_range((kind,)))
+    expired = [(row.key, row.mod_revision) async for row in rows if 0 < expires_s(row) <= earlier_s]
+    return await _delete(store, expired)
+
+
+async def sweep_few(
+    store: Store,
+    kind: str,
+    new_keys: Sequence[bytes],
+    expires_s: Callable[[Row], float],
+    now: Callable[[], float] = time.time,
+) -> None:
+    """Do `sweep` on a few rows for each new one with a deadline. Errors are only logged.
+
+    So rows level off even if no program lives long enough for a `Sweeper`, or nobody sweeps at all.
+    """
+    if not new_keys:
+        return
+    count = min(_FEW * len(new_keys), _DELETES_AT_ONCE)
+    try:
+        rows = await read_around(store, prefix_range((kind,)), random_key_near(new_keys[0], kind), count)
+        earlier_s = await _earlier_s(store, now)
+        expired = [row for row in rows if 0 < expires_s(row) <= earlier_s and row.key not in new_keys]
+        await _delete(store, [(row.key, row.mod_revision) for row in expired])
+    except PermissionDeniedError:
+        return  # this role has the rights to a part of them only
+    except RaftstateError as error:
+        log.warning("expired items are not deleted yet: %s", error)
+
+
+async def _earlier_s(store: Store, now: Callable[[], float]) -> float:
+    await compare_clocks(store, None)
+    return now() + min(clocks_of(store).apart_ms, 0) / 1_000
+
+
+async def _delete(store: Store, versions: Sequence[tuple[bytes, int]]) -> int:
+    """Delete the keys that still have their revisions, and return how many."""
 
     async def delete(key: bytes, revision: int) -> bool:
         same = raftstate.where(key).mod_revision == revision  # without the row, which may be large
         return (await store.txn().when(same).then(raftstate.Delete(key)).commit()).succeeded
 
-    await compare_clocks(store, None)
-    earlier_clock_s = now() + min(clocks_of(store).apart_ms, 0) / 1_000
-    rows = scan(store, *prefix_range((kind,)))
-    expired = [(row.key, row.mod_revision) async for row in rows if 0 < expires_s(row) <= earlier_clock_s]
-    return sum(await gather_in_batches(lambda each: delete(*each), expired, _DELETES_AT_ONCE))
+    return sum(await gather_in_batches(lambda each: delete(*each), versions, _DELETES_AT_ONCE))
 
 
 class Sweeper:
@@ -71,8 +109,6 @@ class Sweeper:
             except ClosedError:
                 self._stopping.set()
             except RaftstateError as error:
-                hiding_logger("raftstate.integrations.expiry").warning(
-                    "expired items are not deleted yet: %s", error
-                )
+                log.warning("expired items are not deleted yet: %s", error)
         if self.future.set_running_or_notify_cancel():
             self.future.set_result(None)

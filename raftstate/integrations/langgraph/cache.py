@@ -15,7 +15,7 @@ from langgraph.cache.base import BaseCache
 
 from raftstate.client import Client
 from raftstate.integrations._shared.clients import WithClient
-from raftstate.integrations._shared.expiry import sweep
+from raftstate.integrations._shared.expiry import sweep, sweep_few
 from raftstate.integrations._shared.retry import RetryingStore
 from raftstate.integrations.langgraph.values import pack_leaf, unpack_tree
 from raftstate.models.base.scan import delete_in_batches
@@ -39,7 +39,7 @@ class _Entry(msgspec.Struct, array_like=True, frozen=True, tag=1):
 class RaftCache(WithClient, BaseCache):
     """A cache for `compile(cache=...)`. A result that one worker has computed is available to all.
 
-    Expired values are not returned. They take space until they are computed again, or `sweep_ttl` is called.
+    Expired values are not returned. Each new value with a TTL deletes a few, and `sweep_ttl` all of them.
 
     Args:
         store: a URL as `raftstate.connect` takes it, or a client, which stays open when this is closed. None:
@@ -82,7 +82,7 @@ class RaftCache(WithClient, BaseCache):
 
     def sweep_ttl(self) -> int:
         """Delete expired values, and return how many there were."""
-        return self.client._run(sweep(self._store, _KIND, lambda row: _read(row).expires_at, self._now))
+        return self.client._run(sweep(self._store, _KIND, _expires_s, self._now))
 
     def _values(self, found: dict[Key, bytes]) -> dict[Key, Any]:
         return {key: unpack_tree(value, self.serde) for key, value in found.items()}
@@ -107,6 +107,8 @@ class RaftCache(WithClient, BaseCache):
     async def _set(self, entries: dict[Key, _Entry]) -> None:
         puts = ((_row_key(key), msgspec.msgpack.encode(entry)) for key, entry in entries.items())
         await asyncio.gather(*(self._store.put(key, value) for key, value in puts))
+        expiring = [_row_key(key) for key, entry in entries.items() if entry.expires_at]
+        await sweep_few(self._store, _KIND, expiring, _expires_s, self._now)
 
     async def _clear(self, namespaces: Sequence[tuple[str, ...]] | None) -> None:
         for namespace in [()] if namespaces is None else namespaces:
@@ -120,3 +122,7 @@ def _row_key(key: Key) -> bytes:
 
 def _read(row: Row) -> _Entry:
     return decode_row(row.value, _Entry, "a cached value")
+
+
+def _expires_s(row: Row) -> float:
+    return _read(row).expires_at

@@ -32,7 +32,7 @@ from raftstate.client import Client
 from raftstate.errors import ClockOffsetError, InvalidArgumentError
 from raftstate.integrations._shared.batches import parts
 from raftstate.integrations._shared.clients import WithClient
-from raftstate.integrations._shared.expiry import Sweeper, sweep
+from raftstate.integrations._shared.expiry import Sweeper, sweep, sweep_few
 from raftstate.integrations._shared.retry import RetryingStore
 from raftstate.integrations.langgraph.items import KIND, ItemValue, embeddings_of, key_of, names_in, value_in
 from raftstate.models.base.change import unmoved
@@ -54,8 +54,9 @@ class RaftStore(WithClient, BaseStore):
             store.put(("ann", "memories"), "food", {"likes": "pizza"}, ttl=60)  # minutes
             store.search(("ann",), filter={"likes": "pizza"})
 
-    Expired items are not returned. They take space, and `list_namespaces` names their namespaces, until
-    `sweep_ttl` deletes them. `start_ttl_sweeper` calls that regularly.
+    Expired items are not returned. They take space, and `list_namespaces` names their namespaces, until they
+    are deleted: a few by each new item with a TTL, and all by `sweep_ttl`. `start_ttl_sweeper` calls that
+    regularly.
 
     `index={"dims": 1536, "embed": embed, "fields": ["text"]}` compares a `query` with these fields.
     `filter={"user.name": "ann"}` looks for the key `user.name`, and if an item has none, for `name` in
@@ -137,7 +138,7 @@ class RaftStore(WithClient, BaseStore):
 
     def sweep_ttl(self) -> int:
         """Delete expired items, and return how many there were."""
-        return self.client._run(sweep(self._store, KIND, lambda row: value_in(row).expires_at, self._now))
+        return self.client._run(sweep(self._store, KIND, _expires_s, self._now))
 
     def start_ttl_sweeper(self, sweep_interval_minutes: float | None = None) -> Future[None]:
         """Call `sweep_ttl` regularly in the background, until this store is closed.
@@ -204,6 +205,8 @@ class RaftStore(WithClient, BaseStore):
             same = [unmoved(each.key, rows[each.key]) for each in part if keeps_owners and each.key in rows]
             if not (await self._store.txn().when(*same).then(*part).commit()).succeeded:
                 refused |= {each.key: puts[each.key] for each in part}
+        expiring = [key for key, row in rows.items() if row is None and puts[key].ttl is not None]
+        await sweep_few(self._store, KIND, expiring, _expires_s, self._now)
         return refused
 
     async def _get(self, operation: Any) -> Any:
@@ -307,6 +310,10 @@ class RaftStore(WithClient, BaseStore):
             put = raftstate.Put(row.key, encode_row(value), owner=row.owner)
             with suppress(ClockOffsetError):  # reads go on with a wrong clock
                 await self._store.txn().when(unmoved(row.key, row)).then(put).commit()
+
+
+def _expires_s(row: Row) -> float:
+    return value_in(row).expires_at
 
 
 _NO_SCORE = -2.0

@@ -124,6 +124,17 @@ async def read_keys(
     return await store.range(start, end, limit=limit, keys_only=True, skip_count=True, timeout=timeout)
 
 
+async def read_around(
+    store: Store, span: tuple[bytes, bytes], start: bytes, limit: int, timeout: Timeout = None
+) -> list[Row]:
+    """Return up to `limit` rows of a span: those from `start` on, and then those from its beginning."""
+    page = await store.range(start, span[1], limit=limit, skip_count=True, timeout=timeout)
+    if page.more or len(page.kvs) == limit or start <= span[0]:
+        return [*page.kvs]
+    rest = await store.range(span[0], start, limit=limit - len(page.kvs), skip_count=True, timeout=timeout)
+    return [*page.kvs, *rest.kvs]
+
+
 async def has_keys(store: Store, start: bytes, end: bytes, timeout: Timeout = None) -> bool:
     """Return whether [start, end) has any key."""
     return bool((await read_keys(store, start, end, 1, timeout)).kvs)

@@ -22,7 +22,7 @@ from raftstate._util.logs import hiding_logger
 from raftstate.errors import ClockOffsetError, PermissionDeniedError, RaftstateError
 from raftstate.models.base import records
 from raftstate.models.base.change import Change, commit_all, unmoved
-from raftstate.models.base.scan import scan_pages
+from raftstate.models.base.scan import read_around, scan_pages
 from raftstate.models.base.store import Row, Store, Timeout
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.protocol.operations import Delete, Put
@@ -31,6 +31,7 @@ log = hiding_logger("raftstate.models.keeping")
 
 KEPT_MS = 30 * 86_400_000
 _PLACE = "langgraph-ended"
+_SPAN = prefix_range((_PLACE,))
 _DIGEST_BYTES = 16
 _FEW = 8
 """How many markers are checked for each new one. Without upkeep, about one in eight is then an old one."""
@@ -61,31 +62,24 @@ async def clear_few_markers(store: Store, timeout: Timeout) -> None:
     """Check a few markers, and delete the old ones. Call this after each new one. Errors are only logged."""
     if store.is_one_commit:
         return  # other threads have no place in that commit
-    rows: list[Row] = []
     try:
         with suppress(PermissionDeniedError, ClockOffsetError):
-            for span in _from_random_key():
-                if len(rows) < _FEW:
-                    page = await store.range(*span, limit=_FEW - len(rows), skip_count=True, timeout=timeout)
-                    rows += page.kvs
-            await _clear(store, rows, timeout)
+            await _clear(store, await read_around(store, _SPAN, _random_key(), _FEW, timeout), timeout)
     except RaftstateError as error:
         log.warning("the old markers of deleted threads stay until later: %s", error)
 
 
 async def clear_markers(store: Store, timeout: Timeout) -> None:
     """Delete the old markers. Stop at a full page that has none: the few others aren't worth reading all."""
-    for span in _from_random_key():
+    (first, end), start = _SPAN, _random_key()
+    for span in ((start, end), (first, start)):
         async for rows in scan_pages(store, *span, _PAGE_ROWS, timeout):
             if not await _clear(store, rows, timeout) and len(rows) == _PAGE_ROWS:
                 return
 
 
-def _from_random_key() -> tuple[tuple[bytes, bytes], tuple[bytes, bytes]]:
-    """Return two intervals that cover all markers. The first begins at a random key."""
-    first, end = prefix_range((_PLACE,))
-    start = pack((_PLACE, random.randbytes(_DIGEST_BYTES)))
-    return (start, end), (first, start)
+def _random_key() -> bytes:
+    return pack((_PLACE, random.randbytes(_DIGEST_BYTES)))
 
 
 async def _clear(store: Store, rows: Sequence[Row], timeout: Timeout) -> bool:

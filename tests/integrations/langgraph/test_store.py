@@ -357,3 +357,14 @@ def test_a_node_whose_result_is_cached_does_not_run_again(store: raftstate.Clien
     graph = builder.add_edge(START, "n").compile(cache=RaftCache(store))
     assert [graph.invoke({"x": 1}) for _ in range(3)] == [{"n": 1}] * 3
     assert len(runs) == 1
+
+
+@pytest.mark.gate
+def test_items_and_cached_values_level_off_without_a_sweep(store: raftstate.Client) -> None:
+    clock = [1_000.0]
+    for number in range(20):
+        clock[0] += 60
+        RaftStore(store, now=lambda: clock[0]).put((f"user {number}",), "food", {}, ttl=2)
+        RaftCache(store, now=lambda: clock[0]).set({(("node",), f"input {number}"): (1, 120)})
+    assert len(list(store.scan(prefix=b"\x07langgraph-item"))) == 2
+    assert len(list(store.scan(prefix=b"\x07langgraph-cache"))) == 2
