@@ -47,6 +47,8 @@ SWEEP_DELAY_MS = 5_000
 """Watches poll for events, so compacted changes stay this long for them to read."""
 SWEEP_ROWS = 2_000
 UNINDEXED_ROWS_MAX = 200
+LONG_WAL_BYTES = 8 << 20
+"""Twice the size at which SQLite makes a checkpoint."""
 _LEASES_AT_ONCE = 200
 _TRUNCATE_ATTEMPTS = 4
 """SQLite may wait for a slot that newer readers keep in use. The next attempt sees that they don't matter."""
@@ -209,6 +211,16 @@ def clean(db: sqlite3.Connection, path: str) -> bool:
     if not is_blocked:
         db.execute("update meta set cleaned = erased where rewrite_at < 0 and cleaned < erased")
     return not is_blocked
+
+
+def shorten_wal(db: sqlite3.Connection, path: str) -> None:
+    """Try once to truncate a WAL that is longer than usual. Call it outside of a transaction.
+
+    SQLite starts a WAL over at the first commit after a checkpoint. But the next opener forgets that
+    checkpoint, so programs that commit once and don't close the file only make the WAL longer.
+    """
+    if os.path.getsize(f"{path}-wal") > LONG_WAL_BYTES:
+        _truncate_wal(db)
 
 
 def _truncate_wal(db: sqlite3.Connection) -> bool:

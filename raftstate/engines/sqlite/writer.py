@@ -37,6 +37,7 @@ from raftstate.protocol.limits import REVISION_MAX
 STALL_MS = 500
 """If no write was possible for this long, leases get some grace."""
 CLEANUP_S = 1.0
+_FIRST_SWEEP_ROWS = 10
 _SWEEP_PAUSE_S = 0.005
 """Other writers get the lock between two parts of a long sweep."""
 _BUSY_S = 0.05
@@ -152,6 +153,8 @@ class Writer:
                     return
                 machine, outcomes = self._commit(jobs, taken, locked_ms - self._first_try_ms > STALL_MS)
                 self._changes += len(machine.changed)
+                if not self._cleanup_at:
+                    self._run_first_cleanup()
                 is_due = time.monotonic() >= self._cleanup_at or self._changes > cleanup.SWEEP_ROWS
                 if is_due or machine.erased > self._erased:
                     self._announce(machine, taken, outcomes)  # cleanup may take long
@@ -224,6 +227,19 @@ class Writer:
             listener(changed)
         while taken:
             taken.pop().finish(outcomes.pop())
+
+    def _run_first_cleanup(self) -> None:
+        """Do a little cleanup before the first answer. A program may end right after that without closing the
+        file, as a child of `multiprocessing` does. Then `_run_cleanup` is cut off.
+        """
+        try:
+            with self.connection as db:
+                db.execute("begin immediate")
+                cleanup.sweep(Machine(db), _FIRST_SWEEP_ROWS + self._changes)
+                db.execute("commit")
+                cleanup.shorten_wal(db, self._path)
+        except Exception as error:  # noqa: BLE001 - the write is done, and `_run_cleanup` tries again
+            log.debug("the first cleanup has failed", reason=str(error))
 
     def _run_cleanup(self) -> None:
         self._has_cleanup = False
