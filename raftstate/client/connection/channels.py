@@ -21,6 +21,7 @@ from raftstate.client.connection.names import Names
 from raftstate.client.connection.token import NO_TOKEN, Token
 from raftstate.client.connection.transport import Metadata, Method, Request, Response, Stream
 from raftstate.client.runtime import fork
+from raftstate.client.runtime.grpc_loops import forget_closed_loops
 from raftstate.errors import ClosedError
 from raftstate.pb.v1 import cluster_pb2, common_pb2
 from raftstate.protocol.clocks import system_time_s
@@ -268,6 +269,7 @@ class _GrpcChannel:
                 certificates.ca, certificates.key, certificates.certificate
             )
             self._channel = grpc.aio.secure_channel(target, credentials, options=_OPTIONS)
+        forget_closed_loops()
 
     async def unary(
         self, method: Method[Request, Response], request: Request, timeout_s: float, metadata: Metadata

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import threading
+import weakref
 from collections.abc import Iterator
 
 import anyio
@@ -179,3 +181,21 @@ def test_a_cancelled_close_still_frees_the_folder(tmp_path):
 
     asyncio.run(close_twice())
     DataDirectory.open(tmp_path / "data").close()
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("url", ["node"], indirect=True)
+def test_grpc_lets_go_of_a_loop_that_has_ended_although_another_client_stays(url):
+    loops = weakref.WeakSet()
+
+    async def visit() -> None:
+        loops.add(asyncio.get_running_loop())
+        async with raftstate.connect_async(url, timeout=60) as visitor:
+            await visitor.put("key", b"")
+
+    with raftstate.connect(url, timeout=60) as staying:
+        staying.put("key", b"")
+        for _ in range(6):
+            asyncio.run(visit())
+        gc.collect()
+        assert len(loops) <= 2
