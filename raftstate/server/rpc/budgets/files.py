@@ -25,6 +25,8 @@ RESERVE_MIN, RESERVE_MAX = 96, 512
 """The reserve is an eighth of the limit, within these bounds. A node itself has about 40 files."""
 COUNT_S = 0.2
 """The open files are counted at most this often."""
+ENDED_MAX = 50_000
+"""How many addresses are remembered beyond the number of open connections. They take about 8 MB."""
 
 log = get_logger("raftstate.server.rpc")
 
@@ -86,7 +88,10 @@ class ClientFiles:
             return False
         admitted[peer] = None
         self._connections += 1
-        if len(admitted) > min(4 * self.connections_max, self.connections_max + 50_000):
+        # The limit of files may be a million, so it alone is no bound.
+        while len(admitted) > 4 * self.connections_max or (
+            len(admitted) > ENDED_MAX and len(admitted) > self.clients + ENDED_MAX
+        ):
             admitted.popitem(last=False)
         return True
 
