@@ -34,6 +34,7 @@ from chaos.logs import keeping_logs
 from chaos.models import play as models
 from chaos.runner import scenario as runner
 from chaos.runner.verdict import EXIT_CODES, WORDS
+from chaos.years import command as years
 from cluster.balancer import KINDS, find_program
 from cluster.docker import DockerNodes
 from cluster.image import build
@@ -57,8 +58,10 @@ _WITH_NOTES: dict[str, runner.Scenario[Any, Any]] = {
     "fleet": fleet.SCENARIO,
 }
 """These scenarios have a store, a load and a verdict of their own."""
-ABOUT: dict[str, str] = {name: each.help for name, each in SCENARIOS.items()} | {
-    name: each.help for name, each in _WITH_NOTES.items()
+ABOUT: dict[str, str] = {
+    **{name: each.help for name, each in SCENARIOS.items()},
+    **{name: each.help for name, each in _WITH_NOTES.items()},
+    years.NAME: years.HELP,
 }
 """All scenarios."""
 
@@ -96,6 +99,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--out", type=Path, default=Path("out"), help="folder for the report (out)")
     parser.add_argument("--ledger", metavar="FILE", type=Path, help="record the run there")
+    years.add_arguments(parser)
 
 
 def _why_no_ledger(file: Path | None) -> str:
@@ -110,6 +114,12 @@ def _why_no_ledger(file: Path | None) -> str:
 
 def _why_not_this_cluster(options: argparse.Namespace) -> str:
     for_clusters = options.ledger or options.cluster != "local" or options.nodes != NODES_DEFAULT
+    if options.scenario == years.NAME and (for_clusters or options.behind):
+        return (
+            "the scenario years runs stores of its own: leave out --cluster, --nodes, --behind and --ledger"
+        )
+    if options.scenario != years.NAME and any(getattr(options, name) for name in years.OPTIONS):
+        return f"only the scenario years takes --{', --'.join(years.OPTIONS)}"
     if options.scenario == "folder" and for_clusters:
         return "the scenario folder has no cluster: leave out --cluster, --nodes and --ledger"
     if options.scenario in _WITH_NOTES and for_clusters:
@@ -144,6 +154,8 @@ def run(options: argparse.Namespace) -> int:
     if wrong:
         print(f"chaos: {wrong}", file=sys.stderr)
         return 2
+    if options.scenario == years.NAME:
+        return years.run(options)
     commit = recorded.commit()
     seed = secrets.randbelow(1_000_000) if options.seed is None else options.seed
     print(f"{options.scenario}, seed {seed}", flush=True)

@@ -1,0 +1,56 @@
+"""The table of all parts. A part's name says what it repeats, and on which store."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from chaos.years import stores
+from chaos.years.activities import Activity, frameworks, jobs, keys, nodes, short, things, tools
+
+
+@dataclass(frozen=True)
+class Part:
+    """Some activities on one store."""
+
+    store: type[stores.Store]
+    activities: tuple[Activity, ...]
+    repetitions: int
+    """In each round."""
+    is_encrypted: bool = False
+    has_users: bool = False
+    has_only_moments: bool = False
+    """No client lives long, and nobody runs `upkeep`."""
+
+    def obstacle(self) -> str:
+        """Return why this machine can't run the part; empty: it can."""
+        return self.store.obstacle()
+
+
+_MODELS = (*jobs.ALL, *things.ALL, tools.PAGES, replace(keys.PUTS, prepare=(tools.start_backup,)))
+_ENCRYPTED = (*_MODELS, replace(keys.CLIENTS, times=0.25, prepare=(things.forget_owners,)))
+_SECURE = (nodes.KILLED, replace(keys.CLIENTS, times=2), nodes.USERS, tools.LOGINS)
+
+# The longest parts come first, so that the run doesn't end with one of them alone.
+PARTS = {
+    "members-nodes": Part(stores.Nodes, nodes.CHANGES, 2),
+    "moments-folder": Part(stores.FolderByBytes, short.ALL, 200, has_only_moments=True),
+    "moments-postgres": Part(stores.Postgres, short.ALL, 200, has_only_moments=True),
+    "moments-nodes": Part(stores.Nodes, short.ALL, 200, has_only_moments=True),
+    "models-postgres": Part(stores.Postgres, _MODELS, 32),
+    "frameworks-postgres": Part(stores.Postgres, frameworks.ALL, 16),
+    "models-encrypted": Part(stores.Folder, _ENCRYPTED, 32, is_encrypted=True),
+    "models-nodes": Part(stores.Nodes, _MODELS, 32),
+    "frameworks-nodes": Part(stores.Nodes, frameworks.ALL, 16),
+    "keys-nodes": Part(stores.Nodes, (nodes.KILLED, *nodes.OTHER_PORTS, *keys.ALL), 40),
+    "keys-tls": Part(stores.SecureNodes, _SECURE, 40, has_users=True),
+    "keys-postgres": Part(stores.Postgres, keys.ALL, 40),
+    "models-folder": Part(stores.Folder, _MODELS, 32),
+    "models-sqlite": Part(stores.Sqlite, _MODELS, 32),
+    "frameworks-folder": Part(stores.Folder, frameworks.ALL, 16),
+    "frameworks-sqlite": Part(stores.Sqlite, frameworks.ALL, 16),
+    "moments-sqlite": Part(stores.Sqlite, short.ALL, 200, has_only_moments=True),
+    "keys-folder": Part(stores.Folder, keys.ALL, 40),
+    "keys-sqlite": Part(stores.Sqlite, keys.ALL, 40),
+}
+QUICK = ("moments-folder", "keys-nodes", "models-sqlite")
+"""The parts of `--quick`."""
