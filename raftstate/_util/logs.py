@@ -266,10 +266,15 @@ class Repeats(logging.Filter):
 _NODE_FIELDS = frozenset({"node", "peer", "sender", "to", "source", "leader", "members"})
 """The fields that hold ids of nodes. The core knows only the ids, and the log shows the names."""
 _names: dict[int, str] = {}
+_FORMER_NAMES_MAX = 3
+"""A member is still mentioned for a while after its removal."""
 
 
 def name_nodes(names: Mapping[int, str]) -> None:
     """Tell the log of this process the names of nodes by their ids, so that it always shows names."""
+    former = sorted(_names.keys() - names.keys())
+    for id in former[:-_FORMER_NAMES_MAX]:
+        _names.pop(id, None)
     _names.update(names)
 
 

@@ -93,6 +93,13 @@ def test_the_log_shows_the_names_of_nodes_in_place_of_their_ids() -> None:
     assert ended.stderr.endswith(" leader=b members=['a', 'b', 3] node=a term=1\n")
 
 
+def test_the_log_forgets_the_names_of_members_that_left_long_ago(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(logs, "_names", {})
+    for id in range(2, 10):
+        logs.name_nodes({1: "n1", id: f"n{id}"})
+    assert logs._with_node_names([1, 5, 6, 9]) == ["n1", 5, "n6", "n9"]
+
+
 @pytest.mark.gate
 def test_a_json_log_has_one_object_per_line_with_the_logger_and_the_values() -> None:
     program = (

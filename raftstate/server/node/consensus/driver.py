@@ -338,6 +338,18 @@ class Driver:
         self.applied = AppliedState.of(self.machine)
         self.applied_index = index
 
+    def forget_former_members(self) -> None:
+        """Delete what this node has noted of removed members. See `DriverPart.by_peer`."""
+        applied = self.applied
+        members = applied.conf_state.all_ids() | self.raw.raft.tracker.conf_state().all_ids()
+        dicts: list[dict[int, Any]] = [*self.stalls.by_peer, *self.round_trips.by_peer]
+        dicts += [*self.snapshots.sender.by_peer, *self._ready.appends.by_peer]
+        dicts += [each for part in self.parts for each in part.by_peer]
+        for by_peer in dicts:
+            for peer in by_peer.keys() - members:
+                if peer <= applied.last_member_id:  # a higher id is of a change that isn't applied yet
+                    del by_peer[peer]
+
     def state_rebuilt(self, index: int) -> None:
         """Continue with a state that was rebuilt from a copy at `index`.
 

@@ -21,6 +21,11 @@ class DriverPart:
     their errors, see `Driver.receive`.
     """
 
+    by_peer: Sequence[dict[int, Any]] = ()
+    """The part's dicts whose keys are peers. The driver deletes former members from them, because ids are
+    never used again.
+    """
+
     def ticked(self) -> None:
         """A tick has passed. The core has already handled it."""
 

@@ -81,6 +81,7 @@ class LagMeter(DriverPart):
         """On a follower: whether entries have waited to be applied since its last report."""
         self._acknowledged = LogAges()
         self._followers: dict[int, _Follower] = defaultdict(_Follower)
+        self.by_peer = (self._followers,)
         self.on_peak: Callable[[int], None] = lambda _: None
         """Gets the highest lag of each tick, in ns."""
         self._peak_ns = self._ticked_ns = 0

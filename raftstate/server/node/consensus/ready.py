@@ -279,3 +279,4 @@ class ReadyWork:
         driver.snapshots.own.membership_changed(driver.applied_index)
         for part in driver.parts:
             part.members_changed(before)
+        driver.forget_former_members()

@@ -51,6 +51,7 @@ class Appends:
         """When entries were last sent to each follower (monotonic)."""
         self._withheld: dict[int, Message] = {}
         """The last append for each follower, if it was not sent."""
+        self.by_peer = self._asked_ns, self._entries_ns, self._withheld
 
     def asked(self, peer: int) -> None:
         """Take note that a follower has asked for a read index, and send it the withheld append.

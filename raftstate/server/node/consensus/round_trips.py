@@ -35,13 +35,16 @@ class RoundTrips:
         self._now_ns = now_ns
         self._connected = connected
         self._late_ns = deque([0], maxlen=LATE_TICKS)
-        self.clear()
-
-    def clear(self) -> None:
-        """Forget everything, because the leader has changed."""
         self._samples_ns: dict[int, deque[int]] = defaultdict(lambda: deque(maxlen=SAMPLES))
         self._due_ns: dict[int, int] = {}
         self._echo_ns: dict[int, int] = {}
+        self.by_peer = self._samples_ns, self._due_ns, self._echo_ns
+        self._told_ns = 0
+
+    def clear(self) -> None:
+        """Forget everything, because the leader has changed."""
+        for each in self.by_peer:
+            each.clear()
         self._told_ns = 0
 
     def note_tick(self, late_ns: int) -> None:

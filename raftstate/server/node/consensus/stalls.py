@@ -91,6 +91,7 @@ class StallDetector:
         self._raft = driver.raw.raft
         self._reports: dict[int, _Report] = {}
         self._applying: dict[int, _Peak] = defaultdict(_Peak)
+        self.by_peer = self._reports, self._applying
         self._progress = 0, driver.world.clock.monotonic_ns()
         """(the applied index, when it last moved or no other node was further)."""
         self._apply_wait_ns = 0

@@ -70,7 +70,7 @@ class Ticker:
         self._raw.raft.may_campaign = driver.leadership.may_campaign
         self._raw.raft.raft_log.applies_unstable = driver.leadership.applies_unstable
         if self._raw.raft.state is Role.LEADER:
-            driver.meters.due.update(self._raw.raft.peers)
+            driver.meters.due = set(self._raw.raft.peers)
         driver.guard(self._raw.tick)
         if self._raw.raft.election_elapsed >= self._raw.raft.randomized_election_ticks:
             # The core keeps a silent leader if this node may not stand for election, as a learner.

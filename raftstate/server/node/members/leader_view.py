@@ -19,6 +19,7 @@ class LeaderView(DriverPart):
         self._clock = driver.world.clock
         self._addresses = addresses
         self._heard_ns: dict[int, int] = {}
+        self.by_peer = (self._heard_ns,)
         driver.add(self)
 
     def now(self) -> View:
@@ -51,7 +52,8 @@ class LeaderView(DriverPart):
 
     def leader_changed(self, leader: int) -> None:
         """See `DriverPart.leader_changed`. A voter is not silent before it has had time to answer."""
-        self._heard_ns = dict.fromkeys(self._raft.tracker.voter_nodes(), self._clock.monotonic_ns())
+        self._heard_ns.clear()
+        self._heard_ns.update(dict.fromkeys(self._raft.tracker.voter_nodes(), self._clock.monotonic_ns()))
 
     def ticked(self) -> None:
         """See `DriverPart.ticked`."""

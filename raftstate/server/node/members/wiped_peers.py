@@ -111,6 +111,7 @@ class WipedPeers(DriverPart):
         self._silent: dict[int, _Silence] = {}
         self._silent_term = 0
         """The term in which this node, as leader, measured these silences."""
+        self.by_peer = self._grants, self._silent
         self._report_due_ns = 0
         self.handlers = {ReplaceRequest: self._receive_request, ReplaceReply: self._receive_reply}
         driver.add(self)

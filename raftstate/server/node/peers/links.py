@@ -238,6 +238,10 @@ class PeerLinks:
                 self._stop_dialling(peer)
                 if peer in wanted:
                     self._begin_to_dial(peer)
+        self._reached_plainly &= wanted.keys()
+        self._tells_status = {key: tells for key, tells in self._tells_status.items() if key[0] in wanted}
+        for peer in self.traffic.keys() - wanted.keys():
+            del self.traffic[peer]
         for inbound in list(self._inbound):
             if inbound.hello is not None and self._events.admit(inbound.hello).refusal:
                 inbound.abort()  # it connects again and learns why

@@ -119,6 +119,8 @@ class DigestExchange:
         self._lives: dict[int, int] = {}
         self._last_sent: dict[int, int] = {}
         """For each peer, the last index whose digest was sent to it."""
+        self._compared: dict[int, _Compared] = {}
+        self.by_peer = self._theirs, self._lives, self._last_sent, self._compared
         self.replaced(self.life)
 
     def replaced(self, life: int) -> None:
@@ -126,7 +128,7 @@ class DigestExchange:
         self.life = life
         self._own = DigestHistory(POINTS_MAX)
         self._recent = DigestHistory(RECENT_INDEXES)
-        self._compared: dict[int, _Compared] = {}
+        self._compared.clear()
         self._last_sent.clear()
         self.agreed_index = 0
         """The last index at which this node's digest was the same as a majority's."""

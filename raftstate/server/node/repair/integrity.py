@@ -86,6 +86,7 @@ class Integrity(DriverPart):
             conf_state=lambda: driver.raw.raft.tracker.conf_state(),
             on_diverged=self._diverged,
         )
+        self.by_peer = self.exchange.by_peer
         self._source = RepairSource(
             driver.snapshots.own,
             world.network,

@@ -107,6 +107,7 @@ class SnapshotSender:
         """By follower."""
         self._taken: dict[int, tuple[int, int]] = {}
         """The last snapshot that each follower installed, or did not need any more: (index, time)."""
+        self.by_peer = (self._taken,)
         self.sent_seconds = Histogram()
         """The time from the offer of a snapshot until the follower has installed it."""
         self.failed = 0

@@ -261,6 +261,7 @@ async def test_added_peers_are_dialled_and_removed_peers_are_disconnected(
         await connected(one, 3)
         assert one.lost == []  # the connections to node 2 still stand
         one.links.set_peers({3: (f"127.0.0.1:{third}",)})
+        assert 2 not in {*one.links.traffic, *(peer for peer, _ in one.links._tells_status)}
         assert one.links.send(2, TransferLeader(2)) is False
         await two.until(lambda: two.lost == [1, 1])
         assert one.links.send(3, TransferLeader(3))

@@ -79,6 +79,7 @@ class LagLimit(DriverPart):
         self.followers: dict[int, _Follower] = {}
         self._retry_ns: dict[int, int] = {}
         """When each dropped follower gets another try."""
+        self.by_peer = self.followers, self._retry_ns
         self._left_ns, self._counted_ns, self._is_waiting = float(WAIT_NS_MAX), 0, False
 
     def leader_changed(self, _leader: int) -> None:
