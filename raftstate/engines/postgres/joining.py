@@ -157,7 +157,9 @@ class Joined:
         self._check_store(client)
         revision = found.shown
         is_due = not head.revision or head.lease_due_ms <= 0 or revision > head.revision + _UNCONFIRMED_MAX
-        if is_due and not self._is_alone:
+        # One sweep may delete less than so many commits have written.
+        is_sweep_unfinished = head.is_sweep_due and head.swept < head.compacted
+        if (is_due or is_sweep_unfinished) and not self._is_alone:
             # The upkeep goes on in the background, or with the next call.
             with suppress(DeadlineError, NoLeaderError):
                 revision = max(revision, (await read_outside(min(_UPKEEP_S, timeout_s))).header.revision)

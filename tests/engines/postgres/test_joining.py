@@ -461,3 +461,22 @@ def test_with_guard_lists_the_delete_of_a_listed_key_fails_the_commit(
     with pytest.raises(psycopg.errors.SerializationFailure):
         commit("admins/1", guard_lists=True)
     assert client.get("admins/0") is not None
+
+
+def test_joined_commits_alone_keep_up_with_their_history(
+    postgres: PostgresServer, schema: str, url: str, app: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def commit(key_count: int) -> None:
+        puts = [raftstate.Put(f"key {number}", b"") for number in range(key_count)]
+        with raftstate.connect(url, timeout=60) as program, app.transaction():
+            program.together(lambda t: t.txn().then(*puts).commit(), connection=app)
+
+    monkeypatch.setattr("raftstate.engines.postgres.joining._UNCONFIRMED_MAX", 9)
+    monkeypatch.setattr("raftstate.engines.postgres.joining._UPKEEP_S", 60)
+    for _ in range(10):
+        commit(500)  # together, these replace more rows than one sweep deletes
+    postgres.sql(f"update {schema}.log set at = at - interval '2 hours'")
+    postgres.sql(f"update {schema}.meta set swept_at = swept_at - interval '1 hour'")
+    for _ in range(5):
+        commit(1)
+    assert postgres.sql(f"select count(*) from {schema}.log") == [(505,)]
