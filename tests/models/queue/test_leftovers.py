@@ -11,7 +11,8 @@ import pytest
 import raftstate
 from raftstate.models.queue.stored import rows
 from raftstate.models.queue.stored.rows import JobRows
-from raftstate.models.queue.worker import peers, queue_loop
+from raftstate.models.queue.stored.wait_record import HELD
+from raftstate.models.queue.worker import held, peers, queue_loop
 from tests.models.older import Clock
 from tests.models.queue.queues import echo
 from tests.models.queue.test_idle_workers import Counting
@@ -102,3 +103,14 @@ async def test_a_worker_that_ends_at_once_deletes_expired_jobs_first(store, monk
     monkeypatch.setattr(peers, "finish_cancels", lambda _: has_left.wait())  # the first part of a clean-up
     await queue.work(echo, until_empty=True, grace=600)
     assert (await store.range()).kvs == ()
+
+
+async def test_a_worker_forgets_the_holds_that_have_ended(store, monkeypatch):
+    monkeypatch.setattr(held, "_TRIED_KEPT", 1)
+    queue = JobRows(store, "q")
+    await queue.ensure_limits_row()
+    await store.put(queue.key("parked on", HELD, 1, "still held"), b"")
+    jobs = held.HeldJobs(queue)
+    jobs._tried = {("still held", 1), ("answered", 1)}
+    await jobs.look(have_workers_changed=True)
+    assert jobs._tried == {("still held", 1)}

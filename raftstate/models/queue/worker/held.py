@@ -15,6 +15,11 @@ from raftstate.models.queue.stored.record import WHOLE_QUEUE, JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_record import HELD
 
+_TRIED_KEPT = 1_000
+"""Above this many replayed holds, a worker forgets those of jobs that are no longer held. One of them may
+be running just now. Then it is replayed once more, which does no harm.
+"""
+
 
 class HeldJobs:
     """The held jobs of one queue that this worker has yet to replay."""
@@ -51,6 +56,9 @@ class HeldJobs:
                 self.is_outdated = True
                 raise
             self._behind, self._offered = {}, set()
+            if len(self._tried) > _TRIED_KEPT:
+                ids = {self._rows.elements(row.key)[-1] for row in self._listed}
+                self._tried = {hold for hold in self._tried if id_component(hold[0], "job") in ids}
             self.is_busy = self.is_busy or bool(self._listed)
 
     async def take(self, count: int) -> list[JobRecord]:
