@@ -16,7 +16,7 @@ from raftstate.models.base.store import Timeout
 from raftstate.models.base.tuples import prefix_range
 from raftstate.models.codec.codec import encode_row
 from raftstate.models.workflow.events import AsyncEvents
-from raftstate.models.workflow.keys import ended_key, step_span
+from raftstate.models.workflow.keys import attempt_span, ended_key, step_span
 from raftstate.models.workflow.pruning import delete_checkpoints
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.protocol.operations import Delete, Put
@@ -69,4 +69,4 @@ async def _delete_rest(rows: CheckpointRows, events: AsyncEvents, timeout: Timeo
 
 
 def _steps_and_attempts(rows: CheckpointRows) -> tuple[bytes, bytes]:
-    return step_span(rows.prefix)[0], prefix_range((*rows.prefix, "step attempt"))[1]
+    return step_span(rows.prefix)[0], attempt_span(rows.prefix)[1]

@@ -30,6 +30,11 @@ def step_span(prefix: Prefix) -> tuple[bytes, bytes]:
     return prefix_range((*prefix, "step"))
 
 
+def attempt_span(prefix: Prefix) -> tuple[bytes, bytes]:
+    """Return [start, end) of the failed attempts of a workflow's steps."""
+    return prefix_range((*prefix, "step attempt"))
+
+
 def ended_key(prefix: Prefix) -> bytes:
     """Return the key that exists while a workflow is being deleted."""
     return pack((*prefix, "ended"))

@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
+from itertools import takewhile
 
 import msgspec
 
@@ -19,14 +20,14 @@ from raftstate.models.base.change import Change, claim_ended
 from raftstate.models.base.claim import this_worker
 from raftstate.models.base.failures import failure_of
 from raftstate.models.base.middleware import send
-from raftstate.models.base.scan import read_keys
+from raftstate.models.base.scan import DELETED_KEYS_MAX, read_keys
 from raftstate.models.base.store import Store
 from raftstate.models.base.ttl import not_after
 from raftstate.models.base.tuples import prefix_range
 from raftstate.models.codec.codec import encode_row
 from raftstate.models.codec.datetimes import real_datetime
 from raftstate.models.workflow.expiry import WorkflowExpiry
-from raftstate.models.workflow.keys import claim_key
+from raftstate.models.workflow.keys import attempt_span, claim_key
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.models.workflow.runs import (
     RUNS_KEPT,
@@ -85,6 +86,7 @@ class Recording:
         change = Change((), (Put(self._key, encode_row(record)),))
         if number > RUNS_KEPT:
             change += Change((), (Delete(run_key(rows, number - RUNS_KEPT), range_end=run_span(rows)[1]),))
+            change += await _delete_attempts_before(rows, number - RUNS_KEPT + 1)
         done = await send(store if self._is_first else self._expiry.with_index(self._fenced), change, None)
         if not done.succeeded:
             raise claim_ended()
@@ -133,3 +135,14 @@ class Recording:
             deletes = Delete(self._key), Delete(claim_key(self._rows.prefix))
             await send(self._fenced, Change((), deletes), None)
             await self._expiry.update_entry(None)
+
+
+async def _delete_attempts_before(rows: CheckpointRows, run_number: int) -> Change:
+    """Return the change that deletes the failed attempts of the runs before one, or the first of many."""
+    run = await rows.store.get(run_key(rows, run_number))
+    if run is None:
+        return Change()
+    start, end = attempt_span(rows.prefix)
+    attempts = (await read_keys(rows.store, start, end, DELETED_KEYS_MAX)).kvs
+    old = [*takewhile(lambda row: row.create_revision < run.create_revision, attempts)]
+    return Change((), (Delete(start, range_end=old[-1].key + b"\x00"),)) if old else Change()

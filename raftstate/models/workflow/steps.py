@@ -1,7 +1,7 @@
 """The stored results of a workflow's steps.
 
     ("workflow", name, "step", step)                    a result
-    ("workflow", name, "step attempt", time, random)    a failed attempt
+    ("workflow", name, "step attempt", time, random)    a failed attempt; it is deleted with its run
 
 A result is written once, in a transaction that compares the claim, and never changes.
 """
@@ -24,12 +24,12 @@ from raftstate.models.base.filters import time_of
 from raftstate.models.base.scan import scan
 from raftstate.models.base.steps.kept import StepResult
 from raftstate.models.base.store import Row, Timeout
-from raftstate.models.base.tuples import pack, prefix_range
+from raftstate.models.base.tuples import pack
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import encode_row
 from raftstate.models.codec.datetimes import is_datetime, real_datetime
 from raftstate.models.workflow.checkpoints import ROW_BYTES_MAX
-from raftstate.models.workflow.keys import step_span
+from raftstate.models.workflow.keys import attempt_span, step_span
 from raftstate.models.workflow.large_rows import (
     SMALL_BYTES_MAX,
     Planned,
@@ -217,7 +217,7 @@ async def put_attempt(
 
 async def list_attempts(rows: CheckpointRows, timeout: Timeout) -> list[FailedAttempt]:
     """Return the failed attempts of a workflow's steps, the oldest first."""
-    stored = scan(rows.store, *prefix_range((*rows.prefix, "step attempt")), timeout=timeout)
+    stored = scan(rows.store, *attempt_span(rows.prefix), timeout=timeout)
     return sorted([_attempt_of(row) async for row in stored], key=lambda each: (each.ended_at, each.revision))
 
 

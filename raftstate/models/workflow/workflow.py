@@ -107,7 +107,7 @@ class AsyncWorkflow(StateCalls):
         return [] if has_expired else (await read_runs(self._rows, limit, timeout)).runs
 
     async def failed_attempts(self, *, timeout: Timeout = None) -> builtins.list[FailedAttempt]:
-        """Return each call of a step's function that has failed, with its error, the oldest first."""
+        """Return the failed calls of steps in the last 100 runs, with their errors, the oldest first."""
         return [] if await self._expiry.has_expired(timeout) else await list_attempts(self._rows, timeout)
 
     def follow(self, *, after: str | int | None = None) -> AsyncFollower:

@@ -100,6 +100,11 @@ async def test_only_the_last_runs_are_kept(store: Any, monkeypatch: pytest.Monke
     for _ in range(4):
         await fail(store.workflow("w"))
     assert [run.number for run in await store.workflow("w").runs()] == [4, 3]
+    oldest = (await store.workflow("w").runs())[-1]
+    assert [each.revision < oldest.revision for each in await store.workflow("w").failed_attempts()] == [
+        True,
+        False,
+    ]
     with pytest.raises(InvalidArgumentError, match="'done', 'failed' or 'abandoned', got 'dead'"):
         store.workflows(outcome="dead")
 
