@@ -25,6 +25,7 @@ from raftstate.client.connection.transport import (
     Response,
     Stream,
     Transport,
+    drop_address,
     has_tls,
     reconnect,
 )
@@ -112,6 +113,12 @@ class SharedReads:
         """See `transport.Reconnecting.reconnect`."""
         self._retire(address)
         reconnect(self._transport, address)
+
+    def drop_address(self, address: str) -> None:
+        """See `transport.Remembering.drop_address`."""
+        self._retire(address)
+        self._old_until.pop(address, None)
+        drop_address(self._transport, address)
 
     def _retire(self, address: str) -> None:
         node = self._nodes.pop(address, None)

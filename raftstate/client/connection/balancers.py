@@ -69,13 +69,20 @@ class Balancers:
             self._answered.get(address, set()).discard(node_id)
         self._conclude()
 
+    def drop_address(self, address: str) -> None:
+        """Forget the address of a former member. It was never a balancer's."""
+        self._answered.pop(address, None)
+        self._passed_bytes.pop(address, None)
+        self._refreshed_at.pop(address, None)
+        self._on_leave(address)
+
     def _conclude(self) -> None:
         self.are_known = any(map(self.is_balancer, self._addresses))
         self.are_possible = any(map(self.may_be_balancer, self._addresses))
 
     def is_balancer(self, address: str) -> bool:
         """Return whether several members have answered at an address."""
-        answered = self._answered[address]
+        answered = self._answered.get(address, set())
         return len(answered) > 1 and address in self._addresses and len(answered & self._members.keys()) > 1
 
     def may_be_balancer(self, address: str) -> bool:

@@ -127,6 +127,12 @@ class Channels:
         if address in self._channels:
             self._retire(address, self._channels[address])
 
+    def drop_address(self, address: str) -> None:
+        """See `transport.Remembering.drop_address`."""
+        self.reconnect(address)
+        self._no_tls_fault_until.pop(address, None)
+        self._names.drop(address)
+
     def _retire(self, address: str, channel: _Channel) -> None:
         """Close a channel after its open calls, because each connection takes a client's place at a node."""
         if self._channels.get(address) is channel:

@@ -28,7 +28,7 @@ from raftstate.client.connection.engine import CLUSTER, POSTGRES, SQLITE, engine
 from raftstate.client.connection.errors import RpcFailure, StatusCode, TlsFailure
 from raftstate.client.connection.methods import STATUS
 from raftstate.client.connection.status_calls import ANSWER_S_MAX
-from raftstate.client.connection.transport import Transport, reconnect
+from raftstate.client.connection.transport import Transport, drop_address, reconnect
 from raftstate.client.connection.url import URL_DEFAULT
 from raftstate.errors import ConfigError, NoLeaderError, RaftstateError, WrongClusterError
 from raftstate.pb.v1 import cluster_pb2, common_pb2
@@ -74,6 +74,8 @@ class KnownNodes(ABC):
         self._is_discovered = False
         self._learned: tuple[str, ...] = ()
         """The members' addresses besides the user's."""
+        self._former: set[str] = set()
+        """The addresses of former members that the client still uses."""
         self._learned_index = 0
         self.members_checksum = 0
         """From the status that the members were learned from; 0: its node runs 0.5.0 or older."""
@@ -214,9 +216,22 @@ class KnownNodes(ABC):
         addresses = dict.fromkeys(member.client_address for member in members if member.client_address)
         if addresses:
             self._learned_index, self.members_checksum = header.applied_index, header.members_checksum
+            self._former.update(self._learned)
             self._learned = tuple(address for address in addresses if address not in self._user_addresses)
             self._reached.intersection_update(self._learned)
             self.balancers.note_members(members)
+            self._drop_former_members()
+
+    def _drop_former_members(self) -> None:
+        """Let go of the members that have left. A lasting client would keep a channel to each."""
+        self._former.difference_update(self._learned)
+        for address in self._former - {self.choice.node, self.choice.home}:
+            self._former.remove(address)
+            self._failed_homes.discard(address)
+            for notes in (self._node_ids, self._foreign, self._untrusted, self._refused, self._last_outcome):
+                notes.pop(address, None)
+            self.balancers.drop_address(address)
+            drop_address(self._transport, address)
 
     def note_failure(self, address: str, reason: str) -> None:
         """Remember why a node could not be used, for error messages."""

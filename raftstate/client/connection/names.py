@@ -54,6 +54,11 @@ class Names:
         finally:
             timer.cancel()
 
+    def drop(self, address: str) -> None:
+        """Forget what was found for an address."""
+        self._found.pop(address, None)
+        self._looked_up_at.pop(address, None)
+
     def _look_up(self, address: str) -> None:
         now = asyncio.get_running_loop().time()
         if address not in self._looking_up and now >= self._looked_up_at.get(address, 0) + LOOKUP_S / 2:

@@ -30,6 +30,7 @@ from raftstate.client.connection.transport import (
     Response,
     Stream,
     Transport,
+    drop_address,
     reconnect,
 )
 from raftstate.errors import RaftstateError
@@ -131,6 +132,12 @@ class TcpStreams:
     def reconnect(self, address: str) -> None:
         """See `transport.Reconnecting.reconnect`."""
         reconnect(self._transport, address)
+
+    def drop_address(self, address: str) -> None:
+        """See `transport.Remembering.drop_address`."""
+        self._ports.pop(address, None)
+        self._answered.pop(address, None)
+        drop_address(self._transport, address)
 
     def _usable_port(self, address: str, method: str) -> _StreamPort | None:
         """Return a node's port, unless it is avoided. Then test it again, if that is due."""

@@ -95,6 +95,20 @@ def reconnect(transport: Transport, address: str) -> None:
         transport.reconnect(address)
 
 
+@runtime_checkable
+class Remembering(Protocol):
+    """A transport that keeps something for each address."""
+
+    def drop_address(self, address: str) -> None:
+        """Let go of an address that is no member's any more. Open calls go on."""
+
+
+def drop_address(transport: Transport, address: str) -> None:
+    """Call `Remembering.drop_address`, if the transport has it."""
+    if isinstance(transport, Remembering):
+        transport.drop_address(address)
+
+
 def has_tls(transport: Transport) -> bool:
     """Return whether a transport says that each new connection costs a node a handshake."""
     return getattr(transport, "has_tls", False)

@@ -117,3 +117,28 @@ def test_a_node_that_returns_with_another_address_is_found_by_its_name(tmp_path:
     environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3])}
     # The timeout is shorter than the half minute after which gRPC itself would look up the name again.
     subprocess.run([*command, sys.executable, "-c", NODE_THAT_MOVES], check=True, timeout=25, env=environment)
+
+
+async def test_a_client_keeps_nothing_of_a_member_that_has_left() -> None:
+    async with FakeCluster(3) as cluster, raftstate.connect_async(cluster.nodes[0].address) as store:
+        staying, leaving = (node.address for node in cluster.nodes[1:])
+        await store.put("k", b"")
+        await store.status()
+        assert "Channels._channels" in places_with(leaving, store._connected())
+        cluster.present = {0, 1}
+        await store.status()
+        assert places_with(leaving, store._connected()) == set()
+        assert "Channels._channels" in places_with(staying, store._connected())
+
+
+def places_with(address: str, owner: object, seen: set[int] | None = None) -> set[str]:
+    """Return the dicts and sets with an address, among an object's attributes and those of its parts."""
+    seen = set() if seen is None else seen
+    seen.add(id(owner))
+    found = set()
+    for name, value in getattr(owner, "__dict__", {}).items():
+        if isinstance(value, dict | set) and address in value:
+            found.add(f"{type(owner).__name__}.{name}")
+        elif type(value).__module__.startswith("raftstate.client.") and id(value) not in seen:
+            found |= places_with(address, value, seen)
+    return found
