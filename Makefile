@@ -140,6 +140,11 @@ chaos: $(VENV)/.dev  ## [Prove] Cut off, kill and pause real nodes under load, a
 	@$(PY) -m chaos run discovery --seconds 135 --out out/discovery
 	@$(PY) -m chaos run fleet --seconds 180 --out out/fleet
 
+# ARGS="--only models-sqlite" runs one part.
+.PHONY: years
+years: $(VENV)/.all  ## [Prove] Pack years into repetitions on every engine, and find what keeps growing (ten minutes); the report is in out/years.
+	@$(PY) -m chaos run years --out out/years $(ARGS)
+
 .PHONY: replays
 replays: $(VENV)/.all  ## [Prove] Judge the ledgers of jobs under each edit and fault. Replay 3,000 random concurrent jobs on SQLite, and 200 each on three nodes and PostgreSQL (an hour).
 	@$(PY) -m tests.system.ledger --processes 2 --against 708c6cac

@@ -79,6 +79,7 @@ STAGES: list[list[Step]] = [
             else "the newest Python is missing, and micromamba could not install it",
         ),
         Step("verify", f"{MAKE} --keep-going verify"),
+        Step("years", f"{PYTHON} -m chaos run years --quick --out {{results}}"),
         Step("etcd", f"{PYTHON} -m tests.proofs.differential --operations 2000 --batch 16 --seed 1"),
         Step("sim", f"{PYTHON} -m chaos sim --seeds 10 --seed-base 1"),
         Step("explore", f"{PYTHON} -m chaos explore --quick"),

@@ -3,7 +3,8 @@
 A figure's name begins with its unit, such as "items in Watches._by_id" or "objects of asyncio.Task".
 
 Python itself bounds a `deque` with a `maxlen` and an `lru_cache` with a `maxsize`. Some take hours to fill,
-so the census leaves them out, together with the objects that only they hold.
+so the census leaves them out, together with the objects that only they hold. It also leaves out cancelled
+timers and dead weak references, which asyncio and sqlite3 remove by the hundred.
 """
 
 from __future__ import annotations
@@ -146,6 +147,8 @@ def _is_bounded(container: Any) -> bool:
 
 def _object_figures(tracked: list[Any]) -> dict[str, int]:
     bounded = list(filter(_is_bounded, _instances(tracked, deque, _CACHE)))
+    bounded += [timer for timer in _instances(tracked, asyncio.TimerHandle) if timer.cancelled()]
+    bounded += [each for each in tracked if type(each) is weakref.ref and each() is None]
     seen = set(map(id, bounded))
     roots = [sys.modules, *_instances(tracked, threading.Thread, asyncio.AbstractEventLoop)]
     counted = _walk(roots, seen)

@@ -125,7 +125,7 @@ class _Run:
                 stderr=errors,
                 cwd=ROOT,
                 text=True,
-                process_group=0,  # so that Ctrl-C doesn't end its programs before it
+                start_new_session=True,  # so that Ctrl-C doesn't end its programs before it
             ) as process,
         ):
             assert process.stdin is not None

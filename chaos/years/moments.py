@@ -56,7 +56,7 @@ async def running_moments(url: str) -> AsyncIterator[Moments]:
     """Run the parent during a block."""
     pipe = asyncio.subprocess.PIPE
     parent = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", __name__, url, stdin=pipe, stdout=pipe, limit=1 << 24, process_group=0
+        sys.executable, "-m", __name__, url, stdin=pipe, stdout=pipe, limit=1 << 24, start_new_session=True
     )
     try:
         yield Moments(parent)

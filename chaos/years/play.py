@@ -64,6 +64,7 @@ class _Player:
                 for activity in activities:
                     await self._repeat(world, activity, number)
                 await world.rest(idle)
+                log.info("the rest is over")
                 goes_on = await asyncio.to_thread(self._note, await world.census())
                 number += 1
             if not part.has_only_moments:

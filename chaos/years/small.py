@@ -22,8 +22,10 @@ LOG_MARGIN_ENTRIES = 20
 LOG_MARGIN_BYTES = 1 << 20
 
 CACHES = {
+    "raftstate.admin.local_ports": {"_RESERVED_MAX": 24},
     "raftstate.encryption.keys": {"_KNOWN_MAX": 2},
     "raftstate.integrations.langgraph.listing": {"_THREADS_KEPT": 8},
+    "raftstate.integrations.langgraph.task_writes": {"_PLACES_MAX": 8},
     "raftstate.models.base.ownership": {"_THINGS_KEPT": 8},
     "raftstate.models.memory.index": {"KEPT_MAX": 8},
     "raftstate.models.queue.run.kept_rows": {"KEEP_S": KEEP_S},

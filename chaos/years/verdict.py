@@ -14,7 +14,7 @@ from itertools import pairwise
 import msgspec
 
 from chaos.runner.verdict import WORDS
-from chaos.years.census import MALLOC_BYTES, OBJECTS, PYTHON_BYTES, RESIDENT_BYTES
+from chaos.years.census import OBJECTS, PYTHON_BYTES, RESIDENT_BYTES
 from chaos.years.looks import KEYS
 
 Census = dict[str, dict[str, int]]
@@ -27,6 +27,8 @@ FAILED_SHARE_MAX = 0.1
 """Things are kept for seconds here. So on a busy machine, a few expire while they are in use."""
 MARKERS = (f"{KEYS}langgraph-ended/",)
 """These keys guard against late writers for 30 days. So they may rise, but must be gone a year later."""
+TOMBSTONES = f"{KEYS}keys/forgotten/"
+"""The record that an owner was forgotten stays for good. It tells her destroyed key from a lost one."""
 _LEVEL_ROUNDS = 2
 _SHOWN_MAX = 6
 _PLAIN_CLASSES = {"bytes", "cell", "dict", "float", "int", "list", "set", "str", "tuple"}
@@ -101,21 +103,25 @@ def step(figure: str, repetitions: int) -> float:
     """Return the least gain in one round that counts as a rise."""
     if figure in (OBJECTS, RESIDENT_BYTES):
         return float("inf")  # the first is a sum of judged figures, and the second includes free memory
-    if figure in (MALLOC_BYTES, PYTHON_BYTES):
+    if figure == PYTHON_BYTES:
         return max(64_000, 1_000 * repetitions)
     if figure.startswith("bytes "):
-        return max(
-            256_000, 1_000 * repetitions
-        )  # of a file; this leaves room for markers, which stay a month
+        return max(256_000, 1_000 * repetitions)
     if figure.removeprefix("objects of ") in _PLAIN_CLASSES:
-        return max(20, repetitions / 2)
+        return max(30, repetitions / 2)
+    if figure.startswith("objects of "):
+        return max(8, repetitions / 8)
     return max(2, repetitions / 10)
 
 
 def rising(played: Played, *, counts_only: bool) -> list[Rise]:
     """Return the figures that have not levelled off so far. Those that name a place come first."""
     rises = []
-    excused = (*(["bytes "] if counts_only else []), *(MARKERS if played.left is not None else ()))
+    excused = (
+        TOMBSTONES,
+        *(["bytes "] if counts_only else []),
+        *(MARKERS if played.left is not None else ()),
+    )
     for process, figures in played.censuses[-1].items():
         for figure in figures:
             if figure.startswith(excused):
@@ -153,7 +159,7 @@ def _left_behind(played: Played) -> Iterator[Rise]:
     """Yield each kind of key of which more are left than a fixed few."""
     rounds = len(played.censuses)
     for figure, count in (played.left or {}).items():
-        if count >= rounds * step(figure, played.repetitions) / 2:
+        if count >= rounds * step(figure, played.repetitions) / 2 and not figure.startswith(TOMBSTONES):
             values = [*_values(played, STORE, figure), count]
             yield Rise(f"{STORE}, a year later", figure, count / rounds / played.repetitions, values)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 import subprocess
 import sys
@@ -22,6 +23,8 @@ from chaos.years.verdict import STORE, Census
 REST_S_MAX = 45
 """After this time the census is taken anyway, and shows what has not gone."""
 _TICK_S = 0.4
+
+log = logging.getLogger(__name__)
 
 
 class World:
@@ -115,19 +118,18 @@ class World:
                 await cleanup()
             await self.client.upkeep()
         await asyncio.to_thread(self.store.age_sessions)
+        spare = 1 + len(self._programs)  # each long-lived program may have begun a session or a lease since
         revision, end_s = (await self.tick())["revision"], time.monotonic() + REST_S_MAX
         while time.monotonic() < end_s:
             state = await self.tick()
-            # Each long-lived program may have begun a session since.
-            is_idle = state["leases"] <= idle["leases"] and state["sessions"] <= idle["sessions"] + 1 + len(
-                self._programs
-            )
+            is_idle = all(state[name] <= idle[name] + spare for name in ("leases", "sessions"))
             if (
                 is_idle
                 and state["compacted"] >= revision
                 and await asyncio.to_thread(self.store.has_swept, revision)
             ):
                 return
+        log.warning("no rest at revision %d: the store has %s, and had %s when idle", revision, state, idle)
 
     async def tick(self) -> dict[str, int]:
         """Let a moment pass in the store, and return `looks.state_of` it."""

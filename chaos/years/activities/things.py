@@ -23,7 +23,7 @@ async def forget_owners(world: World) -> None:
     owners = world.shared["owners"] = set[str]()
 
     async def forget() -> None:
-        await asyncio.gather(*(world.client.forget(owner, copies_expire=True) for owner in owners))
+        await asyncio.gather(*(world.client.forget(owner, sweep=False) for owner in owners))
         owners.clear()
 
     world.cleanups.append(forget)
