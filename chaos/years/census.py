@@ -35,7 +35,7 @@ MALLOC_BYTES = "bytes from malloc"
 RESIDENT_BYTES = "bytes of anonymous memory"
 
 _WEAK = (weakref.WeakSet, weakref.WeakKeyDictionary, weakref.WeakValueDictionary)
-_CONTAINERS = (dict, list, set, deque, *_WEAK)
+_CONTAINERS = {dict, list, set, deque, *_WEAK}
 _CACHE = type(functools.cache(int))
 
 
@@ -134,8 +134,9 @@ def _walk(start: list[Any], seen: set[int], *, only_tracked: bool = False) -> li
 
 
 def _instances(objects: list[Any], *classes: type) -> list[Any]:
-    """Like a filter with `isinstance`, which would wake up lazy proxies."""
-    kinds = {kind for kind in set(map(type, objects)) if issubclass(kind, classes)}
+    """Like a filter with `isinstance`, which would wake up lazy proxies and fill the caches of ABCs."""
+    wanted = set(classes)
+    kinds = {kind for kind in set(map(type, objects)) if not wanted.isdisjoint(kind.__mro__)}
     return list(compress(objects, map(kinds.__contains__, map(type, objects))))
 
 
@@ -200,11 +201,11 @@ def _attributes(thing: object) -> Iterator[tuple[str, Any]]:
 def _length(value: Any) -> int:
     """Return the items of an unbounded container, and of the containers that are its values; else 0."""
     kind = type(value)
-    if not issubclass(kind, (*_CONTAINERS, _CACHE)) or _is_bounded(value):
+    if (_CONTAINERS.isdisjoint(kind.__mro__) and kind is not _CACHE) or _is_bounded(value):
         return 0
     if kind is _CACHE:
         return value.cache_info().currsize
-    inner = list(dict.values(value)) if issubclass(kind, dict) else []
+    inner = list(dict.values(value)) if dict in kind.__mro__ else []
     return len(value) + sum(len(each) for each in _instances(inner, *_CONTAINERS) if not _is_bounded(each))
 
 

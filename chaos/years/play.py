@@ -141,6 +141,7 @@ def _main(name: str, folder: str, scale: str, *words: str) -> None:
             assert isinstance(store, Nodes)
             os.environ["RAFTSTATE_TOKEN"] = store.add_administrator()
         asyncio.run(_Player(name, Path(folder), float(scale), counts_only="counts" in words).play(store))
+    log.info("its processes took %.0f s of CPU", sum(os.times()[:4]))
 
 
 if __name__ == "__main__":

@@ -54,9 +54,9 @@ async def ask(path: Path) -> dict[str, int]:
 def _main(folder: str, name: str, *words: str) -> None:
     from raftstate.cli import main
 
+    small.shrink_caches(is_node=name == NODE)
     if name == NODE:
         name = Path(words[words.index("--config") + 1]).parent.name
-    small.shrink_caches()
     answer_at(Path(folder, name))
     sys.argv[1:] = words
     main()

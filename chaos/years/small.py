@@ -6,6 +6,7 @@ No cache is excused for having a limit. The limit is lowered, and the run then s
 from __future__ import annotations
 
 import importlib
+from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
 
@@ -22,6 +23,7 @@ LOG_MARGIN_ENTRIES = 20
 LOG_MARGIN_BYTES = 1 << 20
 
 CACHES = {
+    "raftstate._util.logs": {"_SEEN_MAX": 2},
     "raftstate.admin.local_ports": {"_RESERVED_MAX": 24},
     "raftstate.encryption.keys": {"_KNOWN_MAX": 2},
     "raftstate.integrations.langgraph.listing": {"_THREADS_KEPT": 8},
@@ -31,6 +33,7 @@ CACHES = {
     "raftstate.models.queue.run.kept_rows": {"KEEP_S": KEEP_S},
     "raftstate.models.queue.stored.rows": {"_QUEUES_KEPT": 8},
     "raftstate.models.workflow.recording": {"RUNS_KEPT": 4},
+    "raftstate.server.machine.leases": {"DUE_AT_ONCE_MAX": 16},
     "raftstate.server.node.repair.digests": {"POINTS_MAX": 2, "RECENT_INDEXES": 32},
     "raftstate.server.rpc.budgets.files": {"ENDED_MAX": 4},
     "raftstate.ui.logins": {"_IDLE_S": KEEP_S, "_LOGINS_MAX": 8},
@@ -38,10 +41,12 @@ CACHES = {
 """The limits that no setting changes: for each module, its constants with their small values."""
 
 
-def shrink_caches() -> None:
-    """Lower the limits in `CACHES`, in this process."""
+def shrink_caches(*, is_node: bool = False) -> None:
+    """Lower the limits in `CACHES`, in this process. A node needs only some, and starts faster then."""
     for name, constants in CACHES.items():
-        vars(importlib.import_module(name)).update(constants)
+        if not is_node or name.startswith(("raftstate.server.", "raftstate._util.")):
+            with suppress(ModuleNotFoundError):  # its extra is not installed, so nothing fills this cache
+                vars(importlib.import_module(name)).update(constants)
 
 
 def shorten_sessions() -> None:

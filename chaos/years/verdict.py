@@ -1,8 +1,11 @@
 """Says which figures still rise, and whether a run is valid.
 
-A figure *rises* in a round if it gains its `step` or more. It has *levelled off* once two rounds have not
-raised it; the first round doesn't count. A part goes on until all its figures have levelled off, but for
-`ROUNDS_MAX` rounds at most. So a leak must show in five rounds of six, and noise only costs another round.
+A figure *rises* in a round if it gains its `step` or more. It has *levelled off* if one round has left it
+exactly as it was, or two have not raised it, or it is no higher than after the first round. It *leaks* once
+it has risen in seven rounds in a row, or in ten rounds of eleven.
+
+A part goes on until all its figures have levelled off, or one leaks. So noise only costs more rounds: random
+values look like a leak in less than one of 25,000 cases, however large their noise is.
 """
 
 from __future__ import annotations
@@ -22,14 +25,14 @@ Census = dict[str, dict[str, int]]
 
 STORE = "store"
 ROUNDS_MIN = 3
-ROUNDS_MAX = 7
 FAILED_SHARE_MAX = 0.1
 """Things are kept for seconds here. So on a busy machine, a few expire while they are in use."""
 MARKERS = (f"{KEYS}langgraph-ended/",)
 """These keys guard against late writers for 30 days. So they may rise, but must be gone a year later."""
 TOMBSTONES = f"{KEYS}keys/forgotten/"
 """The record that an owner was forgotten stays for good. It tells her destroyed key from a lost one."""
-_LEVEL_ROUNDS = 2
+_RISES_OF_A_LEAK = (7, 10)
+"""After no round that has not raised a figure, and after one."""
 _SHOWN_MAX = 6
 _PLAIN_CLASSES = {"bytes", "cell", "dict", "float", "int", "list", "set", "str", "tuple"}
 _PLOTTED = (OBJECTS, RESIDENT_BYTES, "open files", "threads")
@@ -56,12 +59,13 @@ class Played(msgspec.Struct, kw_only=True):
 
 
 class Rise(msgspec.Struct):
-    """A figure that has not levelled off. `values`: one for each census."""
+    """A figure that has not levelled off. `values`: one for each census. `leaks`: that is certain."""
 
     process: str
     figure: str
     per_repetition: float
     values: list[int]
+    leaks: bool = True
 
     def __str__(self) -> str:
         slope = f"{self.per_repetition:,.0f}" if self.per_repetition >= 100 else f"{self.per_repetition:.2g}"
@@ -128,9 +132,12 @@ def rising(played: Played, *, counts_only: bool) -> list[Rise]:
                 continue
             values = _values(played, process, figure)
             gains = [after - before for before, after in pairwise(values)]
-            if gains and sum(gain < step(figure, played.repetitions) for gain in gains) < _LEVEL_ROUNDS:
-                median = sorted(gains)[len(gains) // 2]
-                rises.append(Rise(process, figure, median / played.repetitions, values))
+            least = step(figure, played.repetitions)
+            risen = sum(gain >= least for gain in gains)
+            others = len(gains) - risen
+            if 0 not in gains and others < len(_RISES_OF_A_LEAK) and values[-1] - values[0] >= least:
+                slope = sorted(gains)[len(gains) // 2] / played.repetitions
+                rises.append(Rise(process, figure, slope, values, leaks=risen >= _RISES_OF_A_LEAK[others]))
     return sorted(
         rises, key=lambda rise: (rise.figure.startswith(("objects ", "bytes ")), -rise.per_repetition)
     )
@@ -138,10 +145,12 @@ def rising(played: Played, *, counts_only: bool) -> list[Rise]:
 
 def needs_round(played: Played, *, counts_only: bool) -> bool:
     """Return whether a part must play another round."""
-    rounds = len(played.censuses)
-    if rounds >= ROUNDS_MAX or any(_failures(played)):
+    if any(_failures(played)):
         return False
-    return rounds < ROUNDS_MIN or bool(rising(played, counts_only=counts_only))
+    if len(played.censuses) < ROUNDS_MIN:
+        return True
+    rises = rising(played, counts_only=counts_only)
+    return bool(rises) and not any(rise.leaks for rise in rises)
 
 
 def _values(played: Played, process: str, figure: str) -> list[int]:
@@ -186,7 +195,8 @@ def judge_part(played: Played, *, counts_only: bool) -> PartVerdict:
     troubles = [*_failures(played), *([f"it broke off: {played.broke_off}"] if played.broke_off else [])]
     if not troubles and needs_round(played, counts_only=counts_only):
         troubles.append(f"it ended after only {len(played.censuses)} rounds")
-    rises = [] if troubles else [*_left_behind(played), *rising(played, counts_only=counts_only)]
+    found = [] if troubles else [*_left_behind(played), *rising(played, counts_only=counts_only)]
+    rises = [rise for rise in found if rise.leaks]
     reasons = [*troubles, *map(str, rises)]
     return PartVerdict(
         part=played.part,

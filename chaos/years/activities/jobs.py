@@ -186,7 +186,7 @@ async def work(path: Path, url: str, *words: str) -> None:
 ALL = (
     Activity(jobs, at_once=8, prepare=(start_worker,)),
     Activity(limited_jobs, times=0.5, prepare=(start_worker,)),
-    Activity(rounds, times=0.5, at_once=1, prepare=(start_worker, end_endless_job)),
+    Activity(rounds, times=0.25, at_once=1, prepare=(start_worker, end_endless_job)),
     Activity(pooled_jobs, times=0.5, prepare=(start_pool,)),
     Activity(short_workers, times=0.5),
     Activity(definitions),

@@ -115,5 +115,5 @@ ALL = (
         Activity(each, times=0.5)
         for each in (conversations, workflows, agents, memories, web_sessions, files)
     ),
-    Activity(lasting_things, times=0.25, at_once=1, prepare=(end_lasting_things,)),
+    Activity(lasting_things, times=0.125, at_once=1, prepare=(end_lasting_things,)),
 )

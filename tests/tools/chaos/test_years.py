@@ -16,7 +16,7 @@ from chaos.years import census, small
 from chaos.years.command import chosen_parts
 from chaos.years.looks import kind_of
 from chaos.years.report import render
-from chaos.years.verdict import ROUNDS_MAX, STORE, Played, judge, judge_part, needs_round, summary
+from chaos.years.verdict import STORE, Played, judge, judge_part, needs_round, summary
 from raftstate.models.base.tuples import pack
 from tests.system.docs.pages import ROOT
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the census read
 
 ITEMS, BYTES = "items in Log._sizes", "bytes in the state file"
 THREADS, MARKERS = "keys like langgraph/*/ended", "keys like langgraph-ended/*"
-LEAK = [100, 200, 300, 400, 500, 600, 700]
+LEAK = [100, 200, 300, 400, 500, 600, 700, 800]
 
 
 def played(values: list[int], figure: str = ITEMS, process: str = "n1", **fields) -> Played:
@@ -39,16 +39,18 @@ def reasons(run: Played, *, counts_only: bool = False) -> list[str]:
 
 
 def test_a_leak_is_named_with_its_process_and_its_slope() -> None:
-    assert reasons(played(LEAK)) == ["n1: items in Log._sizes: +2 a repetition, to 700"]
+    assert reasons(played(LEAK)) == ["n1: items in Log._sizes: +2 a repetition, to 800"]
 
 
 def test_one_dip_does_not_hide_a_leak() -> None:
-    assert len(reasons(played([100, 200, 150, 400, 500, 600, 700]))) == 1
+    values = [100, 200, 150, *range(400, 1_300, 100)]
+    assert needs_round(played(values[:-1]), counts_only=False)
+    assert reasons(played(values)) == ["n1: items in Log._sizes: +2 a repetition, to 1,200"]
 
 
 @pytest.mark.parametrize(
     "values",
-    [[900, 900, 900], [100, 200, 300, 400, 500, 500, 500], [100, 140, 90, 130, 100], [100, 102, 104]],
+    [[900, 900, 900], [100, 200, 300, 400, 500, 500], [100, 140, 120, 130, 110], [100, 103, 106]],
     ids=["flat", "a late plateau", "noise", "less than a step"],
 )
 def test_a_part_plays_until_its_plateau_and_then_passes(values: list[int]) -> None:
@@ -57,14 +59,14 @@ def test_a_part_plays_until_its_plateau_and_then_passes(values: list[int]) -> No
     assert reasons(played(values)) == []
 
 
-def test_a_leak_ends_a_part_after_the_last_round() -> None:
-    assert len(LEAK) == ROUNDS_MAX
+def test_a_part_ends_once_a_leak_is_certain() -> None:
+    assert needs_round(played(LEAK[:-1]), counts_only=False)
     assert not needs_round(played(LEAK), counts_only=False)
 
 
 def test_the_short_form_judges_no_bytes() -> None:
     growing = played([value * 10_000 for value in LEAK], BYTES, STORE)
-    assert reasons(growing) == ["store: bytes in the state file: +20,000 a repetition, to 7,000,000"]
+    assert reasons(growing) == ["store: bytes in the state file: +20,000 a repetition, to 8,000,000"]
     assert reasons(growing, counts_only=True) == []
 
 
@@ -76,7 +78,7 @@ def test_markers_may_rise_but_must_be_gone_a_year_later() -> None:
 
 
 def test_other_keys_may_not_rise_even_if_they_are_gone_a_year_later() -> None:
-    assert reasons(played(LEAK, THREADS, STORE, left={})) == [f"store: {THREADS}: +2 a repetition, to 700"]
+    assert reasons(played(LEAK, THREADS, STORE, left={})) == [f"store: {THREADS}: +2 a repetition, to 800"]
 
 
 @pytest.mark.parametrize(
@@ -103,7 +105,7 @@ def test_the_summary_and_the_report_show_leaks_and_skips() -> None:
     for text in (summary(verdict), render(verdict)):
         assert "n1: items in Log._sizes: +2 a repetition" in text
         assert "SKIPPED keys-postgres: it is missing" in text
-    assert "<title>100; 200; 300; 400; 500; 600; 700</title></polyline>" in render(verdict)
+    assert "<title>100; 200; 300; 400; 500; 600; 700; 800</title></polyline>" in render(verdict)
     assert judge([], {"keys-postgres": "it is missing"}, counts_only=False, seconds=1).valid is None
 
 
