@@ -72,6 +72,8 @@ class Outcome(Generic[T]):
 
     def result(self) -> T:
         """Wait for the outcome. Return the result or raise the error."""
+        if self.is_known:  # nobody would remove a listener any more
+            return self._unwrap()
         signal = Lock()
         signal.acquire()
         # Register first, then check. The thread that sets the outcome does it the other way round.
@@ -82,6 +84,8 @@ class Outcome(Generic[T]):
 
     def __await__(self) -> Generator[Any, None, T]:
         """Wait on an event loop. Cancelling only ends the wait."""
+        if self.is_known:  # nobody would remove a listener any more
+            return self._unwrap()
         loop = asyncio.get_running_loop()
         signal: asyncio.Future[None] = loop.create_future()
         self._waiting.append(partial(_wake, loop, signal))

@@ -137,3 +137,10 @@ def test_a_call_that_never_ran_is_not_kept_in_memory(other: Loop) -> None:
     del call
     gc.collect()
     assert left() is None
+
+
+async def test_an_outcome_that_is_known_keeps_nothing_of_those_who_ask_for_it() -> None:
+    outcome: Outcome[int] = Outcome()
+    outcome.succeed(7)
+    assert (outcome.result(), await outcome) == (7, 7)
+    assert not outcome._waiting
