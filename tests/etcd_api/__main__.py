@@ -26,6 +26,7 @@ BY_DEFAULT = (
     "kubernetes",
     "outages",
     "patroni",
+    "restarts",
     "guarantees",
     "aetcd",
     "etcd3gw",
@@ -44,7 +45,10 @@ def parse_options() -> argparse.Namespace:
         "judges", nargs="*", metavar="JUDGE", help=f"{', '.join(JUDGES)}; default: all but the last"
     )
     parser.add_argument("--etcd", action="store_true", help="judge the etcd on PATH, as the control")
-    parser.add_argument("--match", default="", metavar="REGEX", help="of go and guarantees, only these tests")
+    parser.add_argument(
+        "--match", default="", metavar="REGEX", help="of go, guarantees and restarts, only these tests"
+    )
+    parser.add_argument("--restarts", type=int, default=5, help="of restarts, for each kind; default: 5")
     parser.add_argument("--minutes", type=float, default=20, help="of kubernetes-faults; default: 20")
     parser.add_argument(
         "--jobs", type=int, default=2, help="judges at a time, and Go tests at a time; default: 2"
@@ -108,7 +112,8 @@ def main() -> int:
         if hasattr(judge, "prepare"):
             judge.prepare()
     trials = [
-        Trial(name, options.etcd, options.match, options.minutes, options.jobs) for name in options.judges
+        Trial(name, options.etcd, options.match, options.minutes, options.jobs, options.restarts)
+        for name in options.judges
     ]
     print(f"judging {'etcd' if options.etcd else 'raftstate'} by {', '.join(options.judges)}", flush=True)
     with ThreadPoolExecutor(options.jobs) as pool:

@@ -36,6 +36,7 @@ class Trial(NamedTuple):
     match: str
     minutes: float
     jobs: int
+    restarts: int
 
     @property
     def folder(self) -> Path:
@@ -49,6 +50,10 @@ class Trial(NamedTuple):
     def report(self, test: str, outcome: Outcome, detail: str = "") -> None:
         result = Result(test, outcome, " ".join(detail.split())[:_DETAIL_CHARACTERS])
         print(json.dumps(result) + "\n", end="", flush=True)  # one write, because threads report
+        _restart_watchdog()
+
+    def show_progress(self) -> None:
+        """Say that the judge doesn't hang, although it has no result yet."""
         _restart_watchdog()
 
     @contextmanager
