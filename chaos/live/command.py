@@ -32,6 +32,7 @@ from chaos.live.timeline import milliseconds, percent
 from chaos.live.verdict import Cut, Run, Verdict, judge
 from chaos.logs import keeping_logs
 from chaos.models import play as models
+from chaos.restarts import play as restarts
 from chaos.runner import scenario as runner
 from chaos.runner.verdict import EXIT_CODES, WORDS
 from chaos.years import command as years
@@ -56,6 +57,7 @@ _WITH_NOTES: dict[str, runner.Scenario[Any, Any]] = {
     "models": models.SCENARIO,
     "discovery": discovery.SCENARIO,
     "fleet": fleet.SCENARIO,
+    "restarts": restarts.SCENARIO,
 }
 """These scenarios have a store, a load and a verdict of their own."""
 ABOUT: dict[str, str] = {
@@ -82,7 +84,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of `run`."""
     parser.add_argument("scenario", choices=ABOUT, metavar="SCENARIO", help="see `python -m chaos list`")
     parser.add_argument("--seed", type=int, help="seed for the load and the faults (random)")
-    parser.add_argument("--seconds", type=positive_float, default=60.0, help="approximate duration (60)")
+    parser.add_argument("--seconds", type=positive_float, help="approximate duration (60; restarts: 120)")
     parser.add_argument(
         "--cluster",
         choices=["local", "docker"],
@@ -128,11 +130,11 @@ def _why_not_this_cluster(options: argparse.Namespace) -> str:
             " leave out --cluster, --nodes and --ledger"
         )
     if options.behind and (
-        for_clusters or options.scenario in ("folder", "rolling-upgrade", "mixed-releases")
+        for_clusters or options.scenario in ("folder", "restarts", "rolling-upgrade", "mixed-releases")
     ):
         return (
             "--behind needs three local nodes of this release: leave out --cluster, --nodes and --ledger, and"
-            " take another scenario than folder, rolling-upgrade or mixed-releases"
+            " take another scenario than folder, restarts, rolling-upgrade or mixed-releases"
         )
     if options.behind:
         try:
@@ -149,6 +151,8 @@ def run(options: argparse.Namespace) -> int:
     wrong = (
         _why_not_this_cluster(options) or why_not_written(options.ledger) or _why_no_ledger(options.ledger)
     )
+    own = _WITH_NOTES.get(options.scenario)
+    options.seconds = options.seconds or (runner.SECONDS if own is None else own.seconds)
     if options.seconds > SECONDS_MAX:
         wrong = f"--seconds: at most {SECONDS_MAX}, because nodes only keep their history for an hour"
     if wrong:
@@ -160,7 +164,7 @@ def run(options: argparse.Namespace) -> int:
     seed = secrets.randbelow(1_000_000) if options.seed is None else options.seed
     print(f"{options.scenario}, seed {seed}", flush=True)
     options.out.mkdir(parents=True, exist_ok=True)
-    if (own := _WITH_NOTES.get(options.scenario)) is not None:
+    if own is not None:
         behind = {"behind": options.behind} if options.behind else {}
         return own.run(options.out, seed=seed, seconds=options.seconds, tell=_tell, **behind)
     rate = RELEASE_RATE if _begins_with_oldest(options) else 1.0

@@ -1,6 +1,6 @@
-"""Runs the scenarios whose programs keep notes: `folder`, `models`, `discovery` and `fleet`.
+"""Runs the scenarios whose programs keep notes: `folder`, `models`, `discovery`, `fleet` and `restarts`.
 
-Each starts its *members*, makes faults, and then compares the members' notes with the store.
+Most of them start *members*, make faults, and then compare the members' notes with the store.
 
 scenario   plays and judges a scenario, and writes its report
 members    starts and kills the members' processes

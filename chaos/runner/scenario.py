@@ -18,6 +18,7 @@ from chaos.logs import keeping_logs
 from chaos.runner.members import LOG
 from chaos.runner.verdict import EXIT_CODES, Judged
 
+SECONDS = 60.0
 _PAGE = """<!doctype html>
 <html lang="en"><meta charset="utf-8"><title>raftstate chaos: {scenario}</title>
 <h1>{title}</h1>
@@ -45,6 +46,8 @@ class Scenario(Generic[_Run, _Verdict]):
     prepare: Callable[[], str] = lambda: ""
     """Prepares this process, and returns why the scenario can't run here. Empty: it can."""
     has_logs: bool = True
+    seconds: float = SECONDS
+    """The default of --seconds."""
 
     def run(self, out: Path, *, seed: int, seconds: float, **options: object) -> int:
         """Play and judge the scenario, and write the results to the folder `out`. Return the exit code."""
