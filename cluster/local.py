@@ -162,7 +162,7 @@ class LocalServices:
 
     def stop(self, name: str) -> None:
         """Stop a node with SIGTERM."""
-        self._cluster.kill(name, signal.SIGTERM, timeout_s=30)  # it may have many clients to send away
+        self._cluster.kill(name, signal.SIGTERM)
 
     def kill(self, name: str) -> None:
         """Kill a node with SIGKILL."""

@@ -71,6 +71,8 @@ machines.
 """
 STOP_TIMEOUT_S = 10.0
 """A stop takes a checkpoint, which syncs the pages dirtied since the last one."""
+_DRAIN_AND_STOP_TIMEOUT_S = 30.0
+"""A node that stops alone first sends its clients to the others, for up to 15 s."""
 
 _LOG_TAIL_LINES = 15
 """Enough for the log of a failed start, including the end of a traceback."""
@@ -291,9 +293,12 @@ class LocalCluster:
                 found += [(each.term, each.name) for each in status if each.role == "leader"]
         return found
 
-    def kill(self, name: str, sig: int = _SIGKILL, *, timeout_s: float = STOP_TIMEOUT_S) -> None:
+    def kill(self, name: str, sig: int = _SIGKILL, *, timeout_s: float | None = None) -> None:
         """Send a signal that ends a node, SIGKILL by default, and wait for its end. It does not count as a
         death.
+
+        After SIGTERM or SIGINT, a node first sends its clients to the others. So the default of `timeout_s`
+        is 30 seconds for these signals, and 10 for all others.
 
         Raises:
             FailedPreconditionError: the node is not running, or is still running after `timeout_s` seconds.
@@ -301,6 +306,9 @@ class LocalCluster:
         process = self._processes.get(name)
         if process is None or process.poll() is not None:
             raise FailedPreconditionError(f"node {name} is not running")
+        if timeout_s is None:
+            drains = sig in (signal.SIGTERM, signal.SIGINT)
+            timeout_s = _DRAIN_AND_STOP_TIMEOUT_S if drains else STOP_TIMEOUT_S
         process.send_signal(sig)
         try:
             process.wait(timeout_s)

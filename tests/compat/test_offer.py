@@ -35,6 +35,10 @@ NOW = {
 }
 NEW_DEFAULTS = {"cluster.heartbeat_ms": 80}
 """Settings whose default has changed on purpose. All values that worked before still do."""
+NEW_SIGNATURES = {
+    '"kill": "(name, sig=..., *, timeout_s=10.0)"': '"kill": "(name, sig=..., *, timeout_s=None)"'
+}
+"""The same for calls. `LocalCluster.kill` waits for a node's drain, where it used to raise."""
 REMOVED_MODULES = """
     clients expiry langgraph_configs langgraph_deltas langgraph_reading langgraph_removal langgraph_rows
     langgraph_search langgraph_threads langgraph_timeline langgraph_transcripts langgraph_turns
@@ -55,7 +59,10 @@ A module that programs import must never be listed here.
 
 def offered(release: Path, topic: str) -> Any:
     """Return what a release offered, with the defaults of today."""
-    before = json.loads((release / "offer.json").read_text())[topic]
+    text = (release / "offer.json").read_text()
+    for old, new in NEW_SIGNATURES.items():
+        text = text.replace(old, new)
+    before = json.loads(text)[topic]
     if topic == "settings":
         for path, default in NEW_DEFAULTS.items():
             before[path]["default"] = default

@@ -25,6 +25,7 @@ from raftstate.config.folder import write_joinable
 from raftstate.config.settings import MemberConfig
 from raftstate.config.sources import load_settings
 from raftstate.errors import ConfigError, FailedPreconditionError
+from raftstate.server.app.drain import DRAIN_S_MAX
 from raftstate.supervisor import Death, LocalCluster
 
 FAKE_NODE = (sys.executable, "-m", "tests.supervisor.fake_node")
@@ -156,6 +157,30 @@ def test_killing_a_node_on_purpose_is_not_reported_as_a_death(tmp_path: Path) ->
             running.kill("n2")
         running.restart("n2")
         assert running.node("n2").pid not in (None, old)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(
+    ("sig", "options", "waited_s"),
+    [
+        (signal.SIGTERM, {}, 30),
+        (signal.SIGINT, {}, 30),
+        (signal.SIGKILL, {}, 10),
+        (signal.SIGTERM, {"timeout_s": 10}, 10),
+        (signal.SIGTERM, {"timeout_s": 0}, 0),
+    ],
+)
+def test_a_kill_allows_for_the_drain_unless_it_has_a_timeout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sig: int, options: dict[str, float], waited_s: int
+) -> None:
+    def time_out(_process: object, timeout_s: float) -> None:
+        raise subprocess.TimeoutExpired("node", timeout_s)
+
+    assert DRAIN_S_MAX + supervisor.STOP_TIMEOUT_S <= 30
+    with cluster(tmp_path, nodes=1) as running, monkeypatch.context() as patch:
+        patch.setattr(subprocess.Popen, "wait", time_out)
+        with pytest.raises(FailedPreconditionError, match=f"still runs {waited_s} s after"):
+            running.kill("n1", sig, **options)
 
 
 @pytest.mark.gate
