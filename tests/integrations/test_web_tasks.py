@@ -13,6 +13,8 @@ from typing import Any
 import pytest
 
 import raftstate
+from raftstate.models.queue.stored.rows import JobRows
+from tests.models.queue.test_wait_for_store import AWAY, fail_with
 from tests.system.docs.pages import blocks
 
 django = pytest.importorskip("django")
@@ -122,6 +124,16 @@ def test_only_tasks_are_called_and_mistakes_are_named(store: raftstate.Client) -
     for option, says in (("--queue=mail", "has the QUEUES"), ("--backend=other", "must have the BACKEND")):
         with pytest.raises(CommandError, match=says):
             call_command("raftstate_worker", option)
+
+
+@pytest.mark.usefixtures("store")
+def test_the_worker_can_wait_for_its_store(monkeypatch: pytest.MonkeyPatch) -> None:
+    divide.enqueue(6, by=3)
+    fail_with(monkeypatch, JobRows, "read_limits", [AWAY, AWAY])
+    with pytest.raises(CommandError, match="the store is away"):
+        work()
+    call_command("raftstate_worker", "--until-empty", "--ttl=60", "--wait-for-store")
+    assert ran == [6]
 
 
 SITE = """

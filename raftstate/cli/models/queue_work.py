@@ -43,6 +43,7 @@ def work(
     ttl: Annotated[float, typer.Option(min=1)] = TTL_S,
     grace: Annotated[float, typer.Option(min=0)] = GRACE_S,
     until_empty: bool = False,
+    wait_for_store: bool = False,
 ) -> None:
     """Run the jobs of a module's definitions, or a function for each job of a queue, until Ctrl-C or SIGTERM.
 
@@ -68,6 +69,7 @@ def work(
         ttl: If this process dies, its jobs begin again elsewhere after so many seconds.
         grace: Seconds that jobs may still run after Ctrl-C or SIGTERM.
         until_empty: End when no job waits or runs. Waits without a timeout don't count.
+        wait_for_store: If the store is away at the start, wait for it instead of ending with an error.
     """
     if processes and concurrency > 1:
         raise typer.BadParameter("give --concurrency or --processes, not both")
@@ -76,7 +78,7 @@ def work(
     given = {"retries": retries, "wait": wait, "timeout": job_timeout, "keep": keep, "keep_dead": keep_dead}
     queue_options: dict[str, Any] = {each: value for each, value in given.items() if value is not None}
     run_options: dict[str, Any] = {"ttl": ttl, "grace": grace, "until_empty": until_empty}
-    run_options |= {"processes": processes, "renew_after": renew_after}
+    run_options |= {"processes": processes, "renew_after": renew_after, "wait_for_store": wait_for_store}
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")  # unless the module has done so
     if definitions:
         if queue_options or queue:

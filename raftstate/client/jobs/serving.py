@@ -83,13 +83,20 @@ class Serving:
         return MixedPool(self._calls, size, lambda job: Job._for_worker(job, self._run_on_loop))
 
     def worker(
-        self, pool: Pool, ttl: float | timedelta, grace: float | timedelta, until_empty: bool
+        self,
+        pool: Pool,
+        ttl: float | timedelta,
+        grace: float | timedelta,
+        until_empty: bool,
+        wait_for_store: bool = False,
     ) -> AsyncWorker:
         """Return the worker."""
         queues, chore = [(each._rows, each._rules) for each in self.queues], self.queues[0]._chore
         name, grace_s = ", ".join(each.name for each in self.queues), duration_s(grace, "grace")
         runners = partial(Runners, queues, pool, as_seconds(ttl), chore)
-        return AsyncWorker(name, self._prepare, self._clients.close, pool, runners, grace_s, until_empty)
+        return AsyncWorker(
+            name, self._prepare, self._clients.close, pool, runners, grace_s, until_empty, wait_for_store
+        )
 
     async def _prepare(self) -> None:
         self._loop = asyncio.get_running_loop()

@@ -458,6 +458,7 @@ class AsyncQueue(Generic[In, Out]):
         ttl: float | timedelta = TTL_S,
         grace: float | timedelta = GRACE_S,
         until_empty: bool = False,
+        wait_for_store: bool = False,
         on_start: Callable[[], object] | None = None,
         on_stop: Callable[[], object] | None = None,
         on_end: Callable[[AsyncJob], object] | None = None,
@@ -466,14 +467,14 @@ class AsyncQueue(Generic[In, Out]):
         check_whole(tasks, "tasks", 1)
         calls = Calls(function, on_start, on_stop, on_end).checked()
         pool = process_pool(calls, processes, renew_after, "tasks" if tasks != 8 else None)
-        return self._worker(pool or TaskPool(calls, tasks), ttl, grace, until_empty)
+        return self._worker(pool or TaskPool(calls, tasks), ttl, grace, until_empty, wait_for_store)
 
     def _worker(
-        self, pool: Pool, ttl: float | timedelta, grace: float | timedelta, until_empty: bool
+        self, pool: Pool, ttl: float | timedelta, grace: float | timedelta, until_empty: bool, waits: bool
     ) -> AsyncWorker:
         grace_s = duration_s(grace, "grace")
         runners = partial(Runners, [(self._rows, self._rules)], pool, as_seconds(ttl), self._chore)
-        return AsyncWorker(self.name, self._store_limits, None, pool, runners, grace_s, until_empty)
+        return AsyncWorker(self.name, self._store_limits, None, pool, runners, grace_s, until_empty, waits)
 
     @same_arguments(worker)
     async def work(self, *args: Any, **options: Any) -> None:
@@ -486,8 +487,8 @@ class AsyncQueue(Generic[In, Out]):
         decide delays, waits, rates, schedules and `keep`.
 
         A job can't end its worker: `sys.exit()` fails the job, and an unreadable row affects only the job
-        that it belongs to. An outage raises `NoLeaderError` only at the start. After SIGTERM the exit code is
-        143. A second Ctrl-C ends the worker like a crash.
+        that it belongs to. An outage raises `NoLeaderError` only at the start, and only without
+        `wait_for_store`. After SIGTERM the exit code is 143. A second Ctrl-C ends the worker like a crash.
 
         Child processes are fresh interpreters, on Linux and macOS. They don't inherit the set-up of logging,
         and never host an embedded store. A child ends with its parent; on macOS, only once it has the GIL. If
@@ -516,6 +517,8 @@ class AsyncQueue(Generic[In, Out]):
             grace: how many seconds jobs may still run when the work ends. The rest goes back to the queue.
             until_empty: return when no job waits or runs, delayed ones included. A job that waits
                 for a message or for children counts only if it has a timeout.
+            wait_for_store: if the store is away at the start, wait for it without a limit, and log that. A
+                refusal, such as a wrong token, is still raised at once.
             on_start: is called in each thread or child process before its first job; for tasks, once.
             on_stop: is called there when it ends in order.
             on_end: is called with a job after this worker has recorded it as done, dead or tidily cancelled.

@@ -261,6 +261,7 @@ class Queue(SyncWrapper[AsyncQueue[In, Out]]):
         ttl: float | timedelta = TTL_S,
         grace: float | timedelta = GRACE_S,
         until_empty: bool = False,
+        wait_for_store: bool = False,
         on_start: Callable[[], object] | None = None,
         on_stop: Callable[[], object] | None = None,
         on_end: Callable[[Job], object] | None = None,
@@ -268,7 +269,7 @@ class Queue(SyncWrapper[AsyncQueue[In, Out]]):
         """Return a worker that runs jobs in the background, within `with`. See `work`."""
         calls = Calls(function, on_start, on_stop, on_end).checked()
         pool = pool_for_threads(calls, self._run, threads, processes, renew_after)
-        return Worker(self._async._worker(pool, ttl, grace, until_empty), self._run)
+        return Worker(self._async._worker(pool, ttl, grace, until_empty, wait_for_store), self._run)
 
     @same_arguments(worker)
     def work(self, *args: Any, **options: Any) -> None:

@@ -26,6 +26,7 @@ class WorkerCalls:
         ttl: float | timedelta = 10.0,
         grace: float | timedelta = 5.0,
         until_empty: bool = False,
+        wait_for_store: bool = False,
         on_start: Callable[[], object] | None = None,
         on_stop: Callable[[], object] | None = None,
         on_end: Callable[[models.AsyncJob], object] | None = None,
@@ -34,7 +35,8 @@ class WorkerCalls:
         from raftstate.client.jobs.serving import Serving
 
         serving = Serving(cast("AsyncClient", self), definitions, (on_start, on_stop, on_end))
-        return serving.worker(serving.pool(tasks, processes, renew_after), ttl, grace, until_empty)
+        pool = serving.pool(tasks, processes, renew_after)
+        return serving.worker(pool, ttl, grace, until_empty, wait_for_store)
 
     @same_arguments(worker)
     async def work(self, *definitions: models.Definition, **options: Any) -> None:
@@ -45,7 +47,8 @@ class WorkerCalls:
         Args:
             definitions: what `raftstate.job` has made. Plain functions run on threads.
             tasks: in asyncio, how many jobs run at once, of all definitions together; 8 by default.
-            processes, renew_after, ttl, grace, until_empty, on_start, on_stop, on_end: see `AsyncQueue.work`.
+            processes, renew_after, ttl, grace, until_empty, wait_for_store, on_start, on_stop, on_end: see
+                `AsyncQueue.work`.
 
         Raises:
             InvalidArgumentError: an argument is wrong, or an annotation names a type that can't be stored.
@@ -67,6 +70,7 @@ class SyncWorkerCalls:
         ttl: float | timedelta = 10.0,
         grace: float | timedelta = 5.0,
         until_empty: bool = False,
+        wait_for_store: bool = False,
         on_start: Callable[[], object] | None = None,
         on_stop: Callable[[], object] | None = None,
         on_end: Callable[[models.Job], object] | None = None,
@@ -77,7 +81,7 @@ class SyncWorkerCalls:
         client = cast("Client", self)
         serving = Serving(client, definitions, (on_start, on_stop, on_end))
         pool = serving.pool(threads, processes, renew_after)
-        return models.Worker(serving.worker(pool, ttl, grace, until_empty), client._run)
+        return models.Worker(serving.worker(pool, ttl, grace, until_empty, wait_for_store), client._run)
 
     @same_arguments(worker)
     def work(self, *definitions: models.Definition, **options: Any) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -28,6 +29,14 @@ from raftstate.models.queue.worker.queue_loop import Chore, JobRunner
 
 _WRONG_CLOCK_S = 1.0
 """How often a worker whose clock is over the limit tries to join again."""
+_WAIT_S_MAX = 5.0
+"""While a worker waits for its store at the start, its pauses double up to this."""
+_REMIND_S = 60.0
+"""How often it says that it still waits."""
+
+
+class _StoppedError(Exception):
+    """A worker was stopped while it waited for its store."""
 
 
 class Runners:
@@ -54,6 +63,10 @@ class Runners:
         self.over: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
         """Gets the error after which the work can't continue; None: the queues are empty."""
         self.each = [JobRunner(*queue, self._places, self._lease, ttl_s, self.over) for queue in queues]
+
+    async def check_store(self) -> None:
+        """Raise unless the store answers a read that each worker may make."""
+        await self._queues[0].read_limits()
 
     async def begin(self, until_empty: bool) -> None:
         """Join the queues' workers, and begin to take jobs. Call `end` afterwards, even if this fails."""
@@ -104,6 +117,7 @@ class AsyncWorker:
         new_runners: returns the runners for a new lease.
         grace_s: how long jobs may still run when the worker ends, in seconds.
         until_empty: end when no job waits or runs.
+        wait_for_store: outlast an outage at the start, too.
     """
 
     def __init__(
@@ -115,6 +129,7 @@ class AsyncWorker:
         new_runners: Callable[[], Runners],
         grace_s: float,
         until_empty: bool,
+        wait_for_store: bool = False,
     ) -> None:
         self._name = name
         self._prepare = prepare
@@ -123,33 +138,58 @@ class AsyncWorker:
         self._new_runners = new_runners
         self._grace_s = grace_s
         self._until_empty = until_empty
+        self._waits_for_store = wait_for_store
         self._sigterm = Sigterm()
         self._runners: Runners | None = None
         self._task: asyncio.Task[None] | None = None
+        self._waiting: asyncio.Task[None] | None = None
+        """Waits for the store at the start."""
         self._has_reported_error = False
         self._stopped_s: float | None = None
 
     async def __aenter__(self) -> Self:
         if self._runners is not None:
             raise FailedPreconditionError("this worker has begun before; make a new one")
-        runners = self._runners = self._new_runners()
+        self._runners = self._new_runners()
         self._sigterm.begin(asyncio.current_task())
         listeners.add(self.stop)
         try:
             if failure := await introspection.self_test():
                 log.error("queue %r: this worker runs no job with several tasks: %s", self._name, failure)
-            # No retries: a wrong URL or a missing right should show at once.
-            await self._prepare()
-            await self._pool.start()
-            await runners.begin(self._until_empty)
+            with suppress(_StoppedError):
+                await self._start(self._runners)
         except BaseException:
             async with self._sigterm.closing_task():
-                await self._end(runners, 0)
+                await self._end(self._runners, 0)
                 raise
-        self._task = asyncio.create_task(self._work(runners), name="raftstate-worker")
+        self._task = asyncio.create_task(self._work(self._runners), name="raftstate-worker")
         if self._stopped_s is not None:
             self._task.cancel()
         return self
+
+    async def _start(self, runners: Runners) -> None:
+        if self._waits_for_store:
+            await self._wait_for(runners.check_store)  # before the pool starts, because `on_start` may use it
+            await self._wait_for(self._prepare)
+            await self._pool.start()
+            await self._wait_for(self._begin_anew)
+        else:  # a wrong URL should show at once
+            await self._prepare()
+            await self._pool.start()
+            await runners.begin(self._until_empty)
+
+    async def _wait_for(self, attempt: Callable[[], Awaitable[object]]) -> None:
+        """Repeat a part of the start until the store answers. Raises `_StoppedError` after `stop`."""
+        task = self._waiting = asyncio.create_task(_until_answered(self._name, attempt))
+        try:
+            if self._stopped_s is None:
+                await asyncio.wait([task])
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
+        if task.cancelled():
+            raise _StoppedError
+        task.result()
 
     def stop(self) -> None:
         """Take no more jobs, and let no new step begin. Steps that run have `grace` seconds to finish.
@@ -160,7 +200,7 @@ class AsyncWorker:
         """
         if self._stopped_s is None:
             self._stopped_s, self._pool.is_stopping = time.monotonic(), True
-            if (task := self._task) is not None:
+            if (task := self._task or self._waiting) is not None:
                 with suppress(RuntimeError):  # its loop is closed, so it has ended
                     task.get_loop().call_soon_threadsafe(task.cancel)
 
@@ -216,16 +256,51 @@ class AsyncWorker:
 
     async def _restart(self) -> Runners:
         while True:
-            runners = self._runners = self._new_runners()
             try:
-                await runners.begin(self._until_empty)
+                return await self._begin_anew()
             except RaftstateError as error:
-                if not isinstance(error, OUTAGES) and not _has_lost_lease(error):
+                if not _may_pass(error):
                     raise
-                await runners.end(0)
                 await asyncio.sleep(_WRONG_CLOCK_S if isinstance(error, ClockOffsetError) else AGAIN_S)
-            else:
-                return runners
+
+    async def _begin_anew(self) -> Runners:
+        """Begin with a new lease. After an error that may pass, this can be called again."""
+        runners = self._runners = self._new_runners()
+        try:
+            await runners.begin(self._until_empty)
+        except RaftstateError as error:
+            if _may_pass(error):
+                await runners.end(0)
+            raise
+        return runners
+
+
+async def _until_answered(name: str, attempt: Callable[[], Awaitable[object]]) -> None:
+    """Repeat an attempt during an outage, with backoff and jitter. Log the outage, but not each attempt."""
+    task, now = asyncio.current_task(), asyncio.get_running_loop().time
+    assert task is not None
+    began_s, pause_s = now(), AGAIN_S
+    told_s: float | None = None
+    while True:
+        try:
+            await attempt()
+            break
+        except RaftstateError as error:
+            if task.cancelling():  # the error has taken the cancel's place; see `through_outages`
+                raise asyncio.CancelledError from error
+            if not _may_pass(error) or isinstance(error, ClockOffsetError):
+                raise
+            if told_s is None or now() - told_s >= _REMIND_S:
+                told_s = now()
+                log.warning("queue %r: the worker waits for its store: %s", name, error)
+        await asyncio.sleep(random.uniform(pause_s / 2, pause_s))
+        pause_s = min(2 * pause_s, _WAIT_S_MAX)
+    if told_s is not None:  # a warning, so that each log which shows the wait also shows its end
+        log.warning("queue %r: the store answers after %.0f s", name, now() - began_s)
+
+
+def _may_pass(error: RaftstateError) -> bool:
+    return isinstance(error, OUTAGES) or _has_lost_lease(error)
 
 
 def _has_lost_lease(error: BaseException) -> bool:

@@ -28,6 +28,7 @@ class Command(BaseCommand):
         parser.add_argument("--ttl", type=float, default=TTL_S, help="seconds until others notice its death")
         parser.add_argument("--grace", type=float, default=GRACE_S, help="seconds for tasks after SIGTERM")
         parser.add_argument("--until-empty", action="store_true", help="end when no task waits or runs")
+        parser.add_argument("--wait-for-store", action="store_true", help="wait if it is away at the start")
 
     def handle(self, *_: object, **options: Any) -> None:
         """See Django's `BaseCommand`."""
@@ -38,10 +39,8 @@ class Command(BaseCommand):
         if backend.queues and name not in backend.queues:
             raise CommandError(f"TASKS[{alias!r}] has the QUEUES {sorted(backend.queues)}, not {name!r}")
         self.stderr.write(f"working on queue {name!r}; interrupt to stop", style_func=str)
-        how = {
-            each: options[each]
-            for each in ("threads", "processes", "renew_after", "ttl", "grace", "until_empty")
-        }
+        names = "threads", "processes", "renew_after", "ttl", "grace", "until_empty", "wait_for_store"
+        how = {each: options[each] for each in names}
         try:
             with suppress(KeyboardInterrupt):
                 backend.queue(name).work(backend.run, **how)
