@@ -19,7 +19,7 @@ import msgspec
 from chaos.arguments import positive_float, why_not_written
 from chaos.live.released import ROOT
 from chaos.runner.verdict import EXIT_CODES
-from chaos.years.parts import PARTS, QUICK
+from chaos.years.parts import PARTS, QUICK, QUICK_SCALE
 from chaos.years.play import RESULT, read_played
 from chaos.years.report import render
 from chaos.years.verdict import PartVerdict, Played, Verdict, describe, judge, judge_part, summary
@@ -61,8 +61,9 @@ def run(options: argparse.Namespace) -> int:
         print(f"chaos: {wrong}", file=sys.stderr)
         return 2
     options.out.mkdir(parents=True, exist_ok=True)
+    scale = options.scale or (QUICK_SCALE if options.quick else 1)
     with redirect_stdout(sys.stderr if options.json == "-" else sys.stdout):
-        verdict = _Run(options.out, options.scale or 1, counts_only=bool(options.quick)).play(names)
+        verdict = _Run(options.out, scale, counts_only=bool(options.quick)).play(names)
         text = msgspec.json.format(msgspec.json.encode(verdict)).decode() + "\n"
         (options.out / "verdict.json").write_text(text, "utf-8")
         (options.out / "report.html").write_text(render(verdict), "utf-8")
