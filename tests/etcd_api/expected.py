@@ -93,5 +93,9 @@ ON_ETCD = {
     "kubernetes": {
         "consistent lists come from the cache": "Kubernetes asks only newer versions for progress"
     },
+    "restarts": {
+        f"restarts of {kind} leave no failed puts that are stored": "it closes connections with open puts"
+        for kind in ("a follower", "the leader")
+    },
 }
 """For the control, Debian 12's etcd 3.4.23."""
