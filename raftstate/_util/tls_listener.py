@@ -96,9 +96,9 @@ class Acceptor:
         self.stop_accepting()
         self._handshakes.cancel()
 
-    async def wait_closed(self) -> None:
-        """Wait until everything ended by `close` is gone."""
-        await self._handshakes.wait()
+    async def wait_closed(self, timeout_s: float | None = None) -> None:
+        """Wait until `take` is busy with no connection, or the time is over."""
+        await self._handshakes.wait(timeout_s)
 
     def _accept(self, listener: socket.socket) -> None:
         for _ in range(_ACCEPTED_MAX):

@@ -72,6 +72,8 @@ log = get_logger("raftstate.server.node")
 VERSION = importlib.metadata.version("raftstate")
 """Read once: while descriptors are short, the package would seem to be missing."""
 SERVED = "`raftstate serve` serves it"
+LAST_ANSWERS_S = 0.25
+"""How long a node that has stopped waits for its last answers to leave."""
 HANDOVER_S_MAX = 0.3
 """How long a stopping leader tries to hand leadership over. It takes about 10 ms if the other node is alive,
 and is impossible if all nodes stop at once.
@@ -460,8 +462,8 @@ class Node(DriverPart):
                 log.warning("stopping while leading", reason=str(error))
 
     async def drain(self, hurry: asyncio.Event) -> None:
-        """Send the clients to the other nodes, unless `hurry` is set."""
-        if self._rpc is not None and len(self.driver.applied.members) > 1:
+        """Send the clients to the other nodes, and finish their open calls, until `hurry` is set."""
+        if self._rpc is not None:
             from raftstate.server.app.drain import drain  # an embedded node needs no gRPC
 
             await drain(self.service, self._rpc, hurry)
@@ -475,7 +477,7 @@ class Node(DriverPart):
         try:
             await self._folder_server.stop(grace_s=0)  # its clients go on with the folder's next host
             if self._rpc is not None:
-                await self._rpc.stop(grace_s=1.0)
+                await self._rpc.stop(grace_s=LAST_ANSWERS_S)
             await self._links.close()
             if self._ops is not None:
                 await self._ops.close()

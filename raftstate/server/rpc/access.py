@@ -29,7 +29,7 @@ from typing import Any
 import msgspec
 
 from raftstate.config.settings import CLIENT_MEMORY_BYTES_DEFAULT
-from raftstate.errors import PermissionDeniedError, RaftstateError, UnauthenticatedError
+from raftstate.errors import NoLeaderError, PermissionDeniedError, RaftstateError, UnauthenticatedError
 from raftstate.pb.v1 import pipeline_pb2
 from raftstate.server.machine.types import Code, Fault
 from raftstate.server.machine.users import OWNER, Need, Rights, Users
@@ -268,25 +268,46 @@ class Caller:
             return
         if not self.is_admitted:
             raise self._gate.files.refuse()
+        if not self._gate.takes_streams:
+            raise stopping_error()
         self._gate.memory.open_stream(self.memory, self.address)
         self._gate.track(self)
-        self._streaming = current()
+        try:
+            with self.interruptible():
+                yield
+        finally:
+            self.recheck = None
+            self._gate.streaming.discard(self)
+            self._gate.memory.close(self.memory)
+
+    @contextmanager
+    def interruptible(self) -> Iterator[None]:
+        """Let `end_stream` interrupt only this block, which then raises its error. So a stream can stop
+        reading, and still answer what it has read. After the block, `end_stream` does nothing.
+        """
+        if self._gate is None:
+            yield
+            return
+        running = self._streaming = current()
         try:
             yield
         except asyncio.CancelledError:
-            if self._end_error is None or self._streaming.uncancel():
+            if self._end_error is None or self._streaming is not running or running.uncancel():
                 raise
             raise self._end_error from None
         finally:
-            self._streaming = self.recheck = None
-            self._gate.streaming.discard(self)
-            self._gate.memory.close(self.memory)
+            self._streaming = None
 
     def end_stream(self, error: RaftstateError) -> None:
         """End the caller's stream with this error, unless it has ended."""
         if self._streaming is not None and self._end_error is None:
             self._end_error = error
             self._streaming.cancel()
+
+
+def stopping_error() -> NoLeaderError:
+    """Return the error that sends a client of a stopping node to another one."""
+    return NoLeaderError("this node is stopping")
 
 
 PROGRAM = Caller()
@@ -325,6 +346,8 @@ class Gate:
         """Refused requests. Those on a stream end no call, so gRPC's status codes don't show them."""
         self.streaming: set[Caller] = set()
         """The callers whose streams are open."""
+        self.takes_streams = True
+        """False in the last moments of a stop."""
         self._tracking: asyncio.Task[None] | None = None
         self.origins: dict[str, str] = {}
         """The real addresses of connections relayed within this machine; see `tls_listener.relay`."""

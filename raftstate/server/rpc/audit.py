@@ -24,6 +24,8 @@ MANAGING = frozenset(
         *("Cluster/MemberAdd", "Cluster/MemberPromote", "Cluster/MemberRemove", "Cluster/MemberReplace"),
     }
 )
+CANCELLED = "cancelled, outcome unknown"
+"""The caller has gone, or its time was over. The request may still be applied."""
 _COMMANDS = frozenset({"compact", "erase"})
 _NOT_LOGGED = frozenset({"context", "token_hash"})
 
@@ -32,17 +34,19 @@ def note(
     caller: Caller,
     method: str,
     request: Message,
-    refusal: common_pb2.Error | Fault | None = None,
+    refusal: common_pb2.Error | Fault | str | None = None,
     *,
     user: str = "",
 ) -> None:
     """Log a call of a method that manages the cluster.
 
-    `refusal`: why it was refused; None: it was done. `user`: who the caller was before the call, which may
-    have ended the caller's token; empty: who it is now.
+    `refusal`: why it was refused, or `CANCELLED`; None: it was done. `user`: who the caller was before the
+    call, which may have ended the caller's token; empty: who it is now.
     """
     outcome = "done"
-    if refusal is not None:
+    if isinstance(refusal, str):
+        outcome = refusal
+    elif refusal is not None:
         code = common_pb2.ErrorCode.Name(refusal.code).removeprefix("ERROR_CODE_")
         outcome = code if method.startswith("KV/") else refusal.message  # a KV message could name the key
     log.info(
@@ -64,6 +68,14 @@ def note_commands(
         kind = command.WhichOneof("op")
         if kind in _COMMANDS:
             note(caller, f"KV/{kind.title()}", getattr(command, kind), refusals.get(command.serial))
+
+
+def note_batch(caller: Caller, batch: pipeline_pb2.CommandBatch, refusal: common_pb2.Error | str) -> None:
+    """Log the commands that manage the cluster, of a batch that has failed as a whole."""
+    for command in batch.commands:
+        kind = command.WhichOneof("op")
+        if kind in _COMMANDS:
+            note(caller, f"KV/{kind.title()}", getattr(command, kind), refusal)
 
 
 def note_refused(caller: Caller, faults: Mapping[int, Fault], batch: pipeline_pb2.CommandBatch) -> None:

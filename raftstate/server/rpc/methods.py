@@ -7,6 +7,7 @@ the node's own process call them without a socket. Here, every exception from a 
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, NamedTuple
@@ -17,7 +18,7 @@ from raftstate.pb.v1 import cluster_pb2, kv_pb2, lease_pb2, session_pb2, users_p
 from raftstate.protocol.framing import FrameTooLongError
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.rpc.access import PROGRAM, Caller, current_caller
-from raftstate.server.rpc.audit import MANAGING, note
+from raftstate.server.rpc.audit import CANCELLED, MANAGING, note
 from raftstate.server.rpc.cluster import ClusterHandlers
 from raftstate.server.rpc.kv import KVHandlers
 from raftstate.server.rpc.lease import LeaseHandlers
@@ -139,6 +140,10 @@ async def call(
         response = await method.handler(message, timeout_s)
         if not method.write and caller.name_and_mark != name_and_mark:  # for writes, the machine checks it
             await caller.require(method.name, message)
+    except asyncio.CancelledError:
+        if method.name in MANAGING and message is not None:
+            note(caller, method.name, message, CANCELLED, user=user)
+        raise
     except Exception as error:
         refusal = refusal_of_error(error, write=method.write)
         if method.name in MANAGING and message is not None:

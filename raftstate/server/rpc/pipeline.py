@@ -10,7 +10,8 @@ to be removed. It counts as in flight until its answers are written. So if a cli
 faster than the cluster commits, the stream's flow control slows it down, and this node's memory is safe. A
 refused batch gets an answer for each of its commands. Bytes that are not a batch, or exceed its limits, end
 the stream once everything before them is answered, because answers to all commands in such a message could be
-far larger than the message.
+far larger than the message. If the node ends the stream, it also answers all batches that it has read. So the
+stream's status, "not applied", is true of every command without an answer.
 
 A batch that is expected to have large answers first waits for their memory, and so does a large batch for its
 copies. Later batches pass it.
@@ -23,6 +24,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
+from raftstate.errors import RaftstateError
 from raftstate.pb.v1 import pipeline_pb2
 from raftstate.protocol.framing import LARGE_BYTES
 from raftstate.server.machine.commands.budget import answer_pairs, pair_bytes
@@ -32,11 +34,17 @@ from raftstate.server.node.eager import EagerGroup, Waiter
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.service import TIMEOUT_S_DEFAULT
 from raftstate.server.rpc.access import current_caller, denied_commands
-from raftstate.server.rpc.audit import note_commands, note_refused
+from raftstate.server.rpc.audit import CANCELLED, note_batch, note_commands, note_refused
 from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX, Reservation
 from raftstate.server.rpc.conversion import answer_message, write_header
 from raftstate.server.rpc.loop_budget import LoopBudget
-from raftstate.server.rpc.refusals import raise_if_fault, refusal_of_error, remove_refused
+from raftstate.server.rpc.refusals import (
+    RefusedError,
+    raise_if_fault,
+    refusal_of_error,
+    refusal_of_fault,
+    remove_refused,
+)
 from raftstate.server.rpc.stream import Stream
 from raftstate.server.rpc.validation import check_cluster
 from raftstate.server.rpc.writing import (
@@ -118,7 +126,7 @@ class _Pipeline:
         self._loop_budget = loop_budget
         self._stream = stream
         self._group = EagerGroup()
-        self._parse_fault: Fault | None = None
+        self._end_error: RaftstateError | None = None
         self._window = _Window()
         self._ready: list[_Done] = []
         self._is_writing = False
@@ -127,11 +135,23 @@ class _Pipeline:
     async def serve(self) -> None:
         """Read until the client ends the stream. Return when everything is answered."""
         try:
-            await self._group.run(self._read_batches())
+            await self._group.run(self._read_to_end())
         finally:
             for memory in self._reserved:
                 memory.close()
-        raise_if_fault(self._parse_fault)
+        if self._end_error is not None:
+            try:
+                raise self._end_error
+            finally:
+                self._end_error = None  # its traceback refers to this object
+
+    async def _read_to_end(self) -> None:
+        """Read batches. An error ends only the reading, and waits for the open batches."""
+        try:
+            with current_caller.get().interruptible():
+                await self._read_batches()
+        except RaftstateError as error:
+            self._end_error = error.with_traceback(None)
 
     async def _read_batches(self) -> None:
         """Begin each batch that arrives, until the stream ends or a message is not a batch."""
@@ -142,8 +162,7 @@ class _Pipeline:
                 return
             batch = parse_batch(raw)
             if isinstance(batch, Fault):
-                self._parse_fault = batch
-                return
+                raise RefusedError(refusal_of_fault(batch))
             self._window.enter(1, len(raw))
             upload = None
             if len(raw) > LARGE_BYTES:
@@ -216,6 +235,7 @@ class _Pipeline:
         except Exception as error:  # noqa: BLE001 - every command gets an answer, and unexpected errors are logged
             self._release(memory)
             error_message = refusal_of_error(error, write=True).error
+            note_batch(current_caller.get(), batch, error_message)
             refused += [
                 pipeline_pb2.Answer(serial=command.serial, error=error_message) for command in batch.commands
             ]
@@ -260,14 +280,18 @@ class _Pipeline:
         """Apply a checked batch. Return (index of its log entry, revision, result)."""
         if not batch.commands and not batch.HasField("session"):
             return 0, self._service.revision, BatchResult([], [], [])
-        index, revision, result = await self._service.write(
-            item,
-            client=self,
-            commands=len(batch.commands),
-            txn_operations=operations,
-            answer_bytes=expected,
-            timeout_s=timeout_s,
-        )
+        try:
+            index, revision, result = await self._service.write(
+                item,
+                client=self,
+                commands=len(batch.commands),
+                txn_operations=operations,
+                answer_bytes=expected,
+                timeout_s=timeout_s,
+            )
+        except asyncio.CancelledError:
+            note_batch(current_caller.get(), batch, CANCELLED)
+            raise
         return index, revision, result_of(result, BatchResult)
 
     def _replies(self, ready: Iterable[_Done]) -> Iterator[pipeline_pb2.BatchReply]:

@@ -3,8 +3,12 @@ direction.
 
 Each connection carries messages in one direction. The opening side sends Hello, the other side answers
 Welcome (or a refusal), and then frames flow. The control connection carries small urgent messages; the bulk
-connection carries entries and forwarded requests. A lost connection is opened again. No message is sent
-twice, and none is queued for a disconnected peer, because Raft repeats whatever is necessary.
+connection carries entries and forwarded requests. No message is sent twice, and none is queued for a
+disconnected peer, because Raft repeats whatever is necessary.
+
+A lost connection is opened again after a pause, or at once when the peer calls. The two connections don't
+come back together, and nobody repeats an answer. So while one is missing, the other carries its messages,
+except for large ones and those whose order matters.
 
 With separate connections for each direction, a proxy between two nodes can cut only one direction. And no
 rule is needed for which node connects to which.
@@ -30,6 +34,7 @@ from raftstate._util.port_check import listen_error
 from raftstate._util.tasks import cancel_all
 from raftstate._util.tls import fault_of, name_of, names_host
 from raftstate._util.tls_listener import Acceptor, Security
+from raftstate.protocol.waiting import wait_for_event
 from raftstate.server.machine.types import Birth
 from raftstate.server.node.peers.frames import (
     FRAME_BYTES_MAX,
@@ -46,11 +51,14 @@ from raftstate.server.node.peers.messages import (
     ChangeMembers,
     ChangeMembersReply,
     Digests,
+    Forward,
     LeaseStamp,
     PeerBody,
+    RepairChunk,
     RepairOffer,
     RepairPull,
     RepairRequest,
+    SnapshotChunk,
     SnapshotFinished,
     SnapshotOffer,
     SnapshotPull,
@@ -103,6 +111,8 @@ _URGENT = (
     StatusReply,
 )
 """Small messages besides the core's that somebody waits for."""
+_BULK_ONLY = Message, Forward, SnapshotChunk, RepairChunk
+"""These never take the control connection in place of the bulk one. Their senders try again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,6 +198,8 @@ class PeerLinks:
         self._tells_status: dict[tuple[int, Channel], bool] = {}
         self._inbound: set[_Inbound] = set()
         self._dialers: dict[tuple[int, Channel], asyncio.Task[None]] = {}
+        self._called: dict[tuple[int, Channel], asyncio.Event] = {}
+        """Ends a dialer's pause, because its peer has just connected to this node."""
         self._server: asyncio.Server | Acceptor | None = None
         self._reached_plainly: set[int] = set()
         """Peers that could not be reached with TLS, although this node uses it."""
@@ -249,10 +261,17 @@ class PeerLinks:
     def _begin_to_dial(self, peer: int) -> None:
         loop = asyncio.get_running_loop()
         for channel in Channel:
+            self._called[peer, channel] = asyncio.Event()
             self._dialers[peer, channel] = loop.create_task(self._dial_forever(peer, channel))
+
+    def _dial_now(self, peer: int) -> None:
+        for channel in Channel:
+            if (peer, channel) in self._called and (peer, channel) not in self._outbound:
+                self._called[peer, channel].set()
 
     def _stop_dialling(self, peer: int) -> None:
         for channel in Channel:
+            self._called.pop((peer, channel), None)
             dialer = self._dialers.pop((peer, channel), None)
             if dialer is not None:
                 dialer.cancel()
@@ -265,6 +284,8 @@ class PeerLinks:
         """Send a message. False: it was certainly not sent."""
         urgent = body.type not in _BULK if isinstance(body, Message) else isinstance(body, _URGENT)
         channel = Channel.CONTROL if urgent else Channel.BULK
+        if (to, channel) not in self._outbound and (urgent or not isinstance(body, _BULK_ONLY)):
+            channel = Channel.BULK if urgent else Channel.CONTROL
         if type(body) is StatusRequest and not self._tells_status.get((to, channel)):
             return False
         transport = self._outbound.get((to, channel))
@@ -320,7 +341,7 @@ class PeerLinks:
 
     async def _dial_forever(self, peer: int, channel: Channel) -> None:
         delay_s = DIAL_DELAY_S_MIN
-        addresses = self._addresses[peer]
+        addresses, called = self._addresses[peer], self._called[peer, channel]
         address_index = misses = 0
         refusal = ""
         while True:
@@ -348,8 +369,11 @@ class PeerLinks:
                 # This is a bug, but without further attempts the node would lose its connection to this peer
                 # for good.
                 log.exception("dialling failed", peer=peer, channel=channel.name.lower())
-            await asyncio.sleep(delay_s * self._random.uniform(0.5, 1.0))
-            delay_s = min(delay_s * 2, max(DIAL_DELAY_S_MAX, delay_s))
+            await wait_for_event(called, delay_s * self._random.uniform(0.5, 1.0))
+            delay_s = (
+                DIAL_DELAY_S_MIN if called.is_set() else min(delay_s * 2, max(DIAL_DELAY_S_MAX, delay_s))
+            )
+            called.clear()
 
     async def _dial(self, peer: int, channel: Channel, address: str) -> bool:
         """Connect, and wait until the connection is lost. Return True if the peer had admitted this node."""
@@ -373,6 +397,7 @@ class PeerLinks:
         _set_user_timeout(transport, int(UNACKNOWLEDGED_MS_MAX * local.stretch))
         self._outbound[peer, channel] = transport
         self._tells_status[peer, channel] = welcome.tells_status
+        self._called[peer, channel].clear()
         try:
             self._events.met(peer, welcome.machine_version)
             await outbound.lost
@@ -590,5 +615,6 @@ class _Inbound(asyncio.Protocol):
                 other.abort()
         self.hello = body
         self._reader.bytes_max = FRAME_BYTES_MAX
+        links._dial_now(body.from_id)
         if not body.wiped:
             links._events.met(body.from_id, body.machine_version)

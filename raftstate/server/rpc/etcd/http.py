@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncIterable
+from collections.abc import AsyncIterable, Callable
 from contextlib import suppress
 from http import HTTPStatus
 from typing import Any
@@ -34,10 +34,15 @@ _READ_BYTES = 64 << 10
 
 
 class HttpConnection:
-    """The server's side. Its methods raise `ConnectionResetError` if the client has gone."""
+    """The server's side. Its methods raise `ConnectionResetError` if the client has gone.
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
+    `is_last`: returns whether the connection should end after the next response.
+    """
+
+    def __init__(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_last: Callable[[], bool]
+    ) -> None:
+        self._reader, self._writer, self._is_last = reader, writer, is_last
         self._http = h11.Connection(h11.SERVER)
         self._announced_bytes = 0
         self._wants_body = True
@@ -158,7 +163,7 @@ class HttpConnection:
 
     def _head(self, status: int, content_type: str = JSON, *headers: tuple[str, str]) -> bytes:
         fields = [("Content-Type", content_type), *headers]
-        if not self._has_read_all():
+        if not self._has_read_all() or self._is_last():
             fields.append(("Connection", "close"))
         return self._http.send(
             h11.Response(status_code=status, reason=HTTPStatus(status).phrase, headers=fields)

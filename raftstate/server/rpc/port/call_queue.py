@@ -67,6 +67,11 @@ class CallQueue:
         if open_calls > 1:
             self._open_calls[call.peer] = open_calls - 1
 
+    @property
+    def has_waiting(self) -> bool:
+        """Whether calls wait for their turn."""
+        return bool(self._waiting)
+
     def _is_in_time(self, call: PortCall) -> bool:
         remaining_s = call.remaining_s()
         if remaining_s is None or call.peer not in self._waiting:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache, partial
 from queue import SimpleQueue
 from typing import Any
@@ -30,6 +30,7 @@ from raftstate.server.node.eager import Waiter
 from raftstate.server.rpc.loop_budget import BUSY_CPU_FRACTION
 from raftstate.server.rpc.port.call import Metadata, Received
 from raftstate.server.rpc.port.cork import WRITES_MIN, Corks
+from raftstate.server.rpc.port.sockets import PortSockets
 
 try:
     from grpc._cython import cygrpc
@@ -53,6 +54,7 @@ It waits as long as the oldest of those calls has been open, but at most this lo
 """
 UNREAD_S_MAX = 1.0
 """A stream that has ended with an error gives its client this long to read the last message."""
+STOP_POLL_S = 0.002
 _NO_DEADLINE_S = 1e9
 """The core reports a deadline further away than this for a call without one."""
 _ARRIVAL_EVENTS = 2
@@ -255,6 +257,9 @@ class CoreServer:
         self._keep_waiting: SimpleQueue[bool] = SimpleQueue()
         """Tells the thread to wait for the next event, or to end."""
         self._thread: OwnThread | None = None
+        self.sockets = PortSockets()
+        self._is_ending = False
+        """Whether somebody waits for the calls to end, so that no end may be deferred."""
         self._is_stopping = False
         self._stopped = asyncio.Event()
 
@@ -269,6 +274,7 @@ class CoreServer:
             port = self._server.add_http2_port(address.encode(), credentials._credentials)
         if not port:
             raise OSError(f"gRPC can't bind {address}")
+        self.sockets.addresses.append(f"{address.rpartition(':')[0]}:{port}")
         return port
 
     def start(self) -> None:
@@ -279,25 +285,33 @@ class CoreServer:
         self._request_calls()
         self._keep_waiting.put(True)
 
-    def stop_accepting(self) -> None:
-        """Accept no more calls, and tell the clients so. Open calls go on."""
+    async def stop(self, grace_s: float, calling: Iterable[str] = ()) -> None:
+        """Read no more calls, wait up to `grace_s` seconds for the open ones, and close all connections.
+
+        `calling`: the peers whose next calls may be on their way.
+        """
         if self._thread is None:
             self.start()  # the core frees only the ports of a server that has run
-        if not self._is_stopping:
-            self._is_stopping = True
-            self._server.shutdown(self._queue, _ignore)
-            self._pending_events += 1
-
-    async def stop(self, grace_s: float) -> None:
-        """Accept no more calls, wait up to `grace_s` seconds for the open ones, and cancel the rest."""
-        self.stop_accepting()
-        cancelling = self.loop.call_later(grace_s, self._cancel_calls)
+        if not self._is_ending:
+            self._is_ending = True
+            self.sockets.close_listeners()
+            self.sockets.stop_reading()
+            try:
+                await self._until_calls_end(self.loop.time() + grace_s)
+            finally:
+                self.sockets.disconnect_quiet(calling)
+                self._is_stopping = True
+                self._server.shutdown(self._queue, _ignore)
+                self._pending_events += 1
+                self._server.cancel_all_calls()  # it would wait for answers to its pings, which it can't read
         await self._stopped.wait()
-        cancelling.cancel()
 
-    def _cancel_calls(self) -> None:
-        if not self._stopped.is_set():
-            self._server.cancel_all_calls()
+    async def _until_calls_end(self, end_s: float) -> None:
+        while True:
+            await asyncio.sleep(STOP_POLL_S)  # first, because the core may be about to hand over a call
+            self._run_deferred()
+            if not (self._pending_events > self._accepts or self.unwatched) or self.loop.time() >= end_s:
+                return
 
     def operate(self, core: Any, operations: Sequence[object], completed: _Completed) -> None:
         """Start operations of a call: at once if it is alone, or else with those of the other calls."""
@@ -364,7 +378,7 @@ class CoreServer:
         while isinstance((event := self._queue.poll()).tag, Call):
             self._deferred.append(event.tag.release(event))  # first, or the last timer could miss it
             del event
-            if self._is_stopping or not self._watching:
+            if self._is_ending or not self._watching:
                 return None
         return event
 

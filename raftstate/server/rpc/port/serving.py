@@ -17,6 +17,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
+from itertools import chain
 from operator import methodcaller
 from weakref import WeakValueDictionary
 
@@ -32,7 +33,7 @@ from raftstate.server.machine.limits import VALUE_BYTES_MAX
 from raftstate.server.node.eager import Eager, need_task
 from raftstate.server.node.service import TIMEOUT_S_DEFAULT
 from raftstate.server.rpc import methods
-from raftstate.server.rpc.access import Caller, Gate, Proof, current_caller
+from raftstate.server.rpc.access import Caller, Gate, Proof, current_caller, stopping_error
 from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX
 from raftstate.server.rpc.loop_budget import LoopBudget
 from raftstate.server.rpc.meter import CallKind, Meter
@@ -41,6 +42,7 @@ from raftstate.server.rpc.port.arrivals import Arrivals, CrowdedOutError
 from raftstate.server.rpc.port.call import Metadata, PortCall, Received
 from raftstate.server.rpc.port.call_queue import START_WAIT_FRACTION, CallQueue
 from raftstate.server.rpc.port.core import Call
+from raftstate.server.rpc.port.stopping import Stopping
 from raftstate.server.rpc.port.streams import CallStream, WriteStream
 from raftstate.server.rpc.refusals import TRAILER, Refusal, RefusedError, refusal_of_error, status_text
 
@@ -144,6 +146,8 @@ class Handlers:
         self._open: dict[PortCall, _Served] = {}
         """The calls that have started, and have no answer yet."""
         self._write_streams: dict[PortCall, Caller] = {}
+        self.stopping: Stopping | None = None
+        """Decides on new calls once the node stops."""
         self._routes: dict[str, Route] = {}
         for path, handler in public.items():
             self._add_own(path, handler, None, None)
@@ -172,12 +176,40 @@ class Handlers:
         if route is None:
             call.finish(grpc.StatusCode.UNIMPLEMENTED, self._why_unknown(call.path))
             return
+        if self.stopping is not None and not self._serves_while_stopping(self.stopping, call, route):
+            self._refuse_unread(call, refusal_of_error(stopping_error(), write=True))
+            return
         is_admitted = self._gate.files.admits(call.peer)
         if route.needs_room and not is_admitted:
             self._refuse_unread(call, refusal_of_error(self._gate.files.refuse(), write=True))
             return
         call.on_closed = partial(self._closed, call)
         self._queue.add(call, is_urgent=route.is_urgent)
+
+    def _serves_while_stopping(self, stopping: Stopping, call: PortCall, route: Route) -> bool:
+        if route.kind is None:  # health checks tell of the stop
+            return True
+        if not call.path.startswith(ETCD_PATHS):
+            return False
+        if not isinstance(call, Call):  # the gateway closes each connection after its answer
+            return True
+        if route.answer is not None:
+            return stopping.serves_call(call.peer)
+        answered = (each for each, served in self._open.items() if served.route.answer is not None)
+        return stopping.serves_stream(call.peer, (each.peer for each in chain(answered, self._write_streams)))
+
+    def open_calls(self) -> set[PortCall]:
+        """Return the calls that wait for their one answer, except for the waiters of locks."""
+        return {
+            call
+            for call, served in self._open.items()
+            if served.route.answer is not None and not served.caller.is_in_line
+        }
+
+    @property
+    def has_waiting_calls(self) -> bool:
+        """Whether calls wait for their turn to start."""
+        return self._queue.has_waiting
 
     def _why_unknown(self, path: str) -> str:
         if path.startswith(ETCD_PATHS) and not any(each.startswith(ETCD_PATHS) for each in self._routes):
