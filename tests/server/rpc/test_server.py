@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -13,6 +14,8 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
+from raftstate._util.tls import Certificates
+from raftstate._util.tls_listener import Security
 from raftstate.errors import ConfigError, InvalidArgumentError
 from raftstate.pb.v1 import kv_pb2, kv_pb2_grpc, watch_pb2, watch_pb2_grpc
 from raftstate.server.rpc import server
@@ -26,6 +29,7 @@ from tests.server.rpc.fake_node import FakeNode, Gate, take
 from tests.support.line import Line
 from tests.support.meters import under_way
 from tests.support.waiting import until_async
+from tests.system.tls.conftest import Authority
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
@@ -145,6 +149,24 @@ async def test_a_name_is_refused_if_the_port_is_in_use_at_any_of_its_addresses(
     taken, port = taken_port("127.0.0.2")
     with taken, pytest.raises(ConfigError, match=f"127.0.0.2:{port}, an address of localhost: another"):
         RpcServer(FakeNode(), host="localhost", port=port)
+
+
+@pytest.mark.parametrize("takes_plain", [False, True])
+async def test_with_tls_a_name_is_served_at_all_its_addresses_too(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, takes_plain: bool
+) -> None:
+    folder = Authority(tmp_path).issue("n1", "127.0.0.1", "127.0.0.2")
+    resolve_to(monkeypatch, "127.0.0.1", "127.0.0.2")
+    security = Security(Certificates(folder, is_node=True), asks=False, takes_plain=takes_plain)
+    server = RpcServer(FakeNode(), host="localhost", port=0, security=security)
+    await server.start()
+    try:
+        for host in ("127.0.0.1", "127.0.0.2"):
+            trusted = grpc.ssl_channel_credentials((tmp_path / "ca.crt").read_bytes())
+            async with grpc.aio.secure_channel(f"{host}:{server.port}", trusted) as channel:
+                assert await statuses(channel) == dict.fromkeys(("", *PUBLIC), SERVING)
+    finally:
+        await server.stop(0)
 
 
 async def test_a_name_is_served_at_all_addresses_that_this_machine_has(

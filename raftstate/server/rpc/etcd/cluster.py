@@ -67,7 +67,8 @@ class Cluster:
         """List the members that are short of space. An alarm lasts as long as its cause."""
         if request.action not in (request.GET, request.DEACTIVATE):
             raise UnimplementedError("nodes raise their alarms by themselves; `raftstate status` shows them")
-        await self._node.confirm(timeout_s)  # etcd sends this request through its log
+        if self._service.leader_id:  # etcd sends this request through its log; a cut-off node still answers
+            await self._node.confirm(timeout_s)
         ours = await self._node.call("Cluster/Status", cluster_pb2.StatusRequest(with_peers=True), timeout_s)
         full = sorted(each.header.node_id for each in (ours, *ours.peers) if each.short_of_space)
         response = pb.AlarmResponse(header=self._node.header())

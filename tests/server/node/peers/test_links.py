@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import AsyncIterator, Callable
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -19,7 +20,13 @@ from raftstate.server.node.peers import links
 from raftstate.server.node.peers import links as links_module
 from raftstate.server.node.peers.frames import Channel, FrameReader, Hello, Reason, Welcome, encode
 from raftstate.server.node.peers.links import LinkEvents, LocalPeer, PeerLinks
-from raftstate.server.node.peers.messages import LeaseStamp, PeerBody, StatusRequest, TransferLeader
+from raftstate.server.node.peers.messages import (
+    ForwardReply,
+    LeaseStamp,
+    PeerBody,
+    StatusRequest,
+    TransferLeader,
+)
 from raftstate.server.raft.types import Entry, Message, MessageType
 from raftstate.supervisor import free_ports
 from tests.support.waiting import until_async
@@ -111,6 +118,39 @@ async def test_a_port_that_is_taken_is_refused_with_the_option_for_another(
 async def test_a_send_to_a_peer_that_is_not_connected_returns_false(pair: tuple[Links, Links, int]) -> None:
     _, two, _ = pair
     assert two.links.send(1, TransferLeader(1)) is False
+
+
+async def test_a_peer_that_calls_is_called_back_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(links, "DIAL_DELAY_S_MIN", 3_600)
+    first, second = free_ports(2)
+    one, two = Links(1, {2: f"127.0.0.1:{second}"}), Links(2, {1: f"127.0.0.1:{first}"})
+    pauses = []
+    wait = links.wait_for_event
+    monkeypatch.setattr(links, "wait_for_event", lambda *given: pauses.append(given) or wait(*given))
+    try:
+        await one.links.start("127.0.0.1", first)
+        await until_async(lambda: len(pauses) == len(Channel))
+        await two.links.start("127.0.0.1", second)
+        await connected(one, 2)
+    finally:
+        await one.links.close()
+        await two.links.close()
+
+
+@pytest.mark.parametrize("missing", Channel)
+async def test_answers_take_the_other_connection_while_theirs_is_missing(
+    pair: tuple[Links, Links, int], monkeypatch: pytest.MonkeyPatch, missing: Channel
+) -> None:
+    one, two, _ = pair
+    await connected(one, 2)
+    monkeypatch.delitem(one.links._outbound, (2, missing))
+    read_index = Message(MessageType.READ_INDEX_RESP, to=2, from_=1, term=1)
+    answers = [ForwardReply(7), TransferLeader(2), read_index]
+    assert [one.links.send(2, each) for each in answers] == [True] * 3
+    await two.until(lambda: len(two.bodies) == 3)
+    assert [body for _, body in two.bodies] == answers
+    assert one.links.send(2, Message(MessageType.APP, to=2, from_=1, term=1)) == (missing is Channel.CONTROL)
+    monkeypatch.undo()
 
 
 async def refusal_of(port: int, hello: bytes) -> tuple[object, bytes]:
@@ -239,9 +279,9 @@ async def test_a_lease_stamp_takes_the_connection_that_entries_do_not_delay(
     one, _, _ = pair
     await connected(one, 2)
     with monkeypatch.context() as patched:
-        patched.delitem(one.links._outbound, (2, Channel.BULK))
+        patched.setitem(one.links._outbound, (2, Channel.BULK), SimpleNamespace(is_closing=lambda: True))
         assert one.links.send(2, LeaseStamp(5))
-        assert not one.links.send(2, TransferLeader(2))
+        assert not one.links.send(2, Message(MessageType.APP, to=2, from_=1, term=1))
 
 
 async def dialled(end: Links, peer: int, port: int) -> None:

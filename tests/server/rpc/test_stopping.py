@@ -1,0 +1,118 @@
+"""A port that stops answers what it has accepted. Everything else ends in a way that clients retry."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from contextlib import suppress
+
+import grpc
+import pytest
+
+from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
+from raftstate.server.rpc.access import stopping_error
+from raftstate.server.rpc.port.stopping import Stopping
+from raftstate.server.rpc.refusals import TRAILER
+from tests.server.rpc.conftest import Served
+from tests.support.waiting import until_async
+
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows gRPC's sockets")
+PUT = kv_pb2.PutRequest(key=b"k")
+
+
+def hold_writes(served: Served) -> asyncio.Event:
+    """Let writes wait for the returned event."""
+    committed = asyncio.Event()
+    served.node.on_write = lambda _: committed.wait()
+    return committed
+
+
+def write_stream(served: Served) -> grpc.aio.StreamStreamCall:
+    return served.channel.stream_stream(
+        "/raftstate.v1.Pipeline/Write",
+        pipeline_pb2.CommandBatch.SerializeToString,
+        pipeline_pb2.BatchReply.FromString,
+    )()
+
+
+async def outcome_of(call: grpc.aio.Call) -> tuple[grpc.StatusCode, int]:
+    trailer = (await call.trailing_metadata())[TRAILER]
+    return await call.code(), common_pb2.Error.FromString(trailer).outcome
+
+
+async def test_a_stream_of_writes_answers_its_open_batches_before_it_ends(served: Served) -> None:
+    committed, call = hold_writes(served), write_stream(served)
+    for serial in (1, 2):
+        await call.write(pipeline_pb2.CommandBatch(commands=[{"serial": serial, "put": {"key": b"k"}}]))
+    await until_async(lambda: len(served.node.items) == 2)
+    [caller] = served.server.gate.streaming
+    caller.end_stream(stopping_error())
+    await call.write(pipeline_pb2.CommandBatch(commands=[{"serial": 3, "put": {"key": b"k"}}]))
+    committed.set()
+    answered = []
+    with suppress(grpc.aio.AioRpcError):  # its status is checked below
+        async for reply in call:
+            answered += reply.serials
+    assert (answered, len(served.node.items)) == ([1, 2], 2)
+    assert await outcome_of(call) == (grpc.StatusCode.UNAVAILABLE, common_pb2.OUTCOME_NOT_APPLIED)
+
+
+async def test_an_open_call_is_answered_and_a_new_one_is_refused(served: Served) -> None:
+    committed, earlier = hold_writes(served), served.kv.Put(PUT)
+    await until_async(lambda: served.node.items)
+    served.server.stop_accepting()
+    assert await outcome_of(served.kv.Put(PUT)) == (
+        grpc.StatusCode.UNAVAILABLE,
+        common_pb2.OUTCOME_NOT_APPLIED,
+    )
+    stopping = asyncio.create_task(served.server.stop(60))
+    await asyncio.sleep(0)
+    committed.set()
+    assert (await earlier).header.revision == 2
+    await stopping
+
+
+@on_linux
+async def test_no_connection_is_accepted(served: Served) -> None:
+    served.server.stop_accepting()
+    with pytest.raises(ConnectionRefusedError):
+        await asyncio.open_connection("127.0.0.1", served.server.port)
+
+
+@on_linux
+async def test_calls_that_cross_the_end_are_not_run_and_not_cancelled(served: Served) -> None:
+    await served.kv.Put(PUT)
+    served.server.stop_reading()
+    stopping, calls = asyncio.create_task(served.server.stop(60)), []
+    while not stopping.done():
+        calls += served.kv.Put(PUT), write_stream(served)
+        await asyncio.sleep(0)
+    assert {await call.code() for call in calls} == {grpc.StatusCode.UNAVAILABLE}
+    assert len(served.node.items) == 1
+
+
+def test_only_an_etcd_client_without_calls_is_disconnected_for_a_new_stream() -> None:
+    disconnected: list[str] = []
+    stopping = Stopping(disconnected.append)
+    assert stopping.serves_call("writer")
+    served = [stopping.serves_stream(peer, ["waiter"]) for peer in ("writer", "waiter", "watcher", "watcher")]
+    assert (served, disconnected) == ([True, True, False, False], ["watcher"])
+    assert not stopping.serves_call("watcher")
+
+
+@pytest.mark.parametrize("way", ["call", "batch"])
+async def test_an_erase_that_is_cancelled_is_logged_with_an_unknown_outcome(
+    served: Served, caplog: pytest.LogCaptureFixture, way: str
+) -> None:
+    caplog.set_level(logging.INFO, "raftstate.rpc.audit")
+    hold_writes(served)
+    if way == "call":
+        call = served.kv.Erase(kv_pb2.EraseRequest(key=b"k"))
+    else:
+        call = write_stream(served)
+        await call.write(pipeline_pb2.CommandBatch(commands=[{"serial": 1, "erase": {"key": b"k"}}]))
+    await until_async(lambda: served.node.items)
+    call.cancel()
+    [line] = await until_async(lambda: [each for each in caplog.messages if "KV/Erase" in each])
+    assert "outcome unknown" in line
