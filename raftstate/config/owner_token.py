@@ -23,7 +23,7 @@ _BYTES = 32
 def owner_token(data: Path) -> str:
     """Return the owner's token of the node with this data directory. Create it if it is missing.
 
-    If the disk refuses the file, the node runs without an owner's token, and this returns "".
+    If the disk refuses the file, this returns "", and the node tries again later.
     """
     path = data / NAME
     try:

@@ -340,8 +340,7 @@ class Gate:
         self.heap_room: Callable[[], tuple[float, bool]] = lambda: (math.inf, False)
         """See `Heap.room`."""
         self.service = service
-        self.secret_hash = hash_of(secret) if secret else b"none"
-        """The hash of the owner's token. Without one, it equals no hash, and not the empty one, either."""
+        self.set_secret(secret)
         self.refusals = {"unauthenticated": 0, "permission_denied": 0}
         """Refused requests. Those on a stream end no call, so gRPC's status codes don't show them."""
         self.streaming: set[Caller] = set()
@@ -351,6 +350,11 @@ class Gate:
         self._tracking: asyncio.Task[None] | None = None
         self.origins: dict[str, str] = {}
         """The real addresses of connections relayed within this machine; see `tls_listener.relay`."""
+
+    def set_secret(self, secret: str) -> None:
+        """Set the owner's token; empty: there is none."""
+        self.secret_hash = hash_of(secret) if secret else b"none"
+        """The hash of the owner's token. Without one, it equals no hash, and not the empty one, either."""
 
     def track(self, caller: Caller) -> None:
         """Make sure that a caller's stream ends soon after the caller has lost the right to it."""
