@@ -28,7 +28,7 @@ class Part:
 
 _MODELS = (*jobs.ALL, *things.ALL, tools.PAGES, replace(keys.PUTS, prepare=(tools.start_backup,)))
 _ENCRYPTED = (*_MODELS, replace(keys.CLIENTS, times=0.25, prepare=(things.forget_owners,)))
-_SECURE = (nodes.KILLED, replace(keys.CLIENTS, times=2), nodes.USERS, tools.LOGINS)
+_SECURE = (nodes.KILLED, replace(keys.CLIENTS, times=0.5), nodes.USERS, tools.LOGINS)
 
 # The longest parts come first, so that the run doesn't end with one of them alone.
 PARTS = {

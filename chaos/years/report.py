@@ -17,13 +17,14 @@ _STYLE = """
 .plots.wide { grid-template-columns: repeat(auto-fill, minmax(17rem, 1fr)); }
 .plots figure { margin: 0; padding: .4rem .5rem; background: var(--panel); font-size: .8rem; }
 .plots svg { display: block; width: 100%; }
-.plots text { fill: var(--quiet); font-size: 11px; }
+.plots text { fill: var(--quiet); font-size: 14px; }
+.plots.wide text { font-size: 9px; }
 .plots polyline { fill: none; stroke-width: 2; stroke-linejoin: round; }
 .about { margin: .2rem 0; color: var(--quiet); }
 """
 _COLOURS = ("#0072b2", "#e08a00", "#009e73", "#cc79a7", "#56b4e9", "#8c6d31", "#7b4fa3", "#77818f", "#d55e00")
 _RISES_PLOTTED_MAX = 8
-_LEFT, _RIGHT, _TOP, _BOTTOM = 48, 190, 10, 86
+_LEFT, _RIGHT, _TOP, _BOTTOM = 54, 190, 10, 86
 
 
 def render(verdict: Verdict) -> str:
