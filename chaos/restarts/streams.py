@@ -16,6 +16,7 @@ import grpc
 import raftstate
 from chaos.restarts.calls import UNAVAILABLE, CallError, Gateway, to_base64, translating
 from chaos.restarts.notes import WATCHED, Change
+from chaos.runner.tolerance import TIMEOUT_S
 from raftstate.pb.etcd import rpc_pb2 as etcd
 from raftstate.pb.v1 import watch_pb2
 
@@ -76,7 +77,7 @@ def changes_of(events: Iterable[Any]) -> list[Change]:
 
 
 def _stream(channel: grpc.Channel, method: str, request: bytes) -> Generator[bytes, None, None]:
-    call = channel.unary_stream(method)(request)
+    call = channel.unary_stream(method)(request, timeout=TIMEOUT_S)  # so that a silent stream is noted
     try:
         with translating():
             yield from call

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -25,7 +27,9 @@ from chaos.restarts.notes import (
     Watcher,
     name_watcher,
 )
+from chaos.restarts.play import SCENARIO
 from chaos.restarts.verdict import ErrorCount, judge, summary
+from raftstate.supervisor import SERVE_COMMAND
 
 RESTARTS = [
     Restart(FOLLOWER, ["n1"], 100, 150, 190),
@@ -164,3 +168,17 @@ def test_errors_are_counted_by_restart_and_client() -> None:
 )
 def test_a_status_says_what_is_known_of_a_call(status: str, text: str, outcome: Outcome) -> None:
     assert error_of_status(status, text).outcome == outcome
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.timeout(600)
+def test_one_restart_of_each_kind_breaks_no_promise(tmp_path: Path) -> None:
+    # On a busy machine, the usual timeout causes elections, which leave writes in doubt.
+    command = ("env", "RAFTSTATE_CLUSTER__ELECTION_TIMEOUT_MS=3000", *SERVE_COMMAND)
+    SCENARIO.run(tmp_path, seed=1, seconds=0.1, tell=print, command=command)
+    verdict = json.loads((tmp_path / "verdict.json").read_text())
+    # Three stops may miss one of the clients, so the verdict may be unknown.
+    assert verdict["violations"] == 0, verdict["reasons"]
+    assert list(verdict["faults"]) == ["restart a follower", "restart the leader", "restart all nodes"]
+    assert min(verdict["acknowledged"], verdict["events"], len(verdict["errors"])) > 0
