@@ -128,12 +128,13 @@ coverage: $(VENV)/.dev  ## [Test more] Show that the tests of the core reach eve
 	@$(BIN)/coverage run -m pytest -q -m core tests/server/raft tests/proofs/transcripts $(ARGS)
 	@$(BIN)/coverage report
 
-chaos: $(VENV)/.dev  ## [Prove] Cut off, kill and pause real nodes under load, and slow their disks, for 10 to 15 minutes; the reports are in out/.
+chaos: $(VENV)/.dev  ## [Prove] Cut off, kill and pause real nodes under load, and slow their disks, for about 15 minutes; the reports are in out/.
 	@$(PY) -m chaos run split-brain --seconds 60 --out out/split-brain
 	@$(PY) -m chaos run everything --seconds 60 --out out/everything
 	@$(PY) -m chaos run distance --seconds 15 --out out/distance
 	@$(PY) -m chaos run overload --seconds 15 --out out/overload
 	@$(PY) -m chaos run etcd-api --seconds 20 --out out/etcd-api
+	@$(PY) -m chaos run restarts --out out/restarts
 	@$(PY) -m chaos run disks --out out/disks
 	@$(PY) -m chaos run folder --seconds 30 --out out/folder
 	@$(PY) -m chaos run models --seconds 30 --out out/models
