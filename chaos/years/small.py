@@ -32,6 +32,7 @@ CACHES = {
     "raftstate.models.memory.index": {"KEPT_MAX": 8},
     "raftstate.models.queue.run.kept_rows": {"KEEP_S": KEEP_S},
     "raftstate.models.queue.stored.rows": {"_QUEUES_KEPT": 8},
+    "raftstate.models.queue.worker.held": {"_TRIED_KEPT": 8},
     "raftstate.models.workflow.recording": {"RUNS_KEPT": 4},
     "raftstate.server.machine.leases": {"DUE_AT_ONCE_MAX": 16},
     "raftstate.server.node.repair.digests": {"POINTS_MAX": 2, "RECENT_INDEXES": 32},

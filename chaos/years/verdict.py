@@ -10,6 +10,7 @@ values look like a leak in less than one of 25,000 cases, however large their no
 
 from __future__ import annotations
 
+import weakref
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
@@ -34,7 +35,10 @@ TOMBSTONES = f"{KEYS}keys/forgotten/"
 _RISES_OF_A_LEAK = (7, 10)
 """After no round that has not raised a figure, and after one."""
 _SHOWN_MAX = 6
-_PLAIN_CLASSES = {"bytes", "cell", "dict", "float", "int", "list", "set", "str", "tuple"}
+_PLAIN_CLASSES = {
+    kind.__name__ for kind in (bytes, dict, float, int, list, set, str, tuple, weakref.ref, type(len))
+}
+"""All code makes these, so their numbers vary more."""
 _PLOTTED = (OBJECTS, RESIDENT_BYTES, "open files", "threads")
 
 
