@@ -34,8 +34,8 @@ _SECURE = (nodes.KILLED, replace(keys.CLIENTS, times=0.5), nodes.USERS, tools.LO
 PARTS = {
     "members-nodes": Part(stores.Nodes, nodes.CHANGES, 2),
     "moments-folder": Part(stores.FolderByBytes, short.ALL, 160, has_only_moments=True),
-    "moments-postgres": Part(stores.Postgres, short.ALL, 160, has_only_moments=True),
-    "moments-nodes": Part(stores.Nodes, short.ALL, 160, has_only_moments=True),
+    "moments-postgres": Part(stores.Postgres, short.ALL, 104, has_only_moments=True),
+    "moments-nodes": Part(stores.Nodes, short.ALL, 120, has_only_moments=True),
     "models-postgres": Part(stores.Postgres, _MODELS, 48),
     "frameworks-postgres": Part(stores.Postgres, frameworks.ALL, 32),
     "models-encrypted": Part(stores.Sqlite, _ENCRYPTED, 48, is_encrypted=True),

@@ -39,6 +39,7 @@ _PLAIN_CLASSES = {
     kind.__name__ for kind in (bytes, dict, float, int, list, set, str, tuple, weakref.ref, type(len))
 }
 """All code makes these, so their numbers vary more."""
+_OF_THE_LOG = ("entries in the log", "items in LogWindow._entries")
 _PLOTTED = (OBJECTS, RESIDENT_BYTES, "open files", "threads")
 
 
@@ -115,6 +116,8 @@ def step(figure: str, repetitions: int) -> float:
         return max(64_000, 1_000 * repetitions)
     if figure.startswith("bytes "):
         return max(256_000, 1_000 * repetitions)
+    if figure in _OF_THE_LOG:
+        return max(30, repetitions)  # the log is cut in steps, and each repetition writes several entries
     if figure.removeprefix("objects of ") in _PLAIN_CLASSES:
         return max(30, repetitions / 2)
     if figure.startswith("objects of "):
