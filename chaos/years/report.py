@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
+from itertools import cycle
 from pathlib import Path
 
 from chaos.runner.verdict import WORDS
@@ -22,7 +23,18 @@ _STYLE = """
 .plots polyline { fill: none; stroke-width: 2; stroke-linejoin: round; }
 .about { margin: .2rem 0; color: var(--quiet); }
 """
-_COLOURS = ("#0072b2", "#e08a00", "#009e73", "#cc79a7", "#56b4e9", "#8c6d31", "#7b4fa3", "#77818f", "#d55e00")
+_COLOURS = (
+    "#0072b2",
+    "#e08a00",
+    "#009e73",
+    "#cc79a7",
+    "#56b4e9",
+    "#8c6d31",
+    "#7b4fa3",
+    "#77818f",
+    "#d55e00",
+    "#a3b800",
+)
 _RISES_PLOTTED_MAX = 8
 _LEFT, _RIGHT, _TOP, _BOTTOM = 54, 190, 10, 86
 
@@ -61,7 +73,7 @@ def _list(lines: Iterable[str]) -> str:
 
 def _section(part: PartVerdict) -> str:
     processes = [name for name in part.series if name != STORE]
-    colours = dict(zip([STORE, *processes], _COLOURS, strict=False))
+    colours = dict(zip([STORE, *processes], cycle(_COLOURS)))
     plots = [
         _plot(title, {colours[name]: part.series[name][figure] for name in processes})
         for figure, title in (

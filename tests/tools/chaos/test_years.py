@@ -109,6 +109,12 @@ def test_the_summary_and_the_report_show_leaks_and_skips() -> None:
     assert judge([], {"keys-postgres": "it is missing"}, counts_only=False, seconds=1).valid is None
 
 
+def test_the_report_has_a_colour_for_each_process() -> None:
+    crowded = Played(part="models-nodes", censuses=[{f"process {n}": {} for n in range(12)}] * 3)
+    verdict = judge([judge_part(crowded, counts_only=False)], {}, counts_only=False, seconds=1)
+    assert "</span> process 11" in render(verdict)
+
+
 @pytest.mark.parametrize(
     ("key", "kind"),
     [
