@@ -26,8 +26,6 @@ UNAVAILABLE = "UNAVAILABLE"
 _STATUSES = {status.value[0]: status.name for status in grpc.StatusCode}
 _OPTIONS = (
     ("grpc.enable_http_proxy", 0),
-    # grpcio resends a call that a stopping node has not read. In 1.85, a stream can then hang for good.
-    ("grpc.enable_retries", 0),
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 100),

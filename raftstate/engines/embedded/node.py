@@ -437,6 +437,7 @@ class EmbeddedNode:
             await either(self._stop, halted, self._handover_requested)
             if self._stop.is_set() and self.failure is None:
                 await node.catch_up.run()
+                await node.drain(hurry=halted)
         finally:
             is_transient = isinstance(node.failure, StorageError | None) or shortage_behind(node.failure)
             if self._stop.is_set() or not is_transient:

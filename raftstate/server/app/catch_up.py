@@ -121,9 +121,12 @@ class CatchUp:
             self.defragmenter.begin_if_due()
             await self._until(lambda: not self.defragmenter.why)
         if self.eraser.is_pending:
+            index = self.stores.machine.last_erase_index
+            advice = (
+                f"keep the folder open until it is gone, with `raftstate erase --progress {index} --wait`"
+            )
             log.warning(
-                "erased data is still in the folder's files: keep the folder open until it is gone, with"
-                f" `raftstate erase --progress {self.stores.machine.last_erase_index} --wait`",
+                f"erased data is still in the folder's files: {self.eraser.obstacle or advice}",
                 folder=str(self.stores.directory.path),
             )
 

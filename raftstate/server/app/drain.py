@@ -1,6 +1,6 @@
 """Sends the clients of a stopping node to the other nodes, and finishes the work that it has accepted.
 
-1. The node accepts no more connections, and refuses most new calls (`rpc.port.stopping`).
+1. The node accepts no more connections, but still serves calls on the open ones (`rpc.port.stopping`).
 2. It ends its streams one by one, and forwards for the rest. A client that moves costs its next node as much
    as ten renewals. If a fleet moved at once, its leases could end meanwhile.
 3. It waits until the others have a new leader, because they may still forward writes to this node.
@@ -115,7 +115,7 @@ async def _finish(service: LocalService, rpc: RpcServer) -> None:
 
     def is_idle() -> bool:
         has_calls = _streams(rpc) or handlers.open_calls() or handlers.has_waiting_calls
-        return not has_calls and not _awaits_commits(service)
+        return not has_calls and not service.driver.requests.owes_peers_answers
 
     await _until(is_idle, is_extended=lambda: _awaits_commits(service))
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -157,24 +156,27 @@ def test_an_erase_reaches_the_files(
     assert not folder.holds(SECRET)
 
 
-def too_large(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_program_is_told_of_an_erase_that_would_take_too_long(
+    folder: Folder, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setattr(catch_up, "REWRITE_BYTES_MAX", 0)
+    with caplog.at_level(logging.WARNING), folder.connect() as store:
+        store.put("secret", SECRET)
+        store.erase("secret")
+    assert "erased data is still in the folder's files: keep the folder open" in caplog.text
+    assert folder.holds(SECRET)
 
 
-def put_aside(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
-    (folder.path / "data/aside-damaged-1").mkdir()
-
-
-@pytest.mark.parametrize("hinder", [too_large, put_aside])
-def test_a_program_is_told_of_an_erase_that_it_cannot_finish(
-    folder: Folder, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, hinder: Callable
+@pytest.mark.parametrize("name", ["aside-damaged-1", "log.txt"])
+def test_an_erase_cleans_the_live_files_and_names_the_others(
+    folder: Folder, caplog: pytest.LogCaptureFixture, name: str
 ) -> None:
     with caplog.at_level(logging.WARNING), folder.connect() as store:
         store.put("secret", SECRET)
-        hinder(folder, monkeypatch)
+        (folder.path / "data" / name).touch()
         store.erase("secret")
-    assert "erased data is still in the folder's files" in caplog.text
-    assert folder.holds(SECRET)
+    assert f"erased data may still be in {name}" in caplog.text
+    assert not folder.holds(SECRET)
 
 
 def test_a_file_that_is_mostly_free_shrinks(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:

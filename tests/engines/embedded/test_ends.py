@@ -12,12 +12,16 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+import grpc
 import pytest
 
 import raftstate
 from raftstate.engines.embedded import node as embedded_node
 from raftstate.errors import ClosedError, IndefiniteError, RaftstateError
+from raftstate.pb.v1 import kv_pb2, kv_pb2_grpc
 from raftstate.server.app import Node
+from raftstate.server.storage.log.log import LogStore
+from raftstate.supervisor import free_ports
 
 HANG_S = 20
 
@@ -258,3 +262,30 @@ def test_a_port_in_use_is_reported_and_the_directory_is_released(url: str) -> No
             raftstate.connect(f"{url}?listen=127.0.0.1:{taken.getsockname()[1]}")
     with raftstate.connect(url) as store:
         store.put("a", b"1")
+
+
+@pytest.mark.gate
+def test_a_close_answers_the_writes_that_the_port_has_accepted(
+    url: str, nodes: list[Node], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    [port] = free_ports(1)
+    write, is_writing, may_write = LogStore.write, threading.Event(), threading.Event()
+
+    def held_write(*arguments):
+        is_writing.set()
+        assert may_write.wait(HANG_S)
+        return write(*arguments)
+
+    async def nothing() -> None:
+        pass
+
+    with grpc.insecure_channel(f"127.0.0.1:{port}", [("grpc.enable_http_proxy", 0)]) as channel:
+        with raftstate.connect(f"{url}?listen=127.0.0.1:{port}"):
+            put = kv_pb2_grpc.KVStub(channel).Put
+            put(kv_pb2.PutRequest(key=b"first"), timeout=HANG_S)
+            monkeypatch.setattr(nodes[0].catch_up, "run", nothing)  # it would wait for the log, too
+            monkeypatch.setattr(nodes[0]._rpc._server.sockets, "stop_reading", may_write.set)
+            monkeypatch.setattr(LogStore, "write", held_write)
+            open_put = put.future(kv_pb2.PutRequest(key=b"second"), timeout=HANG_S)
+            assert is_writing.wait(HANG_S)
+        assert open_put.result().header.revision == 3

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import sys
 from contextlib import suppress
 
 import grpc
 import pytest
 
-from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
+from raftstate.pb.v1 import cluster_pb2, common_pb2, kv_pb2, pipeline_pb2
 from raftstate.server.rpc.access import stopping_error
+from raftstate.server.rpc.port import sockets
+from raftstate.server.rpc.port.sockets import open_files, with_address
 from raftstate.server.rpc.port.stopping import Stopping
 from raftstate.server.rpc.refusals import TRAILER
 from tests.server.rpc.conftest import Served
@@ -58,14 +61,13 @@ async def test_a_stream_of_writes_answers_its_open_batches_before_it_ends(served
     assert await outcome_of(call) == (grpc.StatusCode.UNAVAILABLE, common_pb2.OUTCOME_NOT_APPLIED)
 
 
-async def test_an_open_call_is_answered_and_a_new_one_is_refused(served: Served) -> None:
+async def test_a_client_that_makes_calls_is_served_until_the_end_but_gets_no_status(served: Served) -> None:
+    await served.kv.Get(kv_pb2.GetRequest(key=b"k"))
+    served.server.stop_accepting()
+    status = served.cluster.Status(cluster_pb2.StatusRequest())
+    assert await outcome_of(status) == (grpc.StatusCode.UNAVAILABLE, common_pb2.OUTCOME_NOT_APPLIED)
     committed, earlier = hold_writes(served), served.kv.Put(PUT)
     await until_async(lambda: served.node.items)
-    served.server.stop_accepting()
-    assert await outcome_of(served.kv.Put(PUT)) == (
-        grpc.StatusCode.UNAVAILABLE,
-        common_pb2.OUTCOME_NOT_APPLIED,
-    )
     stopping = asyncio.create_task(served.server.stop(60))
     await asyncio.sleep(0)
     committed.set()
@@ -74,10 +76,25 @@ async def test_an_open_call_is_answered_and_a_new_one_is_refused(served: Served)
 
 
 @on_linux
-async def test_no_connection_is_accepted(served: Served) -> None:
+async def test_no_connection_is_accepted_although_a_forked_child_has_the_port_open(served: Served) -> None:
+    [listener] = with_address(open_files(), f"127.0.0.1:{served.server.port}", of_peer=False)
+    inherited = os.dup(listener)
+    try:
+        with pytest.MonkeyPatch.context() as patched:  # a child's descriptor is not among this process's
+            patched.setattr(sockets, "open_files", lambda: [listener])
+            served.server.stop_accepting()
+        with pytest.raises(ConnectionRefusedError):
+            await asyncio.open_connection("127.0.0.1", served.server.port)
+    finally:
+        os.close(inherited)
+
+
+@on_linux
+async def test_a_client_that_only_opens_streams_loses_its_connection(served: Served) -> None:
+    await served.kv.Get(kv_pb2.GetRequest(key=b"k"))
     served.server.stop_accepting()
-    with pytest.raises(ConnectionRefusedError):
-        await asyncio.open_connection("127.0.0.1", served.server.port)
+    assert await write_stream(served).code() is grpc.StatusCode.UNAVAILABLE
+    await until_async(lambda: served.channel.get_state() is not grpc.ChannelConnectivity.READY)
 
 
 @on_linux
@@ -92,13 +109,20 @@ async def test_calls_that_cross_the_end_are_not_run_and_not_cancelled(served: Se
     assert len(served.node.items) == 1
 
 
-def test_only_an_etcd_client_without_calls_is_disconnected_for_a_new_stream() -> None:
+def test_only_a_client_without_calls_is_disconnected_for_a_new_stream() -> None:
     disconnected: list[str] = []
     stopping = Stopping(disconnected.append)
     assert stopping.serves_call("writer")
     served = [stopping.serves_stream(peer, ["waiter"]) for peer in ("writer", "waiter", "watcher", "watcher")]
     assert (served, disconnected) == ([True, True, False, False], ["watcher"])
     assert not stopping.serves_call("watcher")
+
+
+def test_only_go_s_client_is_told_to_send_its_unread_calls_again() -> None:
+    stopping = Stopping(pytest.fail)
+    stopping.serves_call("go", [("user-agent", "vault grpc-go/1.59.0")])
+    stopping.serves_call("python", [("user-agent", "grpc-python/1.85.1 grpc-c/53.0.0 (linux; chttp2)")])
+    assert stopping.resending == {"go"}
 
 
 @pytest.mark.parametrize("way", ["call", "batch"])

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Hashable, Sequence
-from itertools import count
+from itertools import chain, count
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -136,6 +136,12 @@ class Requests:
     def pending(self) -> int:
         """The number of requests that were proposed or forwarded, and wait for the outcome."""
         return len(self._forwarded) + sum(len(requests) for _, requests in self._proposed.values())
+
+    @property
+    def owes_peers_answers(self) -> bool:
+        """Whether requests that other nodes have forwarded wait here."""
+        proposed = (request for _, requests in self._proposed.values() for request in requests)
+        return any(request.forwarded for request in chain(proposed, self.held))
 
     @property
     def wait_for_apply(self) -> bool:

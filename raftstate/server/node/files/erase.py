@@ -45,9 +45,7 @@ FOLLOWERS_NS_MAX = 10_000_000_000
 cut, those without them need a snapshot."""
 RETRY_NS_MIN, RETRY_NS_MAX = 5_000_000_000, 300_000_000_000
 """Delay after a failure. It doubles with each failure in a row."""
-_ASIDE = "aside"
-"""Prefix of files that only an operator deletes."""
-_LEFTOVERS = ("state-", "log.", _ASIDE, "blanking")
+_LEFTOVERS = ("state-", "log.", "aside", "blanking")
 """Prefixes of names in the data directory that may hold erased data, apart from the current generation: old
 generations, unfinished copies, and files put aside when this node was replaced or recovered."""
 _SNAPSHOT = "snapshot-"
@@ -83,6 +81,8 @@ class Eraser(DriverPart):
         self._epoch = 0
         """Counts the replacements of the state, so that results of earlier steps can be ignored."""
         self._retry_ns, self._retry_delay_ns = 0, RETRY_NS_MIN
+        self.obstacle = ""
+        """Why the last step has not removed the data; empty: nothing was in its way."""
         self._timer: Timer | None = None
         self._closing = False
 
@@ -144,10 +144,9 @@ class Eraser(DriverPart):
     def advance_now(self) -> bool:
         """Take the next step without waiting for more erases, because a program waits for this node's end.
         Return whether another call can get further."""
-        if not self.is_pending or any(name.startswith(_ASIDE) for name in self._names()):
-            return False
-        self._try_step(expects_more=False)
-        return not self._retry_ns
+        if self.is_pending:
+            self._try_step(expects_more=False)
+        return self.is_pending and not self.obstacle
 
     def _try_step(self, *, expects_more: bool) -> None:
         now_ns = self._clock.monotonic_ns()
@@ -175,7 +174,7 @@ class Eraser(DriverPart):
             return
         leftovers = list(self._leftovers())
         if leftovers:
-            self._files.alarm(
+            self._alarm(
                 f"erased data may still be in {', '.join(leftovers)}, which is being read or written, or was"
                 " kept by `raftstate recover` for you to delete"
             )
@@ -251,11 +250,15 @@ class Eraser(DriverPart):
 
     def _erased(self, target: int) -> None:
         self.erased_index = target
-        self._files.alarm("")
+        self._alarm("")
         log.info("erased from all files", index=target)
+
+    def _alarm(self, obstacle: str) -> None:
+        self.obstacle = obstacle
+        self._files.alarm(obstacle)
 
     def _failed(self, error: BaseException) -> None:
         self._retry_ns = self._clock.monotonic_ns() + self._retry_delay_ns
         self._retry_delay_ns = min(2 * self._retry_delay_ns, RETRY_NS_MAX)
         log.warning("erased data not removed from files yet", error=str(error))
-        self._files.alarm(f"erased data is still in files of this node, which will try again: {error}")
+        self._alarm(f"erased data is still in files of this node, which will try again: {error}")

@@ -285,10 +285,10 @@ class CoreServer:
         self._request_calls()
         self._keep_waiting.put(True)
 
-    async def stop(self, grace_s: float, calling: Iterable[str] = ()) -> None:
+    async def stop(self, grace_s: float, resending: Iterable[str] = ()) -> None:
         """Read no more calls, wait up to `grace_s` seconds for the open ones, and close all connections.
 
-        `calling`: the peers whose next calls may be on their way.
+        `resending`: the peers that are told which calls were not read, so that they send those elsewhere.
         """
         if self._thread is None:
             self.start()  # the core frees only the ports of a server that has run
@@ -299,7 +299,7 @@ class CoreServer:
             try:
                 await self._until_calls_end(self.loop.time() + grace_s)
             finally:
-                self.sockets.disconnect_quiet(calling)
+                self.sockets.disconnect_all(but=resending)
                 self._is_stopping = True
                 self._server.shutdown(self._queue, _ignore)
                 self._pending_events += 1

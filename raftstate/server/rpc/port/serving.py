@@ -77,6 +77,8 @@ URGENT_PATHS = (
 """Calls with these path prefixes don't wait behind the others of their connection."""
 OPERATORS_PATHS = ("/grpc.health.v1.Health/", f"/{PACKAGE}.Cluster/")
 """These are answered even if the node has no room for another client."""
+STATUS_PATH = f"/{PACKAGE}.Cluster/Status"
+"""A node that stops refuses this, because the Python client chooses its node by the answers."""
 ETCD_PATHS = ("/etcdserverpb.", "/v3lockpb.", "/v3electionpb.")
 FIRST_MESSAGE_S = 1.0
 """If the node has no room for a stream, the refusal waits this long for the stream's first message. grpc.aio
@@ -189,12 +191,12 @@ class Handlers:
     def _serves_while_stopping(self, stopping: Stopping, call: PortCall, route: Route) -> bool:
         if route.kind is None:  # health checks tell of the stop
             return True
-        if not call.path.startswith(ETCD_PATHS):
+        if call.path == STATUS_PATH:
             return False
         if not isinstance(call, Call):  # the gateway closes each connection after its answer
             return True
         if route.answer is not None:
-            return stopping.serves_call(call.peer)
+            return stopping.serves_call(call.peer, call.metadata)
         answered = (each for each, served in self._open.items() if served.route.answer is not None)
         return stopping.serves_stream(call.peer, (each.peer for each in chain(answered, self._write_streams)))
 

@@ -12,7 +12,6 @@ import ipaddress
 import os
 import socket
 import sys
-import termios
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache
@@ -38,12 +37,6 @@ def _is_listening(file: int) -> bool:
     value, size = ctypes.c_int(), ctypes.c_uint32(4)
     _libc().getsockopt(file, socket.SOL_SOCKET, socket.SO_ACCEPTCONN, ctypes.byref(value), ctypes.byref(size))
     return bool(value.value)
-
-
-def _has_unread_data(file: int) -> bool:
-    unread_bytes = ctypes.c_int()
-    _libc().ioctl(file, termios.FIONREAD, ctypes.byref(unread_bytes))
-    return unread_bytes.value > 0
 
 
 def open_files() -> list[int]:
@@ -107,7 +100,10 @@ class PortSockets:
                 unused.bind("")
                 unused.listen()  # the core may be about to accept, and would log any error
                 unused.setblocking(False)
+                listener = os.dup(file)
                 os.dup2(unused.fileno(), file, inheritable=False)
+                _libc().shutdown(listener, socket.SHUT_RDWR)  # a forked child may have it open, too
+                os.close(listener)
         self._connections = {_address_of(file, of_peer=True): file for file in self._own(open_files())}
 
     def disconnect(self, peer: str) -> None:
@@ -116,21 +112,14 @@ class PortSockets:
         if file is not None and _address_of(file, of_peer=True) == _packed(peer):  # it may have been closed
             _libc().shutdown(file, socket.SHUT_WR)
 
-    def disconnect_quiet(self, calling: Iterable[str]) -> None:
-        """End the connections that have no unread data, except those from these peers.
-
-        They need no last word from the core. It has the form of an error, which some clients print.
-        """
-        kept = {_packed(peer) for peer in calling}
+    def disconnect_all(self, but: Iterable[str]) -> None:
+        """End all connections, except those from these peers."""
+        kept = {_packed(peer) for peer in but}
         for file in self._own(open_files()):
-            if not _has_unread_data(file) and _address_of(file, of_peer=True) not in kept:
+            if _address_of(file, of_peer=True) not in kept:
                 _libc().shutdown(file, socket.SHUT_WR)
 
     def stop_reading(self) -> None:
-        """Keep the core from hearing of further data on any connection. It can still send.
-
-        When it stops, it tells each client the last call that it has read. gRPC's clients send the later ones
-        to another node, and their programs see no error.
-        """
+        """Keep the core from hearing of further data on any connection. It can still send."""
         for file in self._own(open_files()):
             set_option(file, socket.SOL_SOCKET, socket.SO_RCVLOWAT, _FAR_MORE_BYTES)

@@ -1,14 +1,20 @@
-"""Decides which of etcd's new calls a stopping node still serves.
+"""Decides which new calls a stopping node still serves.
 
-Our own clients take a refusal to another node. etcd's clients don't repeat a write, and they open the next
-stream on any connection that works. Only the end of its connection sends such a client away. But that end
-would fail a write that is on its way. So a client that only has streams is disconnected when it opens another
-one, and a client that also makes calls is served until the node's end.
+A refusal sends no plain gRPC client away, and etcd's clients don't repeat a write. They all go on using any
+connection that works. But the end of a connection would fail a write that is on its way. So a client that
+only has streams is disconnected when it opens another one, and a client that also makes calls is served until
+the node's end.
+
+At that end, gRPC's core can name the last call that it has read. Go's client then sends the later ones to
+another node, and its program sees no error. But grpcio prints that frame as an error, and a stream that it
+sends again can hang. So all other clients only lose their connection.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+
+from raftstate.server.rpc.port.call import Metadata
 
 
 class Stopping:
@@ -16,18 +22,21 @@ class Stopping:
 
     def __init__(self, disconnect: Callable[[str], None]) -> None:
         self._disconnect = disconnect
-        self.calling: set[str] = set()
-        """The peers that have made calls during the stop."""
+        self._calling: set[str] = set()
+        self.resending: set[str] = set()
+        """The peers that are Go's client, and have made calls during the stop."""
         self._disconnected: set[str] = set()
 
-    def serves_call(self, peer: str) -> bool:
+    def serves_call(self, peer: str, metadata: Metadata = ()) -> bool:
         """Return whether to serve a call with one answer. A disconnected client would not get that answer."""
-        self.calling.add(peer)
+        self._calling.add(peer)
+        if "grpc-go/" in str(dict(metadata).get("user-agent")):
+            self.resending.add(peer)
         return peer not in self._disconnected
 
     def serves_stream(self, peer: str, awaiting_answers: Iterable[str]) -> bool:
         """Return whether to serve a stream. `awaiting_answers`: the peers that have open calls."""
-        if peer not in self._disconnected and peer not in self.calling and peer not in awaiting_answers:
+        if peer not in self._disconnected and peer not in self._calling and peer not in awaiting_answers:
             self._disconnected.add(peer)
             self._disconnect(peer)
         return peer not in self._disconnected
