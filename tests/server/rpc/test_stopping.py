@@ -14,6 +14,7 @@ import pytest
 from raftstate.pb.v1 import cluster_pb2, common_pb2, kv_pb2, pipeline_pb2
 from raftstate.server.rpc.access import stopping_error
 from raftstate.server.rpc.port import sockets
+from raftstate.server.rpc.port import stopping as stopping_module
 from raftstate.server.rpc.port.sockets import open_files, with_address
 from raftstate.server.rpc.port.stopping import Stopping
 from raftstate.server.rpc.refusals import TRAILER
@@ -22,6 +23,11 @@ from tests.support.waiting import until_async
 
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows gRPC's sockets")
 PUT = kv_pb2.PutRequest(key=b"k")
+
+
+@pytest.fixture(autouse=True)
+def decides_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stopping_module, "UNDECIDED_S", 0)
 
 
 def hold_writes(served: Served) -> asyncio.Event:
@@ -116,6 +122,11 @@ def test_only_a_client_without_calls_is_disconnected_for_a_new_stream() -> None:
     served = [stopping.serves_stream(peer, ["waiter"]) for peer in ("writer", "waiter", "watcher", "watcher")]
     assert (served, disconnected) == ([True, True, False, False], ["watcher"])
     assert not stopping.serves_call("watcher")
+
+
+def test_at_first_no_client_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stopping_module, "UNDECIDED_S", 3_600)
+    assert Stopping(pytest.fail).serves_stream("watcher", [])
 
 
 def test_only_go_s_client_is_told_to_send_its_unread_calls_again() -> None:

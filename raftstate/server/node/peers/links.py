@@ -8,7 +8,7 @@ disconnected peer, because Raft repeats whatever is necessary.
 
 A lost connection is opened again after a pause, or at once when the peer calls. The two connections don't
 come back together, and nobody repeats an answer. So while one is missing, the other carries its messages,
-except for large ones and those whose order matters.
+except for entries, forwarded requests and copies of the state.
 
 With separate connections for each direction, a proxy between two nodes can cut only one direction. And no
 rule is needed for which node connects to which.

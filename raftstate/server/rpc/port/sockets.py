@@ -33,10 +33,10 @@ def set_option(file: int, level: int, option: int, value: int) -> None:
     _libc().setsockopt(file, level, option, value.to_bytes(4, sys.byteorder), 4)
 
 
-def _is_listening(file: int) -> bool:
+def _option(file: int, option: int) -> int:
     value, size = ctypes.c_int(), ctypes.c_uint32(4)
-    _libc().getsockopt(file, socket.SOL_SOCKET, socket.SO_ACCEPTCONN, ctypes.byref(value), ctypes.byref(size))
-    return bool(value.value)
+    _libc().getsockopt(file, socket.SOL_SOCKET, option, ctypes.byref(value), ctypes.byref(size))
+    return value.value
 
 
 def open_files() -> list[int]:
@@ -90,11 +90,12 @@ class PortSockets:
         """By their peers, once no new ones can come."""
 
     def _own(self, files: list[int]) -> list[int]:
-        return [file for each in self.addresses for file in with_address(files, each, of_peer=False)]
+        found = (file for each in self.addresses for file in with_address(files, each, of_peer=False))
+        return [file for file in found if _option(file, socket.SO_TYPE) == socket.SOCK_STREAM]
 
     def close_listeners(self) -> None:
         """Refuse new connections. The core keeps each file's number, which is now an unused socket's."""
-        for file in filter(_is_listening, self._own(open_files())):
+        for file in (each for each in self._own(open_files()) if _option(each, socket.SO_ACCEPTCONN)):
             # Without a free descriptor, the port stays open until the core stops.
             with suppress(OSError), socket.socket(socket.AF_UNIX) as unused:
                 unused.bind("")

@@ -12,9 +12,15 @@ sends again can hang. So all other clients only lose their connection.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable
 
 from raftstate.server.rpc.port.call import Metadata
+
+UNDECIDED_S = 0.1
+"""At first nobody is disconnected. A client's earlier call may wait for its turn, or its answer may not have
+left yet.
+"""
 
 
 class Stopping:
@@ -26,6 +32,7 @@ class Stopping:
         self.resending: set[str] = set()
         """The peers that are Go's client, and have made calls during the stop."""
         self._disconnected: set[str] = set()
+        self._decides_from_s = time.monotonic() + UNDECIDED_S
 
     def serves_call(self, peer: str, metadata: Metadata = ()) -> bool:
         """Return whether to serve a call with one answer. A disconnected client would not get that answer."""
@@ -36,6 +43,8 @@ class Stopping:
 
     def serves_stream(self, peer: str, awaiting_answers: Iterable[str]) -> bool:
         """Return whether to serve a stream. `awaiting_answers`: the peers that have open calls."""
+        if time.monotonic() < self._decides_from_s:
+            return True
         if peer not in self._disconnected and peer not in self._calling and peer not in awaiting_answers:
             self._disconnected.add(peer)
             self._disconnect(peer)
