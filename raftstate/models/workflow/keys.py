@@ -35,6 +35,11 @@ def attempt_span(prefix: Prefix) -> tuple[bytes, bytes]:
     return prefix_range((*prefix, "step attempt"))
 
 
+def attempts_from(prefix: Prefix, ended_ms: int) -> bytes:
+    """Return the key at which the failed attempts of a moment begin."""
+    return pack((*prefix, "step attempt", ended_ms))
+
+
 def ended_key(prefix: Prefix) -> bytes:
     """Return the key that exists while a workflow is being deleted."""
     return pack((*prefix, "ended"))

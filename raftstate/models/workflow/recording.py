@@ -19,6 +19,7 @@ from raftstate.models.base import telemetry
 from raftstate.models.base.change import Change, claim_ended
 from raftstate.models.base.claim import this_worker
 from raftstate.models.base.failures import failure_of
+from raftstate.models.base.filters import ms_of
 from raftstate.models.base.middleware import send
 from raftstate.models.base.scan import DELETED_KEYS_MAX, read_keys
 from raftstate.models.base.store import Store
@@ -27,7 +28,7 @@ from raftstate.models.base.tuples import prefix_range
 from raftstate.models.codec.codec import encode_row
 from raftstate.models.codec.datetimes import real_datetime
 from raftstate.models.workflow.expiry import WorkflowExpiry
-from raftstate.models.workflow.keys import attempt_span, claim_key
+from raftstate.models.workflow.keys import attempt_span, attempts_from, claim_key
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.models.workflow.runs import (
     RUNS_KEPT,
@@ -86,7 +87,8 @@ class Recording:
         change = Change((), (Put(self._key, encode_row(record)),))
         if number > RUNS_KEPT:
             change += Change((), (Delete(run_key(rows, number - RUNS_KEPT), range_end=run_span(rows)[1]),))
-            change += await _delete_attempts_before(rows, number - RUNS_KEPT + 1)
+            with suppress(DataLossError):  # a later run deletes these attempts, too
+                change += await _delete_attempts_before(rows, number - RUNS_KEPT + 1)
         done = await send(store if self._is_first else self._expiry.with_index(self._fenced), change, None)
         if not done.succeeded:
             raise claim_ended()
@@ -138,11 +140,16 @@ class Recording:
 
 
 async def _delete_attempts_before(rows: CheckpointRows, run_number: int) -> Change:
-    """Return the change that deletes the failed attempts of the runs before one, or the first of many."""
+    """Return the change that deletes the failed attempts of the runs before one, or the first of many.
+
+    Both the time and the revision must say that an attempt is older. The workers' clocks may differ, and an
+    import writes a run after its attempts.
+    """
     run = await rows.store.get(run_key(rows, run_number))
     if run is None:
         return Change()
-    start, end = attempt_span(rows.prefix)
+    start, _ = attempt_span(rows.prefix)
+    end = attempts_from(rows.prefix, ms_of(decode_run(run.value).started_at))
     attempts = (await read_keys(rows.store, start, end, DELETED_KEYS_MAX)).kvs
     old = [*takewhile(lambda row: row.create_revision < run.create_revision, attempts)]
     return Change((), (Delete(start, range_end=old[-1].key + b"\x00"),)) if old else Change()

@@ -29,7 +29,7 @@ from raftstate.models.codec import codec
 from raftstate.models.codec.codec import encode_row
 from raftstate.models.codec.datetimes import is_datetime, real_datetime
 from raftstate.models.workflow.checkpoints import ROW_BYTES_MAX
-from raftstate.models.workflow.keys import attempt_span, step_span
+from raftstate.models.workflow.keys import attempt_span, attempts_from, step_span
 from raftstate.models.workflow.large_rows import (
     SMALL_BYTES_MAX,
     Planned,
@@ -211,7 +211,7 @@ async def put_attempt(
 ) -> None:
     """Store a failed attempt of a step."""
     record = _AttemptRecord(rows.workflow, step, number, int(ended_at.timestamp() * 1_000), seconds, failure)
-    key = pack((*rows.prefix, "step attempt", record.ended_ms, token_bytes(8)))
+    key = attempts_from(rows.prefix, record.ended_ms) + pack((token_bytes(8),))
     await rows.store.put(key, encode_row(record))
 
 

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import time
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import raftstate
+from raftstate.admin.export.lines import Wanted
+from raftstate.admin.export.workflows import WorkflowLine
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.tuples import pack
 from raftstate.models.workflow import recording
+from tests.encryption.conftest import keyring
 from tests.models.older import Clock
 
 
@@ -22,6 +27,9 @@ async def fail(workflow: Any) -> None:
     with pytest.raises(ConnectionError):
         async with workflow.claim(ttl=120) as run:
             await run.step("send", send_mail)
+    ended_ms = time.time_ns() // 1_000_000
+    while time.time_ns() // 1_000_000 == ended_ms:
+        pass  # an attempt's time has no smaller unit, and the next run must begin after it
 
 
 async def outcomes(store: Any, name: str = "w") -> list[str | None]:
@@ -107,6 +115,39 @@ async def test_only_the_last_runs_are_kept(store: Any, monkeypatch: pytest.Monke
     ]
     with pytest.raises(InvalidArgumentError, match="'done', 'failed' or 'abandoned', got 'dead'"):
         store.workflows(outcome="dead")
+
+
+@pytest.mark.gate
+async def test_an_import_keeps_the_failed_attempts_of_the_last_runs(
+    store: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(recording, "RUNS_KEPT", 2)
+    workflow = store.workflow("w")
+    for _ in range(2):
+        await fail(workflow)
+    thing, *parts = [line async for line in WorkflowLine.export(store, Wanted(name="w", owner=None))]
+    await thing.write(parts, store, replaces=True)
+    await fail(workflow)
+    assert len(await workflow.failed_attempts()) == len(await workflow.runs()) == 2
+
+
+@pytest.mark.gate
+async def test_a_damaged_old_run_does_not_stop_new_ones(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(recording, "RUNS_KEPT", 3)
+    url = f"sqlite:///{tmp_path}/store.db"
+    async with (
+        raftstate.connect_async(url, timeout=60, keys=keyring()) as store,
+        raftstate.connect_async(url, timeout=60, keys=False) as raw,
+    ):
+        workflow = store.workflow("w")
+        for _ in range(3):
+            await fail(workflow)
+        row = await raw.get(pack(("workflow", "w", "run", -2)))
+        assert row is not None
+        await raw.put(row.key, row.value[:-1] + bytes([row.value[-1] ^ 1]), needs=b"\x07keys\x00root")
+        for _ in range(2):
+            await fail(workflow)
+        assert len(await workflow.failed_attempts()) == 3
 
 
 def test_threads_store_outcomes_too(url: str) -> None:
