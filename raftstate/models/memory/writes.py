@@ -17,7 +17,8 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
-from raftstate.errors import ConflictError, InvalidArgumentError, NotFoundError
+from raftstate._util.logs import hiding_logger
+from raftstate.errors import ConflictError, InvalidArgumentError, NotFoundError, RaftstateError
 from raftstate.models.base import records
 from raftstate.models.base.arguments import owner_component
 from raftstate.models.base.change import Change, commit, unmoved
@@ -41,12 +42,16 @@ from raftstate.protocol.operations import Delete, Put
 E = TypeVar("E")
 T = TypeVar("T")
 
+log = hiding_logger("raftstate.models.keeping")
+
 RECORD_BYTES_MAX = 100_000
 _OPERATIONS_FULL, _BYTES_FULL = 100, 1_000_000
 """A draft of this size takes no further edit. The edit that crosses it still fits into etcd's limits."""
 _READ_AHEAD = 24
 _CLEARED_PER_OTHER = 200
-"""How many expired memories of each other owner a new owner's first add deletes."""
+"""How many expired memories of each other owner a new owner's first add deletes. Once it has deleted so many
+in all, it begins with no further owner.
+"""
 _CLEARED_PER_NEW = 2
 _RENEWAL_PART = 100
 """A use is recorded only if it extends the memory's TTL by at least `keep` divided by this."""
@@ -320,10 +325,21 @@ async def add_all(rows: MemoryRows, facts: Sequence[Fact]) -> list[MemoryRecord]
 
 
 async def _clear_others(rows: MemoryRows) -> None:
-    async def clear(owner: str) -> bool:
-        return bool(await _clear_owner(MemoryRows(rows.store, owner, rows.timeout), _CLEARED_PER_OTHER))
+    """Delete some expired memories of a few other owners. Errors are only logged."""
+    counts: list[int] = []
 
-    await clear_few(rows.store, (KIND, owner_component(rows.owner, KIND, rows.store)), clear, rows.timeout)
+    async def clear(owner: str) -> bool:
+        if sum(counts) >= _CLEARED_PER_OTHER:
+            return False  # the add waits for this
+        count = await _clear_owner(MemoryRows(rows.store, owner, rows.timeout), _CLEARED_PER_OTHER)
+        counts.append(count)
+        return bool(count)
+
+    prefix = KIND, owner_component(rows.owner, KIND, rows.store)
+    try:
+        await clear_few(rows.store, prefix, clear, rows.timeout)
+    except RaftstateError as error:
+        log.warning("the expired memories of other owners stay until later: %s", error)
 
 
 async def _clear_owner(rows: MemoryRows, limit: int | None = None) -> int:
