@@ -140,7 +140,7 @@ class RaftKeyValue(HoldsClient, BaseCullStore, BaseDestroyCollectionStore):
     def _expires_s(self, row: Row) -> float:
         try:
             expires_at = self._entry(row).expires_at
-        except (DeserializationError, UnicodeDecodeError):  # it must not fail the puts of other entries
+        except (DeserializationError, TypeError, ValueError):  # it must not fail the puts of other entries
             return 0
         return 0 if expires_at is None else float(expires_at.timestamp())
 

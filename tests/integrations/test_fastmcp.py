@@ -169,14 +169,17 @@ async def test_expired_entries_are_not_returned_and_cull_deletes_them(
     assert await key_value.get("long") == {"a": 1}
 
 
-async def test_a_new_entry_with_a_ttl_deletes_expired_ones(async_store: raftstate.AsyncClient) -> None:
+@pytest.mark.parametrize("damaged", [b"\xff", b"[]", b'{"value": {}, "expires_at": 1}'])
+async def test_a_new_entry_with_a_ttl_deletes_expired_ones(
+    async_store: raftstate.AsyncClient, damaged: bytes
+) -> None:
     key_value = RaftKeyValue(async_store)
     await key_value.put("short", {"a": 1}, ttl=0.001)
     while await key_value.get("short") is not None:  # noqa: ASYNC110 - the library has its own clock
         await asyncio.sleep(0)
-    await async_store.put(b"\x07key-value\x00\x07damaged\x00", b"\xff")
+    await async_store.put(b"\x07key-value\x00\x07damaged\x00", damaged)
     await key_value.put("long", {"a": 1}, ttl=1_000)
-    assert [row.value == b"\xff" async for row in async_store.scan()] == [True, False]
+    assert [row.value == damaged async for row in async_store.scan()] == [True, False]
 
 
 async def test_delete_returns_whether_the_entry_existed(async_store: raftstate.AsyncClient) -> None:
