@@ -113,7 +113,7 @@ class Keyring:
         first = _read_keys(file, source)
         if found := exposure(file):
             logging.getLogger("raftstate.encryption").warning("%s; %s", *found)
-        keyring = cls(partial(_key_of_file, file, source), next(iter(first)), source=source)
+        keyring = cls(partial(_key_of_file, first, file, source), next(iter(first)), source=source)
         keyring._fetched.update(first)
         return keyring
 
@@ -233,6 +233,8 @@ def _read_keys(file: Path, source: str) -> dict[str, bytes]:
     return _parse_keys(text, source)
 
 
-def _key_of_file(file: Path, source: str, name: str) -> bytes | None:
+def _key_of_file(first: dict[str, bytes], file: Path, source: str, name: str) -> bytes | None:
     """The `fetch` of `Keyring.from_file`. Unlike a closure, it can be sent to a worker's child process."""
+    if name in first and not (os.path.isfile(file) and os.access(file, os.R_OK)):
+        return first[name]  # the file was a pipe, or is out of reach by now
     return _read_keys(file, source).get(name)

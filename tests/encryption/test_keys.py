@@ -47,6 +47,17 @@ def test_a_client_reads_a_corrected_master_key_without_a_restart(url, store, tmp
         assert client.get("a").value == b"1"
 
 
+def test_a_wrong_master_key_stays_if_its_file_can_be_read_only_once(url, store, tmp_path):
+    store.put("a", b"1")
+    file = tmp_path / "keys"
+    file.write_text(new_master_key("first"))
+    keys = raftstate.Keyring.from_file(file)
+    file.unlink()  # like a pipe from a vault
+    for _ in range(2):
+        with pytest.raises(raftstate.ConfigError, match="not this store's key"):
+            _read(url, keys)
+
+
 def test_a_master_key_stays_if_it_is_wrong_only_for_another_store(url, store, tmp_path):
     store.put("a", b"1")
     file, other_url = tmp_path / "keys", f"sqlite:///{tmp_path}/other.db"
