@@ -274,6 +274,35 @@ def test_a_role_without_the_keys_of_a_queue_is_told_the_right(closed: Closed) ->
             store.together(lambda t: t.queue("mail").add())
 
 
+@pytest.mark.gate
+async def test_a_role_for_one_collection_is_not_refused_at_each_put(
+    closed: Closed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each refusal counts towards the alert about refused users."""
+    pytest.importorskip("fastmcp")
+    from raftstate.integrations._shared import expiry
+    from raftstate.integrations.fastmcp import RaftKeyValue
+
+    read_around, refusals = expiry.read_around, []
+
+    async def counting(*arguments: Any) -> Any:
+        try:
+            return await read_around(*arguments)
+        except PermissionDeniedError as error:
+            refusals.append(error)
+            raise
+
+    monkeypatch.setattr(expiry, "read_around", counting)
+    token = closed.token_for("tenant", [r"rw \x07key-value\x00\x07own\x00"])
+    async with raftstate.connect_async(closed.address, token=token) as store:
+        for number in range(3):
+            await RaftKeyValue(store).put(f"key {number}", {"v": 1}, collection="own", ttl=60)
+        assert len(refusals) == 1
+        monkeypatch.setattr(expiry, "_REFUSED_S", 0)  # the role may have got the right by now
+        await RaftKeyValue(store).put("later", {"v": 1}, collection="own", ttl=60)
+        assert len(refusals) == 2
+
+
 def test_a_role_without_the_right_to_web_sessions_is_told_which_it_lacks(closed: Closed) -> None:
     with (
         raftstate.connect(closed.address, token=closed.token_for("shop", ["rw shop/"])) as store,

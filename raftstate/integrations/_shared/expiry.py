@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from threading import Event, Thread
+from weakref import WeakKeyDictionary
 
 import raftstate
 from raftstate._util.logs import hiding_logger
@@ -20,6 +22,10 @@ log = hiding_logger("raftstate.integrations.expiry")
 
 _DELETES_AT_ONCE = 500
 _FEW = 8
+_REFUSED_S = 3_600
+"""How long a client doesn't `sweep_few` after it has lacked a right. Frequent refusals raise an alert."""
+_refused_at_s: WeakKeyDictionary[Store, dict[str, float]] = WeakKeyDictionary()
+"""When each client has last lacked the right to a kind."""
 
 
 async def sweep(
@@ -47,7 +53,8 @@ async def sweep_few(
 
     So rows level off even if no program lives long enough for a `Sweeper`, or nobody sweeps at all.
     """
-    if not new_keys:
+    refused_at_s = _refused_at_s.setdefault(store.outside, {})
+    if not new_keys or time.monotonic() - refused_at_s.get(kind, -math.inf) < _REFUSED_S:
         return
     count = min(_FEW * len(new_keys), _DELETES_AT_ONCE)
     try:
@@ -55,8 +62,8 @@ async def sweep_few(
         earlier_s = await _earlier_s(store, now)
         expired = [row for row in rows if 0 < expires_s(row) <= earlier_s and row.key not in new_keys]
         await _delete(store, [(row.key, row.mod_revision) for row in expired])
-    except PermissionDeniedError:
-        return  # this role has the rights to a part of them only
+    except PermissionDeniedError:  # this role has the rights to a part of them only
+        refused_at_s[kind] = time.monotonic()
     except RaftstateError as error:
         log.warning("expired items are not deleted yet: %s", error)
 
