@@ -102,6 +102,7 @@ ALWAYS_IN_A_TASK = {
     "http.close",
     "http.next_request",
     "links._dial",
+    "links._dial_forever",
     "scrub._pause",
     "server._follow_health",
     "tcp_streams._serve",

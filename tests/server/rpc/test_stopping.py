@@ -104,7 +104,10 @@ async def test_a_client_that_only_opens_streams_loses_its_connection(served: Ser
 
 
 @on_linux
-async def test_calls_that_cross_the_end_are_not_run_and_not_cancelled(served: Served) -> None:
+async def test_calls_that_cross_the_end_are_not_run_and_not_cancelled(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stopping_module, "LAST_CALLS_S", 0)
     await served.kv.Put(PUT)
     served.server.stop_reading()
     stopping, calls = asyncio.create_task(served.server.stop(60)), []
