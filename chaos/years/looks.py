@@ -21,10 +21,20 @@ _LINGER_S = 0.2
 
 async def state_of(store: raftstate.AsyncClient) -> dict[str, int]:
     """Write once, because the databases only clean up while somebody writes. Return the store's status."""
-    written = await store.put("tick", b"")
+    await store.put("tick", b"")
+    return await _status_of(store)
+
+
+async def look(url: str, n: int) -> dict[str, int]:
+    """Return the store's status, without a write."""
+    async with raftstate.connect_async(url, timeout=TIMEOUT_S) as store:
+        return await _status_of(store)
+
+
+async def _status_of(store: raftstate.AsyncClient) -> dict[str, int]:
     status = max(await store.status(), key=lambda each: each.revision)
     return {
-        "revision": written.revision,
+        "revision": status.revision,
         "compacted": status.compacted_revision,
         "leases": status.leases,
         "sessions": status.sessions,

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 
 from chaos.years import stores
 from chaos.years.activities import Activity, frameworks, jobs, keys, nodes, short, things, tools
+from chaos.years.moments import Program
 
 
 @dataclass(frozen=True)
@@ -20,6 +21,8 @@ class Part:
     has_users: bool = False
     has_only_moments: bool = False
     """No client lives long, and nobody runs `upkeep`."""
+    only_writer: Program | None = None
+    """This program also writes while the store rests, because any other would do the clean-up for it."""
 
     def obstacle(self) -> str:
         """Return why this machine can't run the part; empty: it can."""
@@ -29,6 +32,13 @@ class Part:
 _MODELS = (*jobs.ALL, *things.ALL, tools.PAGES, replace(keys.PUTS, prepare=(tools.start_backup,)))
 _ENCRYPTED = (*_MODELS, replace(keys.CLIENTS, times=0.25, prepare=(things.forget_owners,)))
 _SECURE = (nodes.KILLED, replace(keys.CLIENTS, times=0.5), nodes.USERS, tools.LOGINS)
+
+_QUIET_BACKUP = (replace(keys.PUTS, prepare=(tools.start_quiet_backup,)),)
+
+
+def _one_program(store: type[stores.Store], program: Program, repetitions: int) -> Part:
+    return Part(store, short.ONLY_WRITER, repetitions, has_only_moments=True, only_writer=program)
+
 
 # The longest parts come first, so that the run doesn't end with one of them alone.
 PARTS = {
@@ -49,6 +59,9 @@ PARTS = {
     "frameworks-folder": Part(stores.Folder, frameworks.ALL, 32),
     "frameworks-sqlite": Part(stores.Sqlite, frameworks.ALL, 32),
     "moments-sqlite": Part(stores.Sqlite, short.ALL, 320, has_only_moments=True),
+    "commits-postgres": _one_program(stores.Postgres, short.commit_with_an_application, 20),
+    "kills-sqlite": _one_program(stores.Sqlite, short.write_and_be_killed, 100),
+    "backups-sqlite": Part(stores.Sqlite, _QUIET_BACKUP, 16),
     "keys-folder": Part(stores.Folder, keys.ALL, 64),
     "keys-sqlite": Part(stores.Sqlite, keys.ALL, 64),
 }

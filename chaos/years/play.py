@@ -54,7 +54,8 @@ class _Player:
         left = None if part.has_only_moments else {}
         self._write(Played(part=self._name, repetitions=self._repetitions, skipped=skipped, left=left))
         async with AsyncExitStack() as stack:
-            world = World(store, await stack.enter_async_context(running_moments(store.url)), stack)
+            moments = await stack.enter_async_context(running_moments(store.url))
+            world = World(store, moments, stack, part.only_writer)
             if not part.has_only_moments:
                 await world.open_client()
             for prepare in dict.fromkeys(each for activity in activities for each in activity.prepare):

@@ -54,7 +54,7 @@ async def ask(path: Path) -> dict[str, int]:
 def _main(folder: str, name: str, *words: str) -> None:
     from raftstate.cli import main
 
-    small.shrink_caches(is_node=name == NODE)
+    small.shrink_caches(only=("raftstate.server.", "raftstate._util.") if name == NODE else ("",))
     if name == NODE:
         name = Path(words[words.index("--config") + 1]).parent.name
     answer_at(Path(folder, name))

@@ -24,8 +24,10 @@ LOG_MARGIN_BYTES = 1 << 20
 
 CACHES = {
     "raftstate._util.logs": {"_SEEN_MAX": 2},
+    "raftstate.admin.backup.retention": {"POINTS_LISTED": 2},
     "raftstate.admin.local_ports": {"_RESERVED_MAX": 24},
     "raftstate.encryption.keys": {"_KNOWN_MAX": 2},
+    "raftstate.engines.postgres.joining": {"_UNCONFIRMED_MAX": 9},
     "raftstate.integrations.langgraph.listing": {"_THREADS_KEPT": 8},
     "raftstate.integrations.langgraph.task_writes": {"_PLACES_MAX": 8},
     "raftstate.models.base.ownership": {"_THINGS_KEPT": 8},
@@ -42,10 +44,10 @@ CACHES = {
 """The limits that no setting changes: for each module, its constants with their small values."""
 
 
-def shrink_caches(*, is_node: bool = False) -> None:
-    """Lower the limits in `CACHES`, in this process. A node needs only some, and starts faster then."""
+def shrink_caches(*, only: tuple[str, ...] = ("",)) -> None:
+    """Lower the limits in `CACHES`, in this process. `only`: prefixes of modules, for a faster start."""
     for name, constants in CACHES.items():
-        if not is_node or name.startswith(("raftstate.server.", "raftstate._util.")):
+        if name.startswith(only):
             with suppress(ModuleNotFoundError):  # its extra is not installed, so nothing fills this cache
                 vars(importlib.import_module(name)).update(constants)
 

@@ -15,10 +15,12 @@ from typing import Any
 import raftstate
 from chaos.years import looks, probe
 from chaos.years.census import take_census
-from chaos.years.moments import Moments
+from chaos.years.moments import Moments, Program
 from chaos.years.small import KEEP_S, TIMEOUT_S
 from chaos.years.stores import START_S, Nodes, Store, file_sizes, files_below
 from chaos.years.verdict import STORE, Census
+from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.backup.locations import Folder
 
 REST_S_MAX = 45
 """After this time the census is taken anyway, and shows what has not gone."""
@@ -33,12 +35,15 @@ class World:
     client: raftstate.AsyncClient
     """The long-lived client. A part of short programs has none."""
 
-    def __init__(self, store: Store, moments: Moments, stack: AsyncExitStack) -> None:
+    def __init__(
+        self, store: Store, moments: Moments, stack: AsyncExitStack, only_writer: Program | None
+    ) -> None:
         self.store = store
         self.url = store.url
         self.folder = store.folder
         self.moments = moments
         self.stack = stack
+        self.only_writer = only_writer
         self.has_client = False
         self.probed = list(store.names) if isinstance(store, Nodes) else []
         """The other processes whose census is taken."""
@@ -134,6 +139,9 @@ class World:
     async def tick(self) -> dict[str, int]:
         """Let a moment pass in the store, and return `looks.state_of` it."""
         await asyncio.sleep(_TICK_S if self.has_client else _TICK_S / 4)
+        if self.only_writer is not None:
+            await self.moments.run(self.only_writer)
+            return await self.moments.run(looks.look)
         return await (looks.state_of(self.client) if self.has_client else self.moments.run(looks.tick))
 
     async def census(self) -> Census:
@@ -149,6 +157,8 @@ class World:
         )
         if backups := file_sizes(files_below(self.folder / "backups")):
             found[STORE] |= {"files of backups": len(backups), "bytes in backups": sum(backups.values())}
+            chains = await asyncio.to_thread(Catalog(Folder(self.folder / "backups")).chains)
+            found[STORE]["restore points"] = sum(len(chain.points) for chain in chains)
         return found
 
     async def last_look(self) -> dict[str, int]:

@@ -54,7 +54,7 @@ async def prepare_langgraph(world: World) -> None:
     graph = world.shared["graph"] = builder.compile(
         AsyncRaftSaver(world.client, keep=KEEP_S), store=items, cache=cache
     )
-    world.cleanups += [lambda: asyncio.to_thread(items.sweep_ttl), lambda: asyncio.to_thread(cache.sweep_ttl)]
+    world.endings += [lambda: asyncio.to_thread(items.sweep_ttl), lambda: asyncio.to_thread(cache.sweep_ttl)]
 
     async def run(job: raftstate.AsyncJobContext, n: int) -> None:
         await run_graph(
@@ -149,7 +149,7 @@ async def prepare_fastmcp(world: World) -> None:
     from raftstate.integrations.fastmcp import RaftKeyValue
 
     entries = world.shared["fastmcp"] = RaftKeyValue(world.client)
-    world.cleanups.append(entries.cull)
+    world.endings.append(entries.cull)
 
 
 async def fastmcp(world: World, n: int) -> None:

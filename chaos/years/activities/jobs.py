@@ -15,6 +15,7 @@ from chaos.years.activities import Activity
 from chaos.years.activities.things import owner_of
 from chaos.years.small import KEEP_S, TIMEOUT_S
 from chaos.years.world import World
+from raftstate.models.queue.stored.wait_record import HELD
 
 GO = raftstate.Topic("go", int)
 _CHILD_PROBE = "YEARS_CHILD_PROBE"
@@ -70,6 +71,15 @@ async def endless(job: raftstate.AsyncJobContext, n: int) -> None:
 def pooled(job: raftstate.JobContext, n: int) -> int:
     """A job that runs in a child process."""
     return job.step(f"double {n}", _double, n)
+
+
+@raftstate.job(keep=KEEP_S, keep_dead=KEEP_S, cancel_scope="job")
+async def changing(job: raftstate.AsyncJobContext, n: int) -> None:
+    """A job whose code seems to get a new first step, once a key exists."""
+    if await job.store.get(f"deployed/{n}"):
+        await job.step("audit", _fail_if, False)
+    await job.step("charge", _fail_if, False)
+    await job.receive(GO, timeout=600)
 
 
 async def start_worker(world: World) -> None:
@@ -130,6 +140,26 @@ async def rounds(world: World, n: int) -> None:
         await asyncio.sleep(0.02)
 
 
+async def held_jobs(world: World, n: int) -> None:
+    """Let a job be held. The long-lived worker replays it when another one leaves."""
+
+    async def until_it_waits_for(topic: str) -> None:
+        while [wait.topic for wait in job.waiting_for] != [topic]:
+            await asyncio.sleep(0.02)
+            await job.refresh()
+
+    job = await world.client.queue(changing).add(n)
+    await until_it_waits_for(GO.name)
+    await world.client.put(f"deployed/{n}", b"")
+    await job.cancel(tidy=True)
+    await until_it_waits_for(HELD)
+    async with world.client.worker(changing):
+        pass
+    await asyncio.sleep(0.2)
+    await job.cancel()
+    await world.client.delete(f"deployed/{n}")
+
+
 async def pooled_jobs(world: World, n: int) -> None:
     """Run a job in the pool."""
     await _wait_for_end(await world.client.queue(pooled).add(n))
@@ -177,7 +207,7 @@ async def work(path: Path, url: str, *words: str) -> None:
         if "pool" in words:
             worker = store.worker(pooled, processes=1, on_start=_probe_child)
         else:
-            worker = store.worker(order, part, limited, endless)
+            worker = store.worker(order, part, limited, endless, changing)
         async with worker:
             probe.answer_at(path)
             await worker.wait()
@@ -187,6 +217,7 @@ ALL = (
     Activity(jobs, at_once=8, prepare=(start_worker,)),
     Activity(limited_jobs, times=0.5, prepare=(start_worker,)),
     Activity(rounds, times=0.25, at_once=1, prepare=(start_worker, end_endless_job)),
+    Activity(held_jobs, times=0.25, prepare=(start_worker,)),
     Activity(pooled_jobs, times=0.5, prepare=(start_pool,)),
     Activity(short_workers, times=0.5),
     Activity(definitions),

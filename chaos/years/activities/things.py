@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from contextlib import suppress
 
 from chaos.years.activities import Activity
 from chaos.years.small import KEEP_S
@@ -99,9 +100,12 @@ async def end_lasting_things(world: World) -> None:
 
 
 async def lasting_things(world: World, n: int) -> None:
-    """Write the same workflow, file and chat again, so that they keep their size."""
+    """Write the same workflow, file and chat again, so that they keep their size. Two steps always fail."""
     client = world.client
     async with client.workflow("same").claim() as run:
+        for name in ("charge", "ship"):
+            with suppress(ValueError):
+                await run.step(name, int, "no number")
         await run.checkpoint({"n": n, "data": os.urandom(5_000)})
     await client.workflow("same").prune(keep=1)
     async with client.file("same", "wb") as file:

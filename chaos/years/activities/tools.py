@@ -67,5 +67,11 @@ async def start_backup(world: World) -> None:
     await world.start_command("backup", "backup", str(world.folder / "backups"), *schedule)
 
 
+async def start_quiet_backup(world: World) -> None:
+    """Start a backup that keeps little, and never has a reason for a new full copy."""
+    schedule = "--every", "1s", "--keep", "1"
+    await world.start_command("backup", "backup", str(world.folder / "backups"), *schedule)
+
+
 PAGES = Activity(pages, times=0.5, prepare=(start_ui,), packages=_UI_PACKAGES)
 LOGINS = Activity(logins, times=0.25, at_once=2, prepare=(start_ui_with_logins,), packages=_UI_PACKAGES)
