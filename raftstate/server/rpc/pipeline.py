@@ -32,6 +32,7 @@ from raftstate.server.machine.commands.checks import check_batch, parse_batch
 from raftstate.server.machine.types import Batch, BatchResult, Fault, Item
 from raftstate.server.node.eager import EagerGroup, Waiter
 from raftstate.server.node.local_service import LocalService
+from raftstate.server.node.peers.messages import Basis
 from raftstate.server.node.service import TIMEOUT_S_DEFAULT
 from raftstate.server.rpc.access import current_caller, denied_commands
 from raftstate.server.rpc.audit import CANCELLED, note_batch, note_commands, note_refused
@@ -220,7 +221,7 @@ class _Pipeline:
             author = author_of_call(self._service)
             faults = await refuse_too_new(self._service, batch, timeout_s) | denied | check.faults
             reading = [at for at in check.reading if at not in faults] if faults else check.reading
-            expected, _ = expected_bytes(self._service, batch, check.serials, reading)
+            expected, basis, _ = expected_bytes(self._service, batch, check.serials, reading)
             if expected > SMALL_BYTES_MAX:
                 memory = self._new_memory()
                 timeout_s = await reserve(memory, expected, timeout_s)
@@ -231,7 +232,9 @@ class _Pipeline:
             else:
                 checked_key = self._service.checked.add(raw, batch, check)
             item = authored(author, Batch(raw))
-            index, revision, result = await self._write(item, batch, check.operations, expected, timeout_s)
+            index, revision, result = await self._write(
+                item, batch, check.operations, expected, basis, timeout_s
+            )
         except Exception as error:  # noqa: BLE001 - every command gets an answer, and unexpected errors are logged
             self._release(memory)
             error_message = refusal_of_error(error, write=True).error
@@ -275,7 +278,13 @@ class _Pipeline:
             memory.close()
 
     async def _write(
-        self, item: Item, batch: pipeline_pb2.CommandBatch, operations: int, expected: int, timeout_s: float
+        self,
+        item: Item,
+        batch: pipeline_pb2.CommandBatch,
+        operations: int,
+        expected: int,
+        basis: Basis | None,
+        timeout_s: float,
     ) -> tuple[int, int, BatchResult]:
         """Apply a checked batch. Return (index of its log entry, revision, result)."""
         if not batch.commands and not batch.HasField("session"):
@@ -287,6 +296,7 @@ class _Pipeline:
                 commands=len(batch.commands),
                 txn_operations=operations,
                 answer_bytes=expected,
+                basis=basis,
                 timeout_s=timeout_s,
             )
         except asyncio.CancelledError:

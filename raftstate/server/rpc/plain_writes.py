@@ -179,7 +179,7 @@ class PlainWrites:
             left_out: dict[int, RefusedError] = {}
             if check.faults:
                 left_out = {at: RefusedError(refusal_of_fault(fault)) for at, fault in check.faults.items()}
-            answer_bytes, sizes = expected_bytes(
+            answer_bytes, basis, sizes = expected_bytes(
                 service, batch, check.serials, [] if left_out else check.reading
             )
             if memory is None and answer_bytes > SMALL_BYTES_MAX:
@@ -202,6 +202,7 @@ class PlainWrites:
                     commands=len(check.serials),
                     txn_operations=check.operations,
                     answer_bytes=answer_bytes,
+                    basis=basis,
                     timeout_s=timeout_s,
                 )
                 result = result_of(done, BatchResult)

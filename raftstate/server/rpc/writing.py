@@ -28,7 +28,7 @@ from raftstate.server.machine.types import (
 )
 from raftstate.server.machine.types import Done as DoneItem
 from raftstate.server.node.local_service import LocalService
-from raftstate.server.node.peers.messages import UNKNOWN_BYTES
+from raftstate.server.node.peers.messages import UNKNOWN_BYTES, Basis
 from raftstate.server.rpc.access import current_caller
 from raftstate.server.rpc.budgets.reservations import Reservation
 from raftstate.server.rpc.refusals import RefusedError, refusal_of_fault
@@ -80,23 +80,24 @@ def result_of(result: ItemResult, expected: type[Result]) -> Result:
 
 def expected_bytes(
     service: LocalService, batch: pipeline_pb2.CommandBatch, serials: list[int], reading: list[int]
-) -> tuple[int, dict[int, int]]:
+) -> tuple[int, Basis | None, dict[int, int]]:
     """Estimate the pairs in the answers of a checked batch.
 
-    `reading`: the positions of the commands that may return pairs. Returns `Request.answer_bytes`, and the
-    size for each of those positions, if it is known.
+    `reading`: the positions of the commands that may return pairs. Returns `Request.answer_bytes`,
+    `Request.basis`, and the size for each of those positions, if it is known.
     """
-    size_bytes, sizes = 0, None
+    size_bytes, sizes, basis = 0, None, None
     if reading:
         commands = batch.commands
-        sizes = service.answer_sizes([commands[position] for position in reading])
+        estimate = service.answer_sizes([commands[position] for position in reading])
         size_bytes = UNKNOWN_BYTES
-        if sizes is not None:
+        if estimate is not None:
+            sizes, basis = estimate
             size_bytes = PAIR_OVERHEAD_BYTES_MAX + min(sum(sizes), BATCH_ANSWERS_BYTES_MAX + max(sizes))
     if batch.HasField("session"):
         session = SessionId(batch.session.index, batch.session.nonce)
-        size_bytes = max(size_bytes, service.stored_answer_bytes(session, serials))
-    return size_bytes, dict(zip(reading, sizes, strict=True)) if sizes else {}
+        size_bytes += service.stored_answer_bytes(session, serials)
+    return size_bytes, basis, dict(zip(reading, sizes, strict=True)) if sizes else {}
 
 
 async def reserve(answer: Reservation, size_bytes: int, timeout_s: float) -> float:

@@ -1,6 +1,8 @@
 """The machine holds few answers at a time, and gives the same results and digests as if it held all."""
 
 import tracemalloc
+from collections import Counter
+from random import Random
 
 import pytest
 
@@ -18,6 +20,7 @@ from tests.server.machine.rig import (
     Rig,
     answers,
     batch,
+    compact,
     compare,
     delete,
     entry,
@@ -174,5 +177,81 @@ def test_commands_that_return_no_pairs_need_no_estimate():
 
 def test_a_branch_that_would_be_refused_does_not_hide_the_size_of_the_other():
     rig, _ = rig_with_sessions(0)
-    command = txn(1, (), [op_range(b"large")], [op_range(b"large", revision=1 << 40)])
+    rig.write(compact(1, 3))
+    command = txn(1, (), [op_range(b"large")], [op_range(b"large", revision=2)])
     assert AnswerSizes(rig.tables).of(command) > len(VALUE)
+
+
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [op_delete(b"first"), op_range(b"a", b"z", limit=1)],
+        [op_delete(b"a", b"g"), op_range(b"a", b"z", limit=1)],
+        [op_range(b"large", revision=1 << 40)],
+    ],
+    ids=["after its own delete", "after its own delete of a range", "at a revision that the node lacks"],
+)
+def test_a_large_value_is_expected(operations):
+    rig, _ = rig_with_sessions(0)
+    rig.write(put(1, b"first"))
+    assert AnswerSizes(rig.tables).of(txn(1, (), operations)) > len(VALUE)
+
+
+def test_each_operation_that_returns_values_counts_as_a_read():
+    estimates = AnswerSizes(Rig().tables)
+    reads = [op_put(b"a", prev_kv=True), op_delete(b"b", prev_kv=True), op_range(b"c"), op_range(b"d", b"e")]
+    others = [op_put(b"f"), op_delete(b"g"), op_range(b"h", keys_only=True), op_range(b"i", count_only=True)]
+    estimates.of(txn(1, (), reads + others))
+    assert (estimates.reads, estimates.is_proven) == (4, True)
+
+
+def random_operation(random, revision):
+    key, end = sorted(b"%c" % letter for letter in random.sample(b"abcdefghij", 2))
+    end, prev_kv = random.choice([b"", end, b"\0"]), random.random() < 0.5
+    match random.randrange(4):
+        case 0:
+            return op_put(key, bytes(random.choice([0, 1, 30])), prev_kv=prev_kv)
+        case 1:
+            return op_delete(key, end if random.random() < 0.3 else b"", prev_kv=prev_kv)
+    choices = {
+        "limit": [1, 2, 20],
+        "revision": range(1, revision + 4),
+        "sort_order": [1, 2],
+        "sort_target": range(5),
+    }
+    fields = {name: random.choice(each) for name, each in choices.items() if random.random() < 0.4}
+    return op_range(key, end, keys_only=random.random() < 0.1, **fields)
+
+
+def random_commands(random, revision):
+    def branch():
+        return [random_operation(random, revision) for _ in range(random.randrange(4))]
+
+    when = [compare(b"a", version=0)]
+    commands = (txn(serial, when, branch(), branch()) for serial in range(1, random.randrange(2, 5)))
+    return [each for each in commands if not check_batch(parse_batch(batch(each).raw)).faults]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_proven_estimate_and_the_later_writes_bound_the_real_answer(seed):
+    """The later writes are those that a follower has not applied, and the batch's own."""
+    random, proven = Random(seed), Counter()
+    for _ in range(250):
+        rig = Rig()
+        for key in random.choices(b"abcdefghij", k=random.randrange(1, 12)):
+            rig.write(put(1, b"%c" % key, bytes(random.choice([1, 10_000]))))
+        revision, estimates = rig.reader.revision, AnswerSizes(rig.tables)
+        commands = random_commands(random, revision)
+        expected = sum(map(estimates.of, commands))
+        earlier = [random_commands(random, revision) for _ in range(random.randrange(3))]
+        earlier.append(
+            [delete(1, b"%c" % random.choice(b"abc")), compact(2, random.choice([1, 1, revision]))]
+        )
+        *_, result = rig.run(*(batch(*each) for each in (*earlier, commands)))
+        real = sum(pair_bytes(pair) for answer in answers(result).values() for pair in answer_pairs(answer))
+        branches = [(*each.txn.success, *each.txn.failure) for some in (*earlier, commands) for each in some]
+        written = sum(pair_bytes(op.put) for branch in branches for op in branch if op.HasField("put"))
+        proven[estimates.is_proven, real > 10_000] += 1
+        if estimates.is_proven:
+            assert real <= expected + estimates.reads * written, commands
+    assert len(proven) == 4

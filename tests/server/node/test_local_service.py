@@ -415,7 +415,8 @@ async def test_each_kind_of_call_sees_a_write_whose_transaction_is_still_open(ri
     await answer(b"estimate")
     batch = puts("estimate")
     batch.commands[0].put.prev_kv = True
-    assert min(rig.node.answer_sizes(batch.commands[:]) or [0]) >= 1_000
+    sizes, basis = rig.node.answer_sizes(batch.commands[:])
+    assert (min(sizes) >= 1_000, basis.reads) == (True, 1)
     await answer(b"watch")
     watches = rig.node.watches()
     await watches.create(WatchSpec(1, b"watch", None, 2), timeout_s=5)

@@ -130,6 +130,7 @@ class FakeNode:
         client: object = None,
         txn_operations: int = 0,
         answer_bytes: int = 0,
+        basis: object = None,
     ) -> tuple[int, int, ItemResult]:
         self.items.append(item)
         self.clients.append(client)
@@ -144,8 +145,8 @@ class FakeNode:
             watches.wake()
         return index, result.revision, result.items[0]
 
-    def answer_sizes(self, commands) -> list[int]:
-        return list(map(AnswerSizes(self.tables).of, commands))
+    def answer_sizes(self, commands) -> tuple[list[int], None]:
+        return list(map(AnswerSizes(self.tables).of, commands)), None
 
     def stored_answer_bytes(self, session, serials) -> int:
         return self._machine.stored_answer_bytes(session, serials)

@@ -44,7 +44,15 @@ from raftstate.server.node.consensus.votes import PendingVote
 from raftstate.server.node.environment import Timing, World
 from raftstate.server.node.health import Health
 from raftstate.server.node.peers.frames import FrameError
-from raftstate.server.node.peers.messages import Forward, ForwardReply, PeerBody, Rejected, Reply, refused
+from raftstate.server.node.peers.messages import (
+    Basis,
+    Forward,
+    ForwardReply,
+    PeerBody,
+    Rejected,
+    Reply,
+    refused,
+)
 from raftstate.server.node.snapshots.transfers import Snapshots
 from raftstate.server.raft.errors import Damaged
 from raftstate.server.raft.rawnode import RawNode
@@ -239,6 +247,7 @@ class Driver:
         client: Hashable = None,
         txn_operations: int = 0,
         answer_bytes: int = 0,
+        basis: Basis | None = None,
     ) -> Request | None:
         """Apply an item, and call `reply` once with the outcome. See `Requests.submit`."""
         if not self.running or self._retire_reason:
@@ -252,6 +261,7 @@ class Driver:
             client,
             txn_operations=txn_operations,
             answer_bytes=answer_bytes,
+            basis=basis,
         )
         if self.requests.needs_flush:
             self.schedule_turn()

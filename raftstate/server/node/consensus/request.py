@@ -9,7 +9,7 @@ import msgspec
 
 from raftstate.server.histogram import Histogram
 from raftstate.server.machine.types import Batch, Item, plain
-from raftstate.server.node.peers.messages import Executed, Rejected, Reply
+from raftstate.server.node.peers.messages import Basis, Executed, Rejected, Reply
 from raftstate.server.raft.types import NONE
 
 COMMAND_BYTES = 8 << 10
@@ -58,6 +58,8 @@ class Request(msgspec.Struct, eq=False):
     """The number of compares and operations in its transactions."""
     answer_bytes: int = 0
     """The expected size of the pairs in its answer; 0: it can return none. It may be `UNKNOWN_BYTES`."""
+    basis: Basis | None = None
+    """Of that size. None: the answer may have any size."""
     work_ahead: int = 0
     bytes_ahead: int = 0
     """The work and the bytes that were under way when its turn came."""

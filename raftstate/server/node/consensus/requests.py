@@ -27,7 +27,7 @@ import msgspec
 from raftstate._util.logs import get_logger
 from raftstate.errors import InvariantError
 from raftstate.server.machine.types import Code, EntryResult, Envelope, Fault, Item
-from raftstate.server.node.consensus.entries import fill_entries, last_stamp
+from raftstate.server.node.consensus.entries import EntryFiller, last_stamp
 from raftstate.server.node.consensus.flow.admission import Admission
 from raftstate.server.node.consensus.flow.backlog import Backlog
 from raftstate.server.node.consensus.flow.holds import Hold, HoldMeter
@@ -42,6 +42,7 @@ from raftstate.server.node.consensus.request import RENEWALS, Request, Tally, si
 from raftstate.server.node.consensus.write_gate import Gate
 from raftstate.server.node.peers.frames import FrameError
 from raftstate.server.node.peers.messages import (
+    Basis,
     Executed,
     Forward,
     ForwardReply,
@@ -90,10 +91,8 @@ REPLACED_NS_MAX = 200_000_000
 """How long a replaced leader may take to answer forwarded requests. If it handed leadership over, it has
 applied them by then.
 """
-LARGE_WRITE_BYTES, ESTIMATE_AGE_NS = 64 << 10, 5_000_000_000
-"""The estimate of an answer may come from a state that is this much older than its entry. So after larger
-writes, it is not trusted for that long. Distrusting all would make small transactions a sixth slower.
-"""
+LARGE_ANSWER_BYTES = 64 << 10
+"""A refusal names the size of an answer as its reason only above this."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -128,8 +127,7 @@ class Requests:
         self._sequence = count()
         self.took_ns = 0
         """How long the last finished request was on its way to the present leader and through its log."""
-        self._large_write_ns = 0
-        """When a large write was last proposed here, or may have been by another leader."""
+        self._entries = EntryFiller()
         self.tally = Tally()
 
     @property
@@ -172,6 +170,7 @@ class Requests:
         *,
         txn_operations: int = 0,
         answer_bytes: int = 0,
+        basis: Basis | None = None,
         forwarded: bool = False,
     ) -> Request | None:
         """Take a request. `reply` is called exactly once, at the latest soon after the deadline.
@@ -209,6 +208,7 @@ class Requests:
             client=client,
             txn_operations=txn_operations,
             answer_bytes=0 if leases else answer_bytes,
+            basis=basis,
             only_renews=bool(leases),
         )
         self.admission.note_client(queue, now_ns)
@@ -261,6 +261,7 @@ class Requests:
             ("node", sender, forward.client),
             txn_operations=forward.txn_operations,
             answer_bytes=forward.answer_bytes,
+            basis=forward.basis,
             forwarded=True,
         )
 
@@ -373,7 +374,7 @@ class Requests:
             f"{self.held.size_bytes} bytes of writes wait at this node, and this one's turn did not "
             "come in time; write less at once, or give it more time"
         )
-        if request.answer_bytes > max(request.size_bytes, LARGE_WRITE_BYTES):
+        if request.answer_bytes > max(request.size_bytes, LARGE_ANSWER_BYTES):
             message = (
                 f"this write would return about {request.answer_bytes:,} bytes, and its turn did not come in"
                 " time; make fewer writes at once that return large values, or give it more time"
@@ -386,16 +387,14 @@ class Requests:
         now_ns = self._now_ns()
         if not self.gate.is_open:
             requests = [request for request in requests if self._admit(request)]
-        if sum([request.size_bytes for request in requests]) > LARGE_WRITE_BYTES:
-            self._large_write_ns = now_ns
-        groups = fill_entries(requests, values_grow=now_ns < self._large_write_ns + ESTIMATE_AGE_NS)
+        last_index = raft.raft_log.last_index()
+        groups = self._entries.fill(requests, raft.term, last_index)
         datas = [
             _encode(Envelope(lease_ms, wall_ms, [each.item for each in group if each.item is not None]))
             for group in groups
         ]
         if not datas:
             return
-        first_index = raft.raft_log.last_index() + 1
         try:
             self._raw.propose_entries(datas)  # together, so that they share their messages to the followers
         except ProposalDropped:
@@ -406,7 +405,7 @@ class Requests:
         for request in requests:
             self._note_sent(request, raft.id, now_ns)
         self.gate.left_bytes -= sum(map(len, datas))
-        for index, group in enumerate(groups, first_index):
+        for index, group in enumerate(groups, last_index + 1):
             self._proposed[index] = (raft.term, group)
 
     def _note_sent(self, request: Request, to: int, now_ns: int) -> None:
@@ -449,6 +448,7 @@ class Requests:
             request.txn_operations,
             hash(request.client),
             request.answer_bytes,
+            request.basis,
         )
         if not self._network.send(leader, forward):
             self.held.append(request)
@@ -535,7 +535,6 @@ class Requests:
         connections are still open.
         """
         self.took_ns = 0
-        self._large_write_ns = self._now_ns()
         self._gathering.end()
         soon_ns = self._now_ns() + int(REPLACED_NS_MAX * self._driver.timing.stretch)
         for request in self._forwarded.values():

@@ -53,6 +53,15 @@ UNKNOWN_BYTES = 1
 """Stands for the size of an answer that may have pairs, and was not estimated."""
 
 
+class Basis(msgspec.Struct, array_like=True, frozen=True):
+    """What limits the error of an answer's estimate."""
+
+    index: Uint
+    """The estimate has seen all entries up to this one."""
+    reads: Uint
+    """The answer can have each later pair at most so many times."""
+
+
 class Forward(msgspec.Struct, array_like=True, frozen=True, tag=1):
     """A follower forwards an item to the leader. It is sent only once."""
 
@@ -68,6 +77,8 @@ class Forward(msgspec.Struct, array_like=True, frozen=True, tag=1):
     """Tells the sender's clients apart, so that they take turns at the leader."""
     answer_bytes: Uint = UNKNOWN_BYTES
     """See `Request.answer_bytes`. Releases up to 0.6.0 don't say it."""
+    basis: Basis | None = None
+    """See `Request.basis`. Releases up to 0.7.0 don't say it."""
 
 
 class ForwardReply(msgspec.Struct, array_like=True, frozen=True, tag=2):

@@ -7,10 +7,10 @@ from chaos.sim.world.clock import MS
 from chaos.sim.world.cluster import SimCluster
 from raftstate.server.machine import machine
 from raftstate.server.machine.types import Code, Envelope
-from raftstate.server.node.consensus.entries import READING_MAX
-from raftstate.server.node.consensus.requests import ESTIMATE_AGE_NS
+from raftstate.server.node.consensus.entries import READING_MAX, EntryFiller
+from raftstate.server.node.consensus.request import Request
 from raftstate.server.node.files.applier import ROOM_WAIT_NS
-from raftstate.server.node.peers.messages import UNKNOWN_BYTES, Executed, Forward
+from raftstate.server.node.peers.messages import UNKNOWN_BYTES, Basis, Executed, Forward
 from tests.server.machine.rig import batch, op_range, txn
 
 READ = batch(txn(1, (), [op_range(b"large")]))
@@ -25,10 +25,10 @@ def cluster_with_value():
     return cluster, leader
 
 
-def submit(node, count, answer_bytes):
+def submit(node, count, answer_bytes, basis=None):
     outcomes = []
     for client in range(count):
-        node.driver.submit(READ, 1, 60_000 * MS, outcomes.append, client, 1, answer_bytes)
+        node.driver.submit(READ, 1, 60_000 * MS, outcomes.append, client, 1, answer_bytes, basis)
     return outcomes
 
 
@@ -37,23 +37,68 @@ def values_in(outcomes):
     return [each.result.answers[0].txn.responses[0].kvs[0].value.decode() for each in outcomes]
 
 
+def items_per_entry(cluster, leader, node, answer_bytes, basis):
+    first = leader.storage.last_index() + 1
+    outcomes = submit(node, 10, answer_bytes, basis)
+    cluster.run_for(0.5)
+    assert values_in(outcomes) == [VALUE] * 10
+    entries = leader.storage.entries(first, leader.storage.last_index() + 1, 1 << 30)
+    return [
+        count for each in entries if (count := len(msgspec.msgpack.decode(each.data, type=Envelope).items))
+    ]
+
+
 @pytest.mark.parametrize(
-    ("answer_bytes", "written_bytes", "counts"),
-    [(UNKNOWN_BYTES, 1, [3, 3, 3, 1]), (100, 100_000, [3, 3, 3, 1]), (100, 1, [10]), (0, 100_000, [10])],
+    ("answer_bytes", "reads", "written_bytes", "counts"),
+    [
+        (UNKNOWN_BYTES, None, 1, [3, 3, 3, 1]),
+        (100, None, 1, [3, 3, 3, 1]),
+        (100, 1, 1, [10]),
+        (100, 1, 100_000, [10]),
+        (100, 100, 100_000, [5, 5]),
+        (100, 1_000, 100_000, [3, 3, 3, 1]),
+        (0, None, 100_000, [10]),
+    ],
 )
 def test_an_entry_has_few_requests_whose_answers_may_be_larger_than_expected(
-    answer_bytes, written_bytes, counts
+    answer_bytes, reads, written_bytes, counts
 ):
     cluster, leader = cluster_with_value()
-    cluster.run_for(ESTIMATE_AGE_NS / 1e9)
+    basis = reads and Basis(leader.driver.applied_index, reads)
     cluster.put(leader.id, "other", "x" * written_bytes)
-    cluster.run_for(0.2)
-    first = leader.storage.last_index() + 1
-    outcomes = submit(leader, 10, answer_bytes)
-    cluster.run_for(0.2)
-    entries = leader.storage.entries(first, first + len(counts), 1 << 30)
-    assert [len(msgspec.msgpack.decode(each.data, type=Envelope).items) for each in entries] == counts
-    assert values_in(outcomes) == [VALUE] * 10
+    cluster.run_for(60)  # a follower may be this far behind
+    assert items_per_entry(cluster, leader, leader, answer_bytes, basis) == counts
+
+
+def test_writes_that_an_estimate_has_seen_do_not_count():
+    cluster, leader = cluster_with_value()
+    cluster.put(leader.id, "other", "x" * 100_000)
+    assert (
+        items_per_entry(cluster, leader, leader, 100, Basis(leader.driver.applied_index, 1_000))[0]
+        > READING_MAX
+    )
+
+
+def test_a_follower_tells_the_leader_the_basis_of_its_estimate():
+    cluster, leader = cluster_with_value()
+    follower, sent = next(node for node in cluster.nodes.values() if node is not leader), []
+    cluster.on_send = lambda _node, _to, body: isinstance(body, Forward) and sent.append(body.basis)
+    basis = Basis(follower.driver.applied_index, 1)
+    items_per_entry(cluster, leader, follower, 100, basis)
+    assert sent == [basis] * 10
+
+
+@pytest.mark.parametrize(
+    ("term", "proposals", "counts"), [(1, 10, [10]), (2, 10, [3, 3, 3, 1]), (1, 3_000, [3, 3, 3, 1])]
+)
+def test_an_estimate_from_before_what_the_leader_remembers_proves_nothing(term, proposals, counts):
+    filler = EntryFiller()
+    for index in range(proposals):
+        filler.fill([], 1, index)
+    requests = [
+        Request(READ, 1, 10, 0, 0, None, False, answer_bytes=100, basis=Basis(5, 1)) for _ in range(10)
+    ]
+    assert list(map(len, filler.fill(requests, term, proposals))) == counts
 
 
 def test_a_follower_forwards_only_as_much_as_its_link_can_bring_back():

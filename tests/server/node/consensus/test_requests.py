@@ -10,7 +10,7 @@ from chaos.sim.world.cluster import SimCluster, was_applied
 from raftstate.pb.v1 import pipeline_pb2
 from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.types import Batch, Code, Register
-from raftstate.server.node.consensus.entries import fill_entries
+from raftstate.server.node.consensus.entries import EntryFiller
 from raftstate.server.node.consensus.request import Request
 from raftstate.server.node.consensus.requests import (
     PROPOSED_BYTES_MAX,
@@ -236,7 +236,7 @@ def test_entries_are_filled_to_a_mebibyte_or_512_commands_and_end_with_a_registr
         request(64, register=True),
     ]
     last = request(3_000_000)
-    assert fill_entries([*sizes, last], values_grow=False) == [sizes[:2], sizes[2:4], sizes[4:6], [last]]
+    assert EntryFiller().fill([*sizes, last], 1, 0) == [sizes[:2], sizes[2:4], sizes[4:6], [last]]
 
 
 def test_an_answer_to_a_request_from_before_a_restart_does_not_answer_a_new_request() -> None:
