@@ -226,7 +226,7 @@ async def taking_nothing(served, path, request=b""):
         while ResponseReceived not in map(type, events) and not reader.at_eof():
             writer.write(connection.data_to_send())
             events = connection.receive_data(await reader.read(65_536))
-        await until_async(lambda: any(call._is_writing for call in served.server.handlers._open))
+        await until_async(lambda: served.server._server.sending)
         [call] = served.server.handlers._open
         connection.end_stream(1)
         writer.write(connection.data_to_send())

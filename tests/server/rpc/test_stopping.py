@@ -11,7 +11,7 @@ from contextlib import suppress
 import grpc
 import pytest
 
-from raftstate.pb.v1 import cluster_pb2, common_pb2, kv_pb2, pipeline_pb2
+from raftstate.pb.v1 import cluster_pb2, common_pb2, kv_pb2, kv_pb2_grpc, pipeline_pb2
 from raftstate.server.rpc.access import stopping_error
 from raftstate.server.rpc.port import sockets
 from raftstate.server.rpc.port import stopping as stopping_module
@@ -79,6 +79,30 @@ async def test_a_client_that_makes_calls_is_served_until_the_end_but_gets_no_sta
     committed.set()
     assert (await earlier).header.revision == 2
     await stopping
+
+
+@on_linux
+@pytest.mark.parametrize(("count", "size"), [(1, 1_000_000), (60, 10_000)])
+async def test_answers_leave_that_need_more_than_the_client_s_window(
+    served: Served, count: int, size: int
+) -> None:
+    puts = [kv_pb2.PutRequest(key=b"%d" % number, value=bytes(size)) for number in range(count)]
+    await asyncio.gather(*map(served.kv.Put, puts))
+    small_window = [
+        ("grpc.http2.bdp_probe", 0),
+        ("grpc.http2.lookahead_bytes", 1_000),
+        ("grpc.enable_http_proxy", 0),
+    ]
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{served.server.port}", small_window) as channel:
+        committed, put = hold_writes(served), kv_pb2_grpc.KVStub(channel).Put
+        calls = [put(kv_pb2.PutRequest(key=each.key, prev_kv=True)) for each in puts]
+        await until_async(lambda: len(served.server.handlers.open_calls()) == count)
+        await asyncio.sleep(0.1)  # the port reads the requests
+        served.server.stop_reading()
+        stopping = asyncio.create_task(served.server.stop(0.3))
+        committed.set()
+        assert [len(answer.prev_kv.value) for answer in await asyncio.gather(*calls)] == [size] * count
+        await stopping
 
 
 @on_linux

@@ -54,6 +54,9 @@ It waits as long as the oldest of those calls has been open, but at most this lo
 """
 UNREAD_S_MAX = 1.0
 """A stream that has ended with an error gives its client this long to read the last message."""
+LAST_SENDS_S_MAX = 2.0
+"""How much longer than its grace a stop waits for clients to read their answers."""
+LAST_SENDS_POLL_S = 0.05
 STOP_POLL_S = 0.002
 _NO_DEADLINE_S = 1e9
 """The core reports a deadline further away than this for a call without one."""
@@ -90,7 +93,6 @@ class Call:
         self._deadline: float = details.deadline
         self.accepted_s = time.time()
         self._owes_headers = self._has_sent_headers = self._is_finished = self.may_be_cancelled = False
-        self._is_writing = False
         self.path: str = details.method.decode(errors="replace")
         self.metadata: Metadata = event.invocation_metadata or ()
         self.peer = _address(self._core.peer())
@@ -140,7 +142,7 @@ class Call:
         """See `PortCall`."""
         waiter: Waiter[None] = Waiter()
         self._send(message, partial(self._sent, waiter))
-        self._is_writing = True
+        self._server.sending[self] = True
         return waiter
 
     def finish(
@@ -155,7 +157,11 @@ class Call:
         if self._core is None or self._is_finished:
             return
         self._is_finished, operations = True, self._sending(message)
-        if self._is_writing and status is not _STATUS_OK:  # no budget counts that message any more
+        if message is not None:
+            self._server.sending[self] = True
+        elif (
+            self in self._server.sending and status is not _STATUS_OK
+        ):  # no budget counts that message any more
             self._server.loop.call_later(UNREAD_S_MAX, self.cancel, (status, details))
         code = 0 if status is _STATUS_OK else status.value[0]
         operations.append(cygrpc.SendStatusFromServerOperation(trailers, code, details.encode(), _NO_FLAGS))
@@ -193,7 +199,7 @@ class Call:
         self._server.operate(self._core, self._sending(message), completed)
 
     def _sent(self, waiter: Waiter[None], event: Any) -> None:
-        self._is_writing = False
+        self._server.sending.pop(self, None)
         waiter.resolve(None if event.success else ConnectionResetError("the client has gone"), at_once=True)
 
     def _received(self, done: Callable[[Received], None], event: Any) -> None:
@@ -207,6 +213,8 @@ class Call:
     def release(self, event: Any) -> Callable[[], object]:
         """Let the core free a closed call, on any thread. Return the work that is left for the loop."""
         self._core, on_closed, self.on_closed = None, self.on_closed, _ignore
+        if self in self._server.sending:
+            self._server.sending.pop(self, None)
         return partial(on_closed, event.batch_operations[-1].cancelled())
 
     def __call__(self, event: Any) -> None:
@@ -243,6 +251,8 @@ class CoreServer:
         """Those of them that hand over a new call."""
         self.unwatched: dict[Call, bool] = {}
         """The calls whose end the core would not report yet. See `WATCH_S`."""
+        self.sending: dict[Call, bool] = {}
+        """The calls with a message that has not left yet."""
         self._operations: list[tuple[Any, Sequence[object], _Completed]] = []
         """The operations that start together, each with its call in the core."""
         self.receivers: list[str] = []
@@ -298,6 +308,9 @@ class CoreServer:
             self.sockets.stop_reading()
             try:
                 await self._until_calls_end(self.loop.time() + grace_s)
+                if self.sending and grace_s:
+                    await self._send_rest()
+                    await self._until_calls_end(self.loop.time() + grace_s)
             finally:
                 self.sockets.disconnect_all(but=resending)
                 self._is_stopping = True
@@ -305,6 +318,14 @@ class CoreServer:
                 self._pending_events += 1
                 self._server.cancel_all_calls()  # it would wait for answers to its pings, which it can't read
         await self._stopped.wait()
+
+    async def _send_rest(self) -> None:
+        """Read again from the peers whose answers are stuck, because HTTP/2 needs their window updates."""
+        end_s = self.loop.time() + LAST_SENDS_S_MAX
+        while self.sending and self.loop.time() < end_s:
+            self.sockets.read_from({call.peer for call in list(self.sending)})
+            await self._until_calls_end(self.loop.time() + LAST_SENDS_POLL_S)
+        self.sockets.stop_reading()
 
     async def _until_calls_end(self, end_s: float) -> None:
         while True:

@@ -109,8 +109,7 @@ class PortSockets:
 
     def disconnect(self, peer: str) -> None:
         """End a peer's connection after the data that was sent to it. Call `close_listeners` first."""
-        file = self._connections.get(_packed(peer))
-        if file is not None and _address_of(file, of_peer=True) == _packed(peer):  # it may have been closed
+        for file in self._files_of([peer]):
             _libc().shutdown(file, socket.SHUT_WR)
 
     def disconnect_all(self, but: Iterable[str]) -> None:
@@ -124,3 +123,14 @@ class PortSockets:
         """Keep the core from hearing of further data on any connection. It can still send."""
         for file in self._own(open_files()):
             set_option(file, socket.SOL_SOCKET, socket.SO_RCVLOWAT, _FAR_MORE_BYTES)
+
+    def read_from(self, peers: Iterable[str]) -> None:
+        """Undo `stop_reading` for the connections of some peers. Call `close_listeners` first."""
+        for file in self._files_of(peers):
+            set_option(file, socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+
+    def _files_of(self, peers: Iterable[str]) -> Iterator[int]:
+        for peer in map(_packed, peers):
+            file = self._connections.get(peer)
+            if file is not None and _address_of(file, of_peer=True) == peer:  # it may have been closed
+                yield file
