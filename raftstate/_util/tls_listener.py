@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from raftstate._util.address import join_socket_address
+from raftstate._util.inherited import leave_to_parent
 from raftstate._util.logs import get_logger
 from raftstate._util.tasks import Tasks
 from raftstate._util.tls import Certificates
@@ -73,6 +74,7 @@ class Acceptor:
         self._handshakes = Tasks()
         self._is_closed = False
         for listener in self.sockets:
+            leave_to_parent(listener)  # or a forked child would keep the port
             listener.setblocking(False)
             self._loop.add_reader(listener.fileno(), self._accept, listener)
 

@@ -21,6 +21,7 @@ from typing import NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
 from raftstate._util import tls_listener
+from raftstate._util.inherited import leave_to_parent
 from raftstate._util.logs import get_logger
 from raftstate._util.tasks import Tasks
 from raftstate._util.tls_listener import Acceptor, Security
@@ -97,6 +98,8 @@ class HttpServer:
         try:
             if self._security is None:
                 self._server = await asyncio.start_server(self._accept, host, port, limit=HEAD_BYTES_MAX)
+                for listener in self._server.sockets:
+                    leave_to_parent(listener)
             else:
                 self._server = await tls_listener.serve(
                     self._protocol, await tls_listener.bound(host, port), self._security, refusal=_WANTS_TLS

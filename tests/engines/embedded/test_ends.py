@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import gc
+import multiprocessing
 import os
 import signal
 import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -262,6 +264,28 @@ def test_a_port_in_use_is_reported_and_the_directory_is_released(url: str) -> No
             raftstate.connect(f"{url}?listen=127.0.0.1:{taken.getsockname()[1]}")
     with raftstate.connect(url) as store:
         store.put("a", b"1")
+
+
+@pytest.mark.gate
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_forked_child_keeps_none_of_the_ports(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    port, gateway, streams = sorted(free_ports(3))
+    monkeypatch.setenv("RAFTSTATE_ETCD_API", "true")
+    monkeypatch.setenv("RAFTSTATE_ETCD_JSON_OFFSET", str(gateway - port))
+    monkeypatch.setenv("RAFTSTATE_LISTEN_STREAMS", f"127.0.0.1:{streams}")
+    context = multiprocessing.get_context("fork")
+    has_begun = context.Event()
+    child = context.Process(target=lambda: (has_begun.set(), time.sleep(HANG_S)))
+    try:
+        with raftstate.connect(f"{url}?listen=127.0.0.1:{port}") as store:
+            store.put("a", b"1")
+            child.start()
+            assert has_begun.wait(HANG_S)
+        with raftstate.connect(f"{url}?listen=127.0.0.1:{port}") as store:
+            assert store.get("a").value == b"1"
+    finally:
+        child.kill()
+        child.join()
 
 
 @pytest.mark.gate

@@ -29,6 +29,7 @@ import msgspec
 
 from raftstate._util import tls_listener
 from raftstate._util.address import join_address, split_address
+from raftstate._util.inherited import leave_to_parent
 from raftstate._util.logs import get_logger
 from raftstate._util.port_check import listen_error
 from raftstate._util.tasks import cancel_all
@@ -218,6 +219,8 @@ class PeerLinks:
         try:
             if security is None:
                 self._server = await loop.create_server(lambda: _Inbound(self), host, port)
+                for listener in self._server.sockets:
+                    leave_to_parent(listener)
             else:
                 refusal = encode(
                     Welcome(
