@@ -28,7 +28,7 @@ async def add_lasting_chats(url: str, n: int) -> None:
     """Add chats that never expire. Their names come before those of the others."""
     async with raftstate.connect_async(url, timeout=TIMEOUT_S) as store:
         for number in range(20):
-            await store.conversation(f"archive {number}").append("Hello?")
+            await store.conversation(f"archive {number}", title="Old").append("Hello?")
 
 
 async def live_for_a_moment(url: str, n: int) -> None:
