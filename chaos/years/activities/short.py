@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from unittest import mock
 
 import raftstate
 from chaos.years import small
@@ -10,6 +11,7 @@ from chaos.years.activities import Activity
 from chaos.years.moments import be_killed
 from chaos.years.small import TIMEOUT_S
 from chaos.years.world import World
+from raftstate.engines.sqlite.writer import Writer
 
 _KEEP_S = 1
 
@@ -25,10 +27,10 @@ async def _do_nothing(job: raftstate.AsyncJob) -> None:
 
 
 async def add_lasting_chats(url: str, n: int) -> None:
-    """Add chats that never expire. Their names come before those of the others."""
+    """Add chats that outlast the run. Their names come before those of the others."""
     async with raftstate.connect_async(url, timeout=TIMEOUT_S) as store:
         for number in range(20):
-            await store.conversation(f"archive {number}", title="Old").append("Hello?")
+            await store.conversation(f"archive {number}", keep=365 * 86_400).append("Hello?")
 
 
 async def live_for_a_moment(url: str, n: int) -> None:
@@ -62,9 +64,10 @@ async def live_for_a_moment(url: str, n: int) -> None:
 
 
 async def write_and_be_killed(url: str, n: int) -> None:
-    """Replace a value, and end as soon as that is answered."""
-    await raftstate.connect_async(url, timeout=TIMEOUT_S).put("report", os.urandom(20_000))
-    be_killed()
+    """Replace a value in a SQLite file. End when that is answered, and before any clean-up behind it."""
+    with mock.patch.object(Writer, "_run_cleanup", lambda _: be_killed()):
+        await raftstate.connect_async(url, timeout=TIMEOUT_S).put("report", os.urandom(20_000))
+        be_killed()
 
 
 async def commit_with_an_application(url: str, n: int) -> None:
