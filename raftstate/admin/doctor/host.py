@@ -18,6 +18,7 @@ from raftstate._util.port_check import why_not
 from raftstate._util.tls import Certificates
 from raftstate.admin.doctor import access, served
 from raftstate.admin.doctor.finding import Finding, failed, note, ok, warning
+from raftstate.config import grpc_version
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import ConfigError
 
@@ -68,6 +69,8 @@ def versions() -> Finding:
             missing.append(package)
     if missing:
         return failed("versions", ", ".join(found), f"install {', '.join(missing)}")
+    if grpc_version.takes_any_size(importlib.metadata.version("grpcio")):
+        return warning("versions", f"{', '.join(found)}; {grpc_version.TAKES_ANY_SIZE}", grpc_version.UPGRADE)
     return ok("versions", ", ".join(found))
 
 
