@@ -5,21 +5,22 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import socket
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import grpc
 import pytest
 
 from raftstate.pb.v1 import cluster_pb2, common_pb2, kv_pb2, kv_pb2_grpc, pipeline_pb2
 from raftstate.server.rpc.access import stopping_error
-from raftstate.server.rpc.port import sockets
+from raftstate.server.rpc.port import core, sockets
 from raftstate.server.rpc.port import stopping as stopping_module
 from raftstate.server.rpc.port.sockets import open_files, with_address
 from raftstate.server.rpc.port.stopping import Stopping
 from raftstate.server.rpc.refusals import TRAILER
 from tests.server.rpc.conftest import Served
-from tests.support.waiting import until_async
+from tests.support.waiting import HANG_S, until_async
 
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows gRPC's sockets")
 PUT = kv_pb2.PutRequest(key=b"k")
@@ -84,8 +85,9 @@ async def test_a_client_that_makes_calls_is_served_until_the_end_but_gets_no_sta
 @on_linux
 @pytest.mark.parametrize(("count", "size"), [(1, 1_000_000), (60, 10_000)])
 async def test_answers_leave_that_need_more_than_the_client_s_window(
-    served: Served, count: int, size: int
+    served: Served, monkeypatch: pytest.MonkeyPatch, count: int, size: int
 ) -> None:
+    monkeypatch.setattr(core, "LAST_SENDS_S_MAX", HANG_S)
     puts = [kv_pb2.PutRequest(key=b"%d" % number, value=bytes(size)) for number in range(count)]
     await asyncio.gather(*map(served.kv.Put, puts))
     small_window = [
@@ -103,6 +105,53 @@ async def test_answers_leave_that_need_more_than_the_client_s_window(
         committed.set()
         assert [len(answer.prev_kv.value) for answer in await asyncio.gather(*calls)] == [size] * count
         await stopping
+
+
+@on_linux
+async def test_an_answer_that_is_still_in_the_kernel_is_delivered(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A relay with a small buffer stands for a slow link. It pauses while the port begins to stop."""
+    monkeypatch.setattr(core, "LAST_SENDS_S_MAX", HANG_S)
+    await served.kv.Put(kv_pb2.PutRequest(key=b"k", value=bytes(40_000)))
+    loop, is_free, ended = asyncio.get_running_loop(), asyncio.Event(), asyncio.Event()
+
+    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def send_requests() -> None:
+            while data := await reader.read(4_096):
+                await loop.sock_sendall(port, data)
+
+        with socket.socket() as port, closing(writer), suppress(ConnectionError):
+            port.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2_048)
+            port.setblocking(False)
+            await loop.sock_connect(port, ("127.0.0.1", served.server.port))
+            sending = asyncio.create_task(send_requests())
+            try:
+                while await is_free.wait() and (data := await loop.sock_recv(port, 4_096)):
+                    writer.write(data)
+            finally:
+                sending.cancel()
+                await asyncio.gather(sending, return_exceptions=True)
+                ended.set()
+
+    is_free.set()
+    async with await asyncio.start_server(relay, "127.0.0.1", 0) as link:
+        address = f"127.0.0.1:{link.sockets[0].getsockname()[1]}"
+        async with grpc.aio.insecure_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
+            await channel.channel_ready()
+            is_free.clear()
+            stub = kv_pb2_grpc.KVStub(channel)
+            call = stub.Put(kv_pb2.PutRequest(key=b"k", prev_kv=True))
+            await until_async(lambda: len(served.node.items) == 2 and not served.server.handlers.open_calls())
+            stopping = asyncio.create_task(served.server.stop(0.1))
+            await asyncio.sleep(0.05)
+            unread = stub.Put(PUT)  # it makes the close a reset
+            await asyncio.sleep(0.3)
+            is_free.set()
+            assert len((await call).prev_kv.value) == 40_000
+            await stopping
+            assert await unread.code() is grpc.StatusCode.UNAVAILABLE
+        await ended.wait()
 
 
 @on_linux

@@ -308,9 +308,8 @@ class CoreServer:
             self.sockets.stop_reading()
             try:
                 await self._until_calls_end(self.loop.time() + grace_s)
-                if self.sending and grace_s:
-                    await self._send_rest()
-                    await self._until_calls_end(self.loop.time() + grace_s)
+                if grace_s:
+                    await self._deliver_answers(grace_s)
             finally:
                 self.sockets.disconnect_all(but=resending)
                 self._is_stopping = True
@@ -319,13 +318,19 @@ class CoreServer:
                 self._server.cancel_all_calls()  # it would wait for answers to its pings, which it can't read
         await self._stopped.wait()
 
-    async def _send_rest(self) -> None:
-        """Read again from the peers whose answers are stuck, because HTTP/2 needs their window updates."""
+    async def _deliver_answers(self, grace_s: float) -> None:
+        """Wait until the answers have reached their clients, which may be far away."""
         end_s = self.loop.time() + LAST_SENDS_S_MAX
-        while self.sending and self.loop.time() < end_s:
-            self.sockets.read_from({call.peer for call in list(self.sending)})
-            await self._until_calls_end(self.loop.time() + LAST_SENDS_POLL_S)
-        self.sockets.stop_reading()
+        if self.sending:
+            while self.sending and self.loop.time() < end_s:
+                # HTTP/2 sends no more without the client's window updates.
+                self.sockets.read_from({call.peer for call in list(self.sending)})
+                await self._until_calls_end(self.loop.time() + LAST_SENDS_POLL_S)
+            self.sockets.stop_reading()
+            await self._until_calls_end(self.loop.time() + grace_s)
+        # A socket that is closed with unread data is reset, and the kernel drops what it has not sent.
+        while self.sockets.has_undelivered() and self.loop.time() < end_s:  # noqa: ASYNC110 - no event tells it
+            await asyncio.sleep(STOP_POLL_S)
 
     async def _until_calls_end(self, end_s: float) -> None:
         while True:

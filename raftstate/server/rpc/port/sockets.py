@@ -19,6 +19,8 @@ from functools import cache
 _Address = tuple[bytes, int]
 """A packed IP address, and a port."""
 _IPV4_IN_IPV6 = bytes(10) + b"\xff\xff"
+_SIOCOUTQ = 0x5411
+"""Linux's request for the bytes of a socket that its peer has not acknowledged."""
 _FAR_MORE_BYTES = 1 << 30
 """Linux lowers this to half of the largest receive buffer."""
 
@@ -128,6 +130,16 @@ class PortSockets:
         """Undo `stop_reading` for the connections of some peers. Call `close_listeners` first."""
         for file in self._files_of(peers):
             set_option(file, socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+
+    def has_undelivered(self) -> bool:
+        """Return whether the kernel holds data that a peer has not received. Call `close_listeners` first."""
+        size = ctypes.c_int()
+        return any(
+            _libc().ioctl(file, _SIOCOUTQ, ctypes.byref(size)) == 0
+            and size.value > 0
+            and _address_of(file, of_peer=True) == peer  # it may have been closed
+            for peer, file in self._connections.items()
+        )
 
     def _files_of(self, peers: Iterable[str]) -> Iterator[int]:
         for peer in map(_packed, peers):
