@@ -212,6 +212,12 @@ def _count_errors(run: Run, times_stored: Counter[int]) -> list[ErrorCount]:
     return [counts[key] for key in sorted(counts)]
 
 
+_LEGEND = """\
+Clients that never retry must get errors in a restart. A client without a row, such as Python's, had none.
+  refused: the node said that the call has no effect    cut off: the connection ended without an answer
+  stored: failed writes that the store has              N: any number"""
+
+
 def summary(verdict: Verdict) -> str:
     """Return the table of errors, and then the verdict."""
     sent = [each for each in verdict.errors if each.error != NOT_SENT]
@@ -219,6 +225,7 @@ def summary(verdict: Verdict) -> str:
     row = "{:12}{:24}{:>7}{:>7}  {}".format
     return "\n".join(
         [
+            _LEGEND,
             row("restart of", "client", "errors", "stored", "error"),
             *(row(each.restart, each.client, each.count, each.stored, each.error) for each in sent),
             f"{not_sent:,} more calls and streams were {NOT_SENT}",

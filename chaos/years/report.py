@@ -9,7 +9,7 @@ from pathlib import Path
 
 from chaos.runner.verdict import WORDS
 from chaos.years.census import OBJECTS, RESIDENT_BYTES
-from chaos.years.verdict import STORE, PartVerdict, Verdict
+from chaos.years.verdict import STORE, PartVerdict, Verdict, count_parts
 
 _SHARED_STYLE = Path(__file__).parents[1] / "live" / "report.css"
 _STYLE = """
@@ -57,9 +57,10 @@ def render(verdict: Verdict) -> str:
 <body class="{word.lower().replace(" ", "-")}">
 <p class="verdict"><span>{word}</span> <code>python -m chaos run years</code></p>
 <h1>{title[verdict.valid]}</h1>
-<p class="about">{len(verdict.parts)} parts made {verdict.operations:,} operations in {verdict.seconds:.0f} s,
+<p class="about">{count_parts(verdict)} made {verdict.operations:,} operations in {verdict.seconds:.0f} s,
 and judged {judged}. Each plot has a point for each round, taken at rest.
-The keys include markers, which stay for 30 days.
+A line may rise a little: a gain counts only above a threshold, such as 256 kB of a file in a round.
+The keys include the markers of deleted LangGraph threads, which stay for 30 days.
 <a href="verdict.json">verdict.json</a> has the numbers.</p>
 {_list(skips)}{parts}
 </body></html>

@@ -246,10 +246,15 @@ def describe(part: PartVerdict) -> str:
     return "\n".join(lines)
 
 
+def count_parts(verdict: Verdict) -> str:
+    """Return the number of parts as text."""
+    return f"{len(verdict.parts)} part{'s' * (len(verdict.parts) != 1)}"
+
+
 def summary(verdict: Verdict) -> str:
     """Return the verdict as text."""
     lines = [
-        f"{WORDS[verdict.valid]}: {len(verdict.parts)} parts, {verdict.operations:,} operations,"
+        f"{WORDS[verdict.valid]}: {count_parts(verdict)}, {verdict.operations:,} operations,"
         f" {verdict.violations} figures rise, {verdict.seconds:.0f} s"
     ]
     lines += [f"  {describe(part)}" for part in verdict.parts if not part.valid]

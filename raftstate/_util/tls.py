@@ -289,16 +289,31 @@ def _verify_own(certificate: Path, key: Path, ca: bytes, ca_file: Path, *, is_no
     for context in (server, client):
         _trust(context, ca, ca_file)
         _load_certificate(context, certificate, key)
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client_end = client.wrap_bio(to_client, to_server)
-    server_end = server.wrap_bio(to_server, to_client, server_side=True)
     try:
-        for _ in range(3):
-            for end in (client_end, server_end):
-                with suppress(ssl.SSLWantReadError):
-                    end.do_handshake()
+        return _handshake(client, server).getpeercert() or {}
     except ssl.SSLCertVerificationError as error:
         raise ConfigError(f"{certificate} {_why_not_valid(error)}", field="tls") from error
     except ssl.SSLError as error:
         raise ConfigError(f"{certificate} can't be used for TLS: {error}", field="tls") from error
-    return server_end.getpeercert() or {}
+
+
+def is_for_host(loaded: Loaded, host: str) -> bool:
+    """Return whether clients accept a node's certificate when they connect to this name or address."""
+    assert loaded.open_server is not None
+    try:
+        _handshake(loaded.client, loaded.open_server, host)
+    except ssl.SSLCertVerificationError:
+        return False
+    return True
+
+
+def _handshake(client: ssl.SSLContext, server: ssl.SSLContext, host: str | None = None) -> ssl.SSLObject:
+    """Connect two ends in memory, and return the server's."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client_end = client.wrap_bio(to_client, to_server, server_hostname=host)
+    server_end = server.wrap_bio(to_server, to_client, server_side=True)
+    for _ in range(3):
+        for end in (client_end, server_end):
+            with suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+    return server_end

@@ -65,7 +65,7 @@ async def live_for_a_moment(url: str, n: int) -> None:
 
 async def write_and_be_killed(url: str, n: int) -> None:
     """Replace a value in a SQLite file. End when that is answered, and before any clean-up behind it."""
-    with mock.patch.object(Writer, "_run_cleanup", lambda _: be_killed()):
+    with mock.patch.object(Writer, "_run_cleanup", side_effect=be_killed):
         await raftstate.connect_async(url, timeout=TIMEOUT_S).put("report", os.urandom(20_000))
         be_killed()
 

@@ -209,8 +209,9 @@ def _report_failures(failures: list[tuple[bytes, FailedBackup]]) -> Finding:
     return warning(
         "backup",
         found,
-        "fix this, and back up into the same location again. If you no longer use that location, delete this"
-        f" note ({command('delete', key.decode(errors='replace'))}), or wait {HOURS_MAX} hours",
+        "do what the error says. This note ends with the next backup into that location, or after"
+        f" {HOURS_MAX} hours. If you now use another location, delete the note"
+        f" ({command('delete', key.decode(errors='replace'))})",
     )
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from raftstate._util.address import join_address, split_address
 from raftstate._util.port_check import why_not
-from raftstate._util.tls import Certificates
+from raftstate._util.tls import TLS_VARIABLE, Certificates, is_for_host
 from raftstate.admin.doctor import access, served
 from raftstate.admin.doctor.finding import Finding, failed, note, ok, warning
 from raftstate.config import grpc_version
@@ -53,7 +53,8 @@ def diagnose(settings: NodeSettings | None) -> Iterator[Finding]:
         yield from ports(settings)
         for path in dict.fromkeys((settings.tls_path, settings.peer_tls_path)):
             if path is not None:
-                yield certificates(path, time.time())
+                host, _ = split_address(settings.client_address)
+                yield certificates(path, time.time(), host if path == settings.tls_path else "")
         yield from served.diagnose(settings)
         yield access.judge_ports(settings)
 
@@ -157,13 +158,22 @@ def ports(settings: NodeSettings) -> Iterator[Finding]:
         yield check_port(check, *split_address(address))
 
 
-def certificates(path: Path, now_s: float) -> Finding:
-    """Say whether a node can use its certificates, and for how long."""
+def certificates(path: Path, now_s: float, host: str = "") -> Finding:
+    """Say whether a node can use its certificates, and for how long. `host`: its address for clients."""
     check = "certificates"
     try:
-        remaining_s = Certificates(path, is_node=True).now().expires_s - now_s
+        loaded = Certificates(path, is_node=True).now()
     except (ConfigError, OSError) as error:
-        return failed(check, str(error), "fix this: the node can't start without valid certificates")
+        advice = "fix this: the node can't start without valid certificates"
+        if TLS_VARIABLE in str(error):
+            advice = (
+                f"if that is a client's folder, unset the variable, and use ?tls= in --url. Else {advice}"
+            )
+        return failed(check, str(error), advice)
+    if host and not is_for_host(loaded, host):
+        advice = f"clients that connect there refuse it: issue it again, also with --host {host}"
+        return warning(check, f"{path} is not for {host}, which is this node's address", advice)
+    remaining_s = loaded.expires_s - now_s
     found = f"{path}: valid for {remaining_s / 86_400:,.0f} days"
     if remaining_s < CERTIFICATE_S_MIN:
         advice = "issue a new one (raftstate certs issue), and copy it over the old one: no restart is needed"

@@ -79,6 +79,8 @@ async def serve(settings: NodeSettings, *, ready: Callable[[], None] | None = No
     settings = reachable(settings)
     with contextlib.closing(Restarts(settings)) as restarts:
         await _serve_with_restarts(settings, stop, hurry, restarts, ready)
+    if stop.is_set():
+        log.info("stopped", node=settings.name)
 
 
 async def _serve_with_restarts(

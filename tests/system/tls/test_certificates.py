@@ -217,6 +217,17 @@ def test_a_client_needs_only_the_ca_file(authority: Authority) -> None:
     assert loaded.client.check_hostname
 
 
+def test_doctor_warns_of_a_certificate_for_another_host(node: Path) -> None:
+    own, other = (host.certificates(node, time.time(), each) for each in ("127.0.0.1", "127.0.0.9"))
+    assert (own.verdict, other.verdict) == (Verdict.OK, Verdict.WARNING)
+    assert other.advice.endswith("--host 127.0.0.9")
+
+
+def test_doctor_says_if_a_client_s_variable_hides_the_node_s_folder(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("RAFTSTATE_TLS", str(tmp_path))
+    assert "unset the variable" in host.certificates(tmp_path, time.time()).advice
+
+
 def test_doctor_warns_before_a_certificate_expires(node: Path) -> None:
     expires_s = Certificates(node, is_node=True).now().expires_s
     days = [365, 29]

@@ -72,7 +72,9 @@ class SavedAges(DriverPart):
     def _saved(self, error: BaseException | None) -> None:
         self._is_saving = False
         if isinstance(error, StorageError):
-            log.warning("ages of revisions not saved", reason=str(error))  # the next save tries again
+            # The error's advice is for the log and the state. Here, the next save tries again.
+            reason = error.__cause__ or error
+            log.warning("ages of revisions not saved", file=str(self._path), reason=str(reason))
         elif error is not None:
             self._driver.halt(error)
 
