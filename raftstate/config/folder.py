@@ -86,7 +86,7 @@ def settings_alone(
         raise ConfigError(f"{folder} is a file, not the folder of a node; give a directory", field="data")
     try:
         is_new = not os.path.exists(file)
-        if is_new and "cluster" not in skipped and _cluster_in_environment():
+        if is_new and "cluster" not in skipped and is_cluster_in_environment():
             settings = _settings_without_file(folder, arguments, skipped)
         else:
             if is_new:
@@ -295,7 +295,7 @@ def _write_durably(file: Path, content: str) -> None:
     sync_folder(file.parent)
 
 
-def _cluster_in_environment() -> bool:
+def is_cluster_in_environment() -> bool:
     """Return whether environment variables name the cluster.
 
     A single member without a cluster id does not count: its id is drawn at random and must be kept in a file.

@@ -9,6 +9,9 @@ start empty, fetch the data from the first one, and then get a vote.
 
 DIR is the folder of the first node. If there are others, each has a folder within the one that the user
 named. A restore that is killed leaves `restoring` behind. The next one starts over.
+
+A node whose settings come from the environment has no node.toml. `restore_first_member` fills its data
+directory in place.
 """
 
 from __future__ import annotations
@@ -125,17 +128,12 @@ def restore(
         FailedPreconditionError: somebody else has filled the folder meanwhile.
         StorageError: the backup can't be read, or the disk failed.
     """
-    for _ in read_parts(catalog, selection, done):
-        pass
+    populate = _checked_filler(catalog, selection, config, done)
     first, *others = config.members
     home = node_folder(folder, config, first.name)
     identity = identity_of(config.cluster_id, first)
     staging = home / RESTORING
     any_port = f"{HOST}:0" if is_beside else None
-
-    def populate(data: Path) -> None:
-        make_log(data / LOG_FOLDER, LOG_MAP_BYTES, _FIRST_INDEX, _FIRST_TERM)
-        _make_state(data, config, catalog, selection, done)
 
     with _restore_errors(folder):
         make_folder(folder)
@@ -159,6 +157,32 @@ def restore(
             os.rename(staging / "node.toml", home / "node.toml")
             staging.rmdir()
             fsync_directory(home)
+
+
+def restore_first_member(catalog: Catalog, selection: Selection, settings: NodeSettings) -> None:
+    """Create the data directory of a new cluster's first member. The others fetch the data from it.
+
+    Call this only if the cluster has not begun (`census.has_begun`). If it is interrupted, the directory has
+    no identity, and the next call starts over. Raises the errors of `restore`.
+    """
+    populate = _checked_filler(catalog, selection, settings.cluster, lambda size: None)
+    identity = identity_of(settings.cluster.cluster_id, settings.member)
+    with _restore_errors(settings.data_path):
+        DataDirectory.create(settings.data_path, identity, populate).close()
+
+
+def _checked_filler(
+    catalog: Catalog, selection: Selection, config: ClusterConfig, done: Callable[[int], None]
+) -> Callable[[Path], None]:
+    """Check all needed parts of the backup. Return a function that fills a data directory with them."""
+    for _ in read_parts(catalog, selection, done):
+        pass
+
+    def populate(data: Path) -> None:
+        make_log(data / LOG_FOLDER, LOG_MAP_BYTES, _FIRST_INDEX, _FIRST_TERM)
+        _make_state(data, config, catalog, selection, done)
+
+    return populate
 
 
 @contextmanager

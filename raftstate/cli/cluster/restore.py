@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import asdict
 from datetime import datetime
 from functools import partial
@@ -15,6 +17,7 @@ from pydantic import ValidationError
 
 from raftstate._connect import connect, connect_async
 from raftstate._util.address import check_new_address, is_loopback, join_address, split_address
+from raftstate._util.logs import to_stderr
 from raftstate._util.shell import quoted
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import open_place
@@ -28,9 +31,17 @@ from raftstate.cli._shared.remote import TimeoutOption
 from raftstate.cli.cluster.backup import MachineIdentityOption, warn_of_skipped
 from raftstate.client.connection.url import endpoints_of
 from raftstate.client.runtime.event_loops import run_for
-from raftstate.config.folder import CLIENT_PORT_DEFAULT, HOST, NAME_DEFAULT, PEER_PORT_OFFSET, new_cluster_id
+from raftstate.config.folder import (
+    CLIENT_PORT_DEFAULT,
+    HOST,
+    NAME_DEFAULT,
+    PEER_PORT_OFFSET,
+    is_cluster_in_environment,
+    new_cluster_id,
+    settings_alone,
+)
 from raftstate.config.platforms import ON_ITS_MACHINE, require_node_platform
-from raftstate.config.settings import ClusterConfig, MemberConfig
+from raftstate.config.settings import ClusterConfig, MemberConfig, NodeSettings
 from raftstate.config.tomlfile import dump_toml
 from raftstate.errors import ConfigError, DataLossError, InvalidArgumentError
 from raftstate.models.base.tuples import pack
@@ -71,6 +82,7 @@ def restore(
     owner: str | None = None,
     overwrite: bool = False,
     without_keys: bool = False,
+    if_new: bool = False,
     machine_identity: MachineIdentityOption = False,
     timeout: TimeoutOption = TIMEOUT_S_DEFAULT,
     json: JsonOption = False,
@@ -121,6 +133,8 @@ def restore(
         owner: With --into: copy what belongs to this owner.
         overwrite: With --into: also replace things and keys that exist there.
         without_keys: Leave out the key file, if both copies are lost. Encrypted values then stay unreadable.
+        if_new: For containers, before each `serve --data DIR`, with the node's environment. Only the first
+            member restores, once all others are up and have no data. In any other case, this does nothing.
     """
     if revision is not None and time is not None:
         raise InvalidArgumentError("give --revision or --time, not both")
@@ -128,6 +142,10 @@ def restore(
         raise InvalidArgumentError("give either DIR, for a new cluster, or --into URL")
     if node and (port is not None or into is not None):
         raise InvalidArgumentError("--node has the port already, and is only for a new cluster")
+    if if_new and (node or port is not None or into is not None):
+        raise InvalidArgumentError(
+            "--if-new takes the nodes from the environment: no --node, --port or --into"
+        )
     choice = Choice(tuple(only or ()), owner)
     if into is not None and [prefix is not None, bool(only), owner is not None].count(True) != 1:
         raise InvalidArgumentError(
@@ -144,14 +162,37 @@ def restore(
         _copy_into(source, revision, target, json=json)
         return
     time_ms = None if time is None else _time_ms(time)
+    backup = partial(_open_backup, source, revision, time_ms, not without_keys, machine_identity)
     if folder is not None:
         _explain_other_engines(source, folder)
         require_node_platform("a restore into DIR", f'{ON_ITS_MACHINE}, or give --into URL --prefix ""')
+        if if_new:
+            _restore_if_new(backup, folder, json=json)
+            return
         # Imported here, because the other commands don't need the store.
         from raftstate.admin.offline.restore import check_target
+        from raftstate.admin.offline.restore import restore as restore_folder
 
         config, is_beside = (_named_nodes(node), False) if node else _single_node_config(port)
         check_target(folder, config)
+        with backup() as (catalog, selection):
+            restore_folder(catalog, selection, folder, config, is_beside=is_beside)
+            _report(folder, selection, config, json=json)
+    elif target is not None:
+        with backup() as (catalog, selection):
+            if selection.users is not None and not target.prefix and choice == EVERYTHING:
+                tell("--into leaves out the backup's users and roles; only a restore into DIR has them")
+            done = run_for(
+                target.url, _run_copy(partial(restore_into, catalog=catalog, selection=selection), target)
+            )
+            _report_copy(done, selection.revision, target, json=json)
+
+
+@contextmanager
+def _open_backup(
+    source: str, revision: int | None, time_ms: int | None, with_keys: bool, machine_identity: bool
+) -> Iterator[tuple[Catalog, Selection]]:
+    """Select what to restore, and protect it from --keep until the block ends."""
     catalog = Catalog(open_place(source, machine_identity=machine_identity))
     catalog.cluster_id()  # raises if there is no backup, before `reading` writes there
     with interrupted_once(), catalog.reading() as is_protected:
@@ -161,7 +202,7 @@ def restore(
                 " that it reads; don't run `raftstate backup` with --keep until it is done"
             )
         try:
-            selection = select(catalog, revision, time_ms, with_keys=not without_keys)
+            selection = select(catalog, revision, time_ms, with_keys=with_keys)
         finally:
             warn_of_skipped(catalog)
         if time_ms is not None and selection.time_ms is not None:
@@ -170,23 +211,59 @@ def restore(
                 f" {selection.revision:,}, of {time_text(selection.time_ms)}"
             )
         try:
-            if folder is not None:
-                from raftstate.admin.offline.restore import restore as restore_folder
-
-                restore_folder(catalog, selection, folder, config, is_beside=is_beside)
-                _report(folder, selection, config, json=json)
-            elif target is not None:
-                if selection.users is not None and not target.prefix and choice == EVERYTHING:
-                    tell("--into leaves out the backup's users and roles; only a restore into DIR has them")
-                done = run_for(
-                    target.url, _run_copy(partial(restore_into, catalog=catalog, selection=selection), target)
-                )
-                _report_copy(done, selection.revision, target, json=json)
+            yield catalog, selection
         except DataLossError as error:
             raise DataLossError(
                 f"{error.message}. To see which revisions can be restored:  {program()} backup verify"
                 f" {quoted(catalog.files.name)}"
             ) from error
+
+
+def _restore_if_new(
+    backup: Callable[[], AbstractContextManager[tuple[Catalog, Selection]]], folder: Path, *, json: bool
+) -> None:
+    """Restore the first member of the cluster in the environment, unless that cluster has begun."""
+    from raftstate.admin.offline.restore import restore_first_member
+
+    settings = _member_settings(folder)
+    reason = _why_not_restore(settings)
+    revision, user_count = None, 0
+    if not reason:
+        # Not earlier: a cluster must still start when its backup is gone.
+        with backup() as (catalog, selection):
+            restore_first_member(catalog, selection, settings)
+        revision, user_count = selection.revision, _user_count(selection)
+    if json:
+        print_json({"revision": revision, "users": user_count})
+    elif reason:
+        typer.echo(f"restored nothing: {reason}")
+    else:
+        typer.echo(f"{folder} holds revision {revision:,}, as {settings.name} of a new cluster")
+        _report_access(user_count)
+
+
+def _member_settings(folder: Path) -> NodeSettings:
+    """Return the settings with which `serve --data` will run a member of a cluster of several."""
+    # Without a cluster in the environment, loading the settings would begin one.
+    settings = settings_alone(folder, {}) if is_cluster_in_environment() else None
+    if settings is None or len(settings.cluster.members) == 1:
+        raise InvalidArgumentError(
+            "--if-new needs several members in RAFTSTATE_CLUSTER__MEMBERS, because a lone node has nobody to"
+            " ask whether it has lost its disk. Restore a lone node once, without --if-new"
+        )
+    return settings
+
+
+def _why_not_restore(settings: NodeSettings) -> str:
+    """Return why this member must not restore; empty: it must."""
+    from raftstate.server.app.census import has_begun
+
+    first = settings.cluster.members[0].name
+    if settings.name != first:
+        return f"only {first} restores, and {settings.name} gets its data from the cluster"
+    to_stderr(settings.log_level, settings.log_format)
+    with interrupted_once():
+        return "the cluster has begun already" if asyncio.run(has_begun(settings)) else ""
 
 
 def _explain_other_engines(source: str, folder: Path) -> None:
@@ -316,11 +393,24 @@ def _single_node_config(port: int | None) -> tuple[ClusterConfig, bool]:
     return ClusterConfig(cluster_id=new_cluster_id(), members=(member,)), is_beside
 
 
+def _user_count(selection: Selection) -> int:
+    return 0 if selection.users is None else len(selection.users.users)
+
+
+def _report_access(user_count: int) -> None:
+    """Say who may use the new cluster."""
+    if user_count:
+        typer.echo(f"It is closed, and has {counted(user_count, 'user')}, with the tokens of the last backup")
+    else:
+        typer.echo("It has no users, so anybody who can reach it may do everything")
+    _warn_of_logouts()
+
+
 def _report(folder: Path, selection: Selection, config: ClusterConfig, *, json: bool) -> None:
     from raftstate.admin.offline.restore import node_folder
 
     folders = [node_folder(folder, config, member.name) for member in config.members]
-    user_count = 0 if selection.users is None else len(selection.users.users)
+    user_count = _user_count(selection)
     # Only what differs from the defaults. The rest of the settings is the user's choice.
     settings = dump_toml({"cluster": config.model_dump(exclude_defaults=True)})
     if json:
@@ -346,11 +436,7 @@ def _report(folder: Path, selection: Selection, config: ClusterConfig, *, json: 
     )
     for member, each in zip(others, folders[1:], strict=True):
         typer.echo(f"{each} is for {member.name} at {member.client_address}, which gets the data from there")
-    if user_count:
-        typer.echo(f"It is closed, and has {counted(user_count, 'user')}, with the tokens of the last backup")
-    else:
-        typer.echo("It has no users, so anybody who can reach it may do everything")
-    _warn_of_logouts()
+    _report_access(user_count)
     is_here = is_loopback(split_address(first.client_address)[0])
     # `dev` finds several nodes by these names alone.
     names = [member.name for member in config.members]

@@ -460,3 +460,15 @@ def test_a_restore_into_a_folder_that_is_named_like_a_sqlite_file_says_how_to_ge
     assert f"{advice} URL" in done(run("restore", "place", "sqlite:///new.db"), 2)
     assert sorted(os.listdir()) == ["place", "store"]
     assert f"{advice} sqlite:///FILE" in done(run("restore", "place", "new.db", "--port", 0))
+
+
+@pytest.mark.parametrize("member_count", [0, 1])
+def test_if_new_refuses_a_lone_node(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, member_count: int
+) -> None:
+    member = {"id": 1, "name": "n1", "client_address": "127.0.0.1:1", "peer_address": "127.0.0.1:2"}
+    if member_count:
+        monkeypatch.setenv("RAFTSTATE_CLUSTER__CLUSTER_ID", "0x1")
+        monkeypatch.setenv("RAFTSTATE_CLUSTER__MEMBERS", json.dumps([member]))
+    assert "needs several members" in done(run("restore", tmp_path / "old", tmp_path / "new", "--if-new"), 2)
+    assert not (tmp_path / "new").exists()
