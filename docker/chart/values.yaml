@@ -67,7 +67,7 @@ backup:
   keep: 336  # at least a week
   # Copy everything again once the last full copy is this old, such as 7d. Empty: only when that is needed.
   fullEvery: ""
-  # Keep users and roles, too. A restore into a folder brings them back, but `restore --into` does not.
+  # Keep users and roles, too, so that a restored cluster has them.
   withUsers: false
   # A backup that takes longer is ended, because no other begins while it runs.
   deadlineSeconds: 21600
@@ -77,6 +77,15 @@ backup:
   serviceAccount: ""
   resources:
     requests: {cpu: 100m, memory: 256Mi}
+
+# A new cluster begins with the data and the users of a backup. One that exists ignores this.
+restore:
+  from: ""  # a bucket, or with `claim` a folder such as /backup/raftstate
+  claim: ""  # a PersistentVolumeClaim that all nodes can mount at once, at /backup
+  time: ""  # such as "2026-05-01T12:30Z". Empty: the end of the last backup.
+  # As for `backup`, but read access is enough.
+  envSecret: ""
+  serviceAccount: ""
 
 ui:
   enabled: true

@@ -49,9 +49,16 @@ class Pods:
         [container] = self._spec(pod)["containers"]
         return container
 
+    def _init_containers(self, pod: str) -> Any:
+        return self._spec(pod).get("initContainers", [])
+
+    def _mounts(self, pod: str) -> list[Any]:
+        containers = [*self._init_containers(pod), self._container(pod)]
+        return [mount for container in containers for mount in container["volumeMounts"]]
+
     def local(self, pod: str, text: str) -> str:
         """Return an argument or a variable with the places on this machine."""
-        if any(text.startswith(mount["mountPath"]) for mount in self._container(pod)["volumeMounts"]):
+        if any(text.startswith(mount["mountPath"]) for mount in self._mounts(pod)):
             return f"{self._folder / pod}{text}"
         name = r"(raftstate-\d)\.raftstate-nodes\.team\.svc\.cluster\.local:(\d+)"
         text = re.sub(name, lambda found: f"localhost:{self.ports[found[1], int(found[2])]}", text)
@@ -74,7 +81,7 @@ class Pods:
     def mount(self, pod: str) -> dict[str, str]:
         """Make a pod's volumes, and return its environment."""
         secrets = {each["name"]: each["secret"] for each in self._spec(pod)["volumes"] if "secret" in each}
-        for mount in self._container(pod)["volumeMounts"]:
+        for mount in self._mounts(pod):
             folder = Path(self.local(pod, mount["mountPath"]))
             if not folder.exists():
                 folder.mkdir(parents=True)
@@ -84,8 +91,11 @@ class Pods:
                 for name, content in self.objects["Secret", secret["secretName"]]["data"].items():
                     (folder / name).write_bytes(base64.b64decode(content))
                     (folder / name).chmod(secret["defaultMode"])
+        return self._environment(pod, self._container(pod))
+
+    def _environment(self, pod: str, container: Any) -> dict[str, str]:
         inherited = {key: value for key, value in os.environ.items() if not key.startswith("RAFTSTATE_")}
-        return inherited | {each["name"]: self._value(pod, each) for each in self._container(pod)["env"]}
+        return inherited | {each["name"]: self._value(pod, each) for each in container["env"]}
 
     def _command(self, pod: str, arguments: Any) -> list[str]:
         given = arguments or self._container(pod)["args"]
@@ -93,10 +103,19 @@ class Pods:
 
     def start(self, *pods: str) -> None:
         for pod in pods:
-            environment = self.mount(pod)
-            with (self._folder / f"{pod}.log").open("wb") as log:
-                command = self._command(pod, ())
-                self._processes[pod] = subprocess.Popen(command, env=environment, stdout=log, stderr=log)
+            self._start(pod, self._container(pod))
+
+    def start_init(self, pod: str) -> subprocess.Popen[bytes]:
+        """Start a pod's init container. The test starts the pod itself once that has ended."""
+        [container] = self._init_containers(pod)
+        return self._start(pod, container)
+
+    def _start(self, pod: str, container: Any) -> subprocess.Popen[bytes]:
+        self.mount(pod)
+        command, environment = self._command(pod, container["args"]), self._environment(pod, container)
+        with (self._folder / f"{pod}.log").open("wb") as log:
+            self._processes[pod] = subprocess.Popen(command, env=environment, stdout=log, stderr=log)
+        return self._processes[pod]
 
     def run(self, pod: str, *arguments: str) -> str:
         """Run a command in a pod, as `kubectl exec` does, or else the pod's own. Return its output."""

@@ -33,6 +33,7 @@ NODES_SET = "StatefulSet", "raftstate"
 EVERYTHING = (
     "nodes=5,antiAffinity=preferred,storage.className=fast,priorityClassName=high,clusterId=0x1234,etcd.json=true",
     "backup.to=s3://bucket/path,backup.envSecret=bucket,backup.serviceAccount=backups",
+    "restore.from=s3://bucket/old,restore.envSecret=bucket,restore.serviceAccount=backups",
     "ui.login=true,ui.httpsSecret=pages,ui.envSecret=keys,tls.nodeSecret=a,tls.clientSecret=b",
     "settings.quota_bytes=50000000000,settings.client_certificates=false,image.pullSecrets[0].name=registry",
 )
@@ -51,6 +52,9 @@ def test_the_chart_passes_lint() -> None:
         ("etcd.json=true,settings.etcd_json_offset=5", "etcd.json sets this"),  # the services name the port
         ("backup.to=/backup", "backup.to"),  # it would be lost with the pod
         ("backup.fullEvery=weekly", "backup.fullEvery"),  # each backup would fail
+        ("restore.claim=backups", "give restore.from"),
+        ("restore.from=/backup/raftstate", "restore.claim"),
+        ("restore.from=s3://bucket/old,restore.claim=backups", "restore.claim"),
         ("ui.login=true", "give ui.httpsSecret"),
         ("tls.nodeSecret=own", "give both"),
         # Kubernetes would refuse these two only when half of the release is installed.
@@ -131,7 +135,11 @@ def restricted_namespace(server: ApiServer, name: str) -> None:
 
 @needs_etcd
 @needs_api_server
-@pytest.mark.parametrize("values", [("backup.claim=backups",), EVERYTHING], ids=["usual", "everything"])
+@pytest.mark.parametrize(
+    "values",
+    [("backup.claim=backups,restore.claim=old,restore.from=/backup/old",), EVERYTHING],
+    ids=["usual", "everything"],
+)
 def test_an_api_server_takes_all_objects_and_their_pods_as_restricted(
     server: ApiServer, values: tuple[str, ...]
 ) -> None:
@@ -263,7 +271,7 @@ def test_a_founded_cluster_takes_back_one_empty_pod_and_does_not_begin_again(tmp
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_the_pages_a_restore_and_the_first_user_work_as_the_manual_says(tmp_path: Path) -> None:
+def test_the_pages_a_restore_into_the_cluster_and_the_first_user_work(tmp_path: Path) -> None:
     first = NODES[0]
     with Pods(render("backup.claim=backups"), tmp_path) as pods:
         pods.start(*NODES, UI)
