@@ -22,9 +22,12 @@ pytestmark = [needs_helm, pytest.mark.gate]
 
 FIRST, SECOND, THIRD = NODES
 RESTORE = "restore.from=/backup/old,restore.claim=backups"
+KEYS = raftstate.Keyring(lambda _name: bytes(range(32)), "test")
 
 
 class Backup(NamedTuple):
+    """A backup of an encrypted store with a user."""
+
     folder: Path
     token: str
     last_revision: int
@@ -35,20 +38,11 @@ class Backup(NamedTuple):
 def backup(tmp_path_factory: pytest.TempPathFactory) -> Backup:
     folder = tmp_path_factory.mktemp("old")
     url = f"embedded:{folder / 'store'}"
-    with raftstate.connect(url) as store:
+    with raftstate.connect(url, keys=KEYS) as store:
         store.put("greeting", b"hello")
         token = store.add_user("alice", ["admin"])
-        command = [
-            sys.executable,
-            "-m",
-            "raftstate",
-            "backup",
-            folder / "backup",
-            "--with-users",
-            "--url",
-            url,
-        ]
-        subprocess.run(command, check=True)
+        options = ["--with-users", "--url", url]
+        subprocess.run([sys.executable, "-m", "raftstate", "backup", folder / "backup", *options], check=True)
         return Backup(folder / "backup", token, store.put("late", b"").revision)
 
 
@@ -70,7 +64,7 @@ def run_init(pods: Pods, pod: str, *, fails: bool = False) -> str:
 def connect(pods: Pods, token: str | None) -> Client:
     settings = pods.mount(SECOND)
     return raftstate.connect(
-        settings["RAFTSTATE_URL"], tls=settings["RAFTSTATE_TLS"], token=token, timeout=60
+        settings["RAFTSTATE_URL"], tls=settings["RAFTSTATE_TLS"], token=token, keys=KEYS, timeout=60
     )
 
 
@@ -141,6 +135,9 @@ def test_a_cluster_begins_from_a_backup_and_never_restores_again(pods: Pods, bac
 def test_a_restore_that_fails_or_is_killed_can_be_repeated(pods: Pods, backup: Backup) -> None:
     location, data = Path(pods.local(FIRST, "/backup/old")), Path(pods.local(FIRST, "/data/state/data"))
     pods.start(SECOND, THIRD)
+    (location / "keys").rename(location.with_name("keys"))
+    assert "key file" in run_init(pods, FIRST, fails=True)
+    location.with_name("keys").rename(location / "keys")
     part = max((each for each in location.rglob("*") if "base" in each.name), key=str)
     part.write_bytes(part.read_bytes()[:-1])
     assert "backup verify" in run_init(pods, FIRST, fails=True)
