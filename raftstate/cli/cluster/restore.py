@@ -256,7 +256,7 @@ def _member_settings(folder: Path) -> NodeSettings:
 
 def _why_not_restore(settings: NodeSettings) -> str:
     """Return why this member must not restore; empty: it must."""
-    from raftstate.server.app.census import has_begun
+    from raftstate.server.app.cluster_check import has_begun
 
     first = settings.cluster.members[0].name
     if settings.name != first:

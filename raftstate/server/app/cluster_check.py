@@ -23,7 +23,7 @@ from raftstate.server.node.peers.links import LinkEvents, LocalPeer, PeerLinks
 from raftstate.server.node.peers.messages import Founding, PeerBody, ReplaceReply, ReplaceRequest
 from raftstate.server.storage.replacement import WAITING
 
-log = get_logger("raftstate.server.census")
+log = get_logger("raftstate.server.cluster_check")
 
 
 async def has_begun(settings: NodeSettings) -> bool:
@@ -40,11 +40,11 @@ async def has_begun(settings: NodeSettings) -> bool:
     has_started = (data / "identity").exists()
     if settings.join or (has_started and not (data / WAITING).exists()):
         return True
-    census = _Census(settings)
-    await census.take()
-    if census.has_begun:
+    poll = _Poll(settings)
+    await poll.take()
+    if poll.has_begun:
         return True
-    if has_started or any(settings.node_id not in each.unheard for each in census.waiting.values()):
+    if has_started or any(settings.node_id not in each.unheard for each in poll.waiting.values()):
         raise FailedPreconditionError(
             f"{settings.name} was started without the restore before, so its members are founding an empty"
             " cluster. Stop all of them, delete their data directories, and start them again"
@@ -52,7 +52,7 @@ async def has_begun(settings: NodeSettings) -> bool:
     return False
 
 
-class _Census:
+class _Poll:
     """Collects what the other members say about themselves."""
 
     def __init__(self, settings: NodeSettings) -> None:
