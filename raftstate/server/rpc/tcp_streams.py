@@ -135,6 +135,8 @@ class StreamServer(FrameServer):
         self._gate = gate
         gate.files.count_streams = self._count_connections
         self._security = security
+        self.port = -1
+        """Negative until it listens."""
 
     async def start(self, addresses: Iterable[str], port: int) -> int:
         """Listen on the same port of all these IP addresses, and return it. 0 lets the system choose.
@@ -144,7 +146,7 @@ class StreamServer(FrameServer):
         try:
             for address in addresses:
                 listener = listen(address, port)
-                port = listener.getsockname()[1]
+                port = self.port = listener.getsockname()[1]
                 # uvloop's own server would accept only one connection in each turn of the loop.
                 self._servers.append(
                     await tls_listener.serve(

@@ -227,3 +227,27 @@ async def test_an_erase_that_is_cancelled_is_logged_with_an_unknown_outcome(
     call.cancel()
     [line] = await until_async(lambda: [each for each in caplog.messages if "KV/Erase" in each])
     assert "outcome unknown" in line
+
+
+@on_linux
+async def test_the_other_ports_stay_open_until_their_answers_are_delivered(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(core, "LAST_SENDS_S_MAX", HANG_S)
+    port, loop = await served.server.streams.start(["127.0.0.1"], 0), asyncio.get_running_loop()
+    with socket.create_connection(("127.0.0.1", port)) as client:
+        client.send(b"\0")
+        await until_async(lambda: len(served.server.streams._serving))
+        own = "{}:{}".format(*client.getsockname())
+        [file] = await until_async(lambda: list(with_address(open_files(), own, of_peer=True)))
+        sent_bytes = 0
+        with suppress(BlockingIOError):  # an answer that is larger than the client's buffer
+            while True:
+                sent_bytes += os.write(file, bytes(100_000))
+        stopping = asyncio.create_task(served.server.stop(0.01))
+        await asyncio.sleep(0.2)
+        assert not stopping.done()
+        client.setblocking(False)
+        while sent_bytes:
+            sent_bytes -= len(await loop.sock_recv(client, sent_bytes))
+        await stopping

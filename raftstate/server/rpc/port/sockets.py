@@ -90,6 +90,8 @@ class PortSockets:
         """Each "host:port" that the server listens on."""
         self._connections: dict[_Address | None, int] = {}
         """By their peers, once no new ones can come."""
+        self._delivering: list[tuple[int, _Address | None]] = []
+        """Each connection of a client to any port of the node, with its peer."""
 
     def _own(self, files: list[int]) -> list[int]:
         found = (file for each in self.addresses for file in with_address(files, each, of_peer=False))
@@ -131,14 +133,20 @@ class PortSockets:
         for file in self._files_of(peers):
             set_option(file, socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
 
+    def watch_deliveries(self, ports: Iterable[int]) -> None:
+        """Let `has_undelivered` look at the present connections to these ports, which need not be gRPC's."""
+        files = open_files()
+        found = (file for port in ports for file in with_address(files, f"0.0.0.0:{port}", of_peer=False))
+        self._delivering = [(file, _address_of(file, of_peer=True)) for file in found]
+
     def has_undelivered(self) -> bool:
-        """Return whether the kernel holds data that a peer has not received. Call `close_listeners` first."""
+        """Return whether the kernel holds data that a client has not received."""
         size = ctypes.c_int()
         return any(
             _libc().ioctl(file, _SIOCOUTQ, ctypes.byref(size)) == 0
             and size.value > 0
             and _address_of(file, of_peer=True) == peer  # it may have been closed
-            for peer, file in self._connections.items()
+            for file, peer in self._delivering
         )
 
     def _files_of(self, peers: Iterable[str]) -> Iterator[int]:
