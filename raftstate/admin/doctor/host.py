@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from raftstate._util.address import join_address, split_address
+from raftstate._util.address import is_wildcard, join_address, split_address
 from raftstate._util.port_check import why_not
 from raftstate._util.tls import TLS_VARIABLE, Certificates, is_for_host
 from raftstate.admin.doctor import access, served
@@ -170,11 +170,11 @@ def certificates(path: Path, now_s: float, host: str = "") -> Finding:
                 f"if that is a client's folder, unset the variable, and use ?tls= in --url. Else {advice}"
             )
         return failed(check, str(error), advice)
-    if host and not is_for_host(loaded, host):
-        advice = f"clients that connect there refuse it: issue it again, also with --host {host}"
-        return warning(check, f"{path} is not for {host}, which is this node's address", advice)
     remaining_s = loaded.expires_s - now_s
     found = f"{path}: valid for {remaining_s / 86_400:,.0f} days"
+    if host and not is_wildcard(host) and not is_for_host(loaded, host):
+        advice = f"clients that connect there refuse it: issue it again, also with --host {host}"
+        return warning(check, f"{found}, but not for {host}, which is this node's address", advice)
     if remaining_s < CERTIFICATE_S_MIN:
         advice = "issue a new one (raftstate certs issue), and copy it over the old one: no restart is needed"
         return warning(check, found, advice)

@@ -162,8 +162,8 @@ def restore(
 def restore_first_member(catalog: Catalog, selection: Selection, settings: NodeSettings) -> None:
     """Create the data directory of a new cluster's first member. The others fetch the data from it.
 
-    Call this only if the cluster has not begun (`cluster_check.has_begun`). If it is interrupted, the directory has
-    no identity, and the next call starts over. Raises the errors of `restore`.
+    Call this only if the cluster has not begun (`cluster_check.has_begun`). If it is interrupted, the
+    directory has no identity, and the next call starts over. Raises the errors of `restore`.
     """
     populate = _checked_filler(catalog, selection, settings.cluster, lambda size: None)
     identity = identity_of(settings.cluster.cluster_id, settings.member)

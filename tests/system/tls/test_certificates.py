@@ -221,6 +221,8 @@ def test_doctor_warns_of_a_certificate_for_another_host(node: Path) -> None:
     own, other = (host.certificates(node, time.time(), each) for each in ("127.0.0.1", "127.0.0.9"))
     assert (own.verdict, other.verdict) == (Verdict.OK, Verdict.WARNING)
     assert other.advice.endswith("--host 127.0.0.9")
+    assert "valid for" in other.found
+    assert host.certificates(node, time.time(), "0.0.0.0").verdict is Verdict.OK  # it announces another one
 
 
 def test_doctor_says_if_a_client_s_variable_hides_the_node_s_folder(tmp_path: Path, monkeypatch) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from raftstate._util.logs import get_logger
 from raftstate.errors import RaftstateError
 from raftstate.pb.etcd import rpc_pb2 as pb
@@ -62,10 +64,13 @@ class Deletes:
                 deleted_count += answer.deleted
                 if not next_start:
                     return Answer(answer.serial, answer.revision, deleted=deleted_count)
-        except RaftstateError as error:
+        except (RaftstateError, asyncio.CancelledError) as error:
             if not deleted_count:
                 raise
-            log.warning("a delete in portions has ended halfway", deleted=deleted_count, reason=error.message)
+            reason = str(error) or "the client has cancelled it, or its deadline has passed"
+            log.warning("a delete in portions has ended halfway", deleted=deleted_count, reason=reason)
+            if isinstance(error, asyncio.CancelledError):
+                raise
             raise TIMED_OUT.error() from error  # any other error would say that nothing was deleted
 
     async def _next_start(self, start: bytes, range_end: bytes) -> bytes:

@@ -1,5 +1,7 @@
 """A delete over the limit is refused, or runs in portions if the operator has allowed that."""
 
+import asyncio
+
 import pytest
 import pytest_asyncio
 
@@ -9,6 +11,7 @@ from raftstate.server.machine.commands import budget
 from raftstate.server.rpc.etcd import deletes
 from raftstate.server.rpc.etcd.node import Node
 from tests.server.rpc.etcd.doors import Refused, running, under
+from tests.support.waiting import until_async
 
 LIMIT = 20
 
@@ -62,6 +65,22 @@ async def test_a_user_deletes_only_with_the_right_to_the_whole_range(rig):
     with pytest.raises(Refused, match="permission denied"):
         await rig.grpc.delete(key=b"a/", range_end=b"c")
     assert (await rig.grpc.delete(**under(b"a"))).deleted == 50
+
+
+async def test_the_log_says_that_a_cancelled_delete_has_ended_halfway(rig, monkeypatch, caplog):
+    write, commands = Node.write, []
+
+    async def hanging(node, command, timeout_s):
+        commands.append(command)
+        if len(commands) == 3:
+            deleting.cancel()
+            await asyncio.Event().wait()
+        return await write(node, command, timeout_s)
+
+    monkeypatch.setattr(Node, "write", hanging)
+    deleting = asyncio.create_task(rig.grpc.delete(**under(b"a")))
+    await until_async(lambda: "a delete in portions has ended halfway" in caplog.text)
+    assert 2 < await count_of(rig) < 52
 
 
 @pytest.mark.parametrize(("failing", "error"), [(2, "^RESOURCE_EXHAUSTED"), (3, "^UNAVAILABLE.*timed out$")])
