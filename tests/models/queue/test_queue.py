@@ -168,6 +168,20 @@ def test_a_daily_time_comes_once_on_days_when_the_clocks_change(after: str, expe
     assert next_ms("30 2 * * *", "Europe/Berlin", after_ms) == expected_ms
 
 
+@pytest.mark.parametrize("zone", ["Europe/Berlin", "America/Santiago", "Australia/Lord_Howe", "UTC"])
+@pytest.mark.parametrize("cron", ["30 2 * * *", "15 0,23 * * *", "0,30 1-3 * * 0", "15 * * 3,4,9,10 0"])
+def test_six_fields_have_the_minutes_of_five_all_year(zone: str, cron: str) -> None:
+    def times_ms(expression: str) -> list[int]:
+        times = [next_ms(expression, zone, 1_893_456_000_000 - 1)]  # 2030
+        while times[-1] < 1_924_992_000_000:
+            times.append(next_ms(expression, zone, times[-1]))
+        return times[:-1]
+
+    minutes = times_ms(cron)
+    assert times_ms(f"0 {cron}") == minutes
+    assert times_ms(f"10,59 {cron}") == [each + ms for each in minutes for ms in (10_000, 59_000)]
+
+
 @pytest.mark.gate
 async def test_expired_jobs_are_hidden_free_their_ids_and_are_cleared(
     store: raftstate.AsyncClient, clock: Clock

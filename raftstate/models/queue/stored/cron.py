@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
-from datetime import datetime
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from itertools import takewhile
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from cronsim import CronSim, CronSimError
@@ -28,6 +30,8 @@ _FIELDS = (
     ("week", (7,)),
 )
 """For each of six fields: the period in which it begins anew, and how many values that may have."""
+_MINUTE = datetime(2000, 1, 1, tzinfo=UTC)
+"""Any minute."""
 _STEP = re.compile(r"(?:(\d+)-(\d+)|\*|\w+)/(\d+)")
 
 
@@ -45,9 +49,8 @@ def next_ms(cron: str, zone: str, after_ms: int) -> int:
     try:
         if not isinstance(cron, str):
             raise CronSimError("It is no str")
-        fields = _NICKNAMES.get(cron.strip().lower(), cron)
         # When the clocks go back, a time of day comes twice, and the first one may be over.
-        times_ms = (int(each.timestamp()) * 1_000 for each in CronSim(fields, after))
+        times_ms = _times_ms(_NICKNAMES.get(cron.strip().lower(), cron), after)
         return next(each for each in times_ms if each > after_ms)
     except (CronSimError, StopIteration, ValueError) as error:
         if isinstance(error, StopIteration) or _is_valid_in_other_months(cron, after):
@@ -61,6 +64,20 @@ def next_ms(cron: str, zone: str, after_ms: int) -> int:
             f" or be one of {', '.join(_NICKNAMES)}; got {cron!r:.80}: {str(error).lower()}",
             field="cron",
         ) from None
+
+
+def _times_ms(cron: str, after: datetime) -> Iterator[int]:
+    """Yield the times of an expression, from the minute of `after` on.
+
+    cronsim has its rule for changes of the clocks only for five fields. So it gets those, and this adds the
+    seconds.
+    """
+    fields, seconds = cron.split(), [0]
+    if len(fields) == 6:
+        of_a_minute = CronSim(f"{fields.pop(0)} * * * * *", _MINUTE - timedelta(seconds=1))
+        seconds = [each.second for each in takewhile(lambda each: each.minute == 0, of_a_minute)]
+    for minute in CronSim(" ".join(fields), datetime.fromtimestamp(after.timestamp() - 60, after.tzinfo)):
+        yield from ((int(minute.timestamp()) + second) * 1_000 for second in seconds)
 
 
 def _is_valid_in_other_months(cron: object, after: datetime) -> bool:
