@@ -6,6 +6,7 @@ A pool lasts as long as its worker, through all its leases.
 from __future__ import annotations
 
 import asyncio
+import decimal
 import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Generator
@@ -165,10 +166,11 @@ def observe_call(job: AsyncJob, has_ended: bool) -> Generator[None]:
     """Wrap `Calls.for_job`, in the task, thread or process of the call.
 
     It traces the function. If the store refuses one of its writes for a wrong clock, the function is left as
-    after a lost lease.
+    after a lost lease. The call gets its own decimal context, because copied context variables share that.
     """
     if has_ended:
-        yield
+        with decimal.localcontext():
+            yield
         return
 
     def leave() -> None:
@@ -177,7 +179,7 @@ def observe_call(job: AsyncJob, has_ended: bool) -> Generator[None]:
 
     is_running, before = True, on_refusal.set(leave)
     try:
-        with telemetry.trace_job(job.queue, job.id, job.tries, job._record.trace):
+        with decimal.localcontext(), telemetry.trace_job(job.queue, job.id, job.tries, job._record.trace):
             yield
     finally:
         is_running = False
