@@ -214,6 +214,16 @@ sqlite-comparison: $(VENV)/.dev
 test-integrations: $(VENV)/.dev  ## [Test more] Run the suites of agent frameworks and Django on three nodes, each in an environment of its own.
 	@$(PY) -m tests.integrations $(ARGS)
 
+# The versions are not pinned, so this is a step of a release, and not of the gate.
+NEWEST := out/venvs/newest-releases
+.PHONY: test-newest
+test-newest:  ## [Release] Install the newest release of each framework and dependency, and run the tests of the integrations with them.
+	@rm -rf $(NEWEST) && $(MAKE) --no-print-directory VENV=$(NEWEST) $(NEWEST)/.python
+	@$(NEWEST)/bin/python -m pip install $(PIP_FLAGS) --no-compile --use-pep517 -e '.[all-tests]'
+	@echo "these differ from constraints.txt:"
+	@$(NEWEST)/bin/python -m pip freeze --exclude-editable | grep -vixFf constraints.txt | sed 's/^/  /'
+	@$(NEWEST)/bin/python -m pytest -q $(WORKERS) -m 'not slow and not prove' tests/integrations $(ARGS)
+
 .PHONY: test-repeat
 test-repeat: $(VENV)/.all  ## [Change] Run the tests that are new or changed since BASE, or TESTS="path::name ...", TIMES (20) times on busy cores.
 	@$(PY) -m tests.repeat $(if $(BASE),--base '$(BASE)') $(if $(TIMES),--times $(TIMES)) $(foreach test,$(TESTS),'$(test)')

@@ -17,7 +17,7 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from itertools import dropwhile, islice, takewhile
-from typing import Any, NamedTuple
+from typing import Any
 
 from agents.memory import (
     SessionSettings,
@@ -25,6 +25,7 @@ from agents.memory import (
     coerce_session_settings,
     resolve_session_limit,
 )
+from agents.memory import session as sdk_session
 
 import raftstate
 from raftstate._util.logs import hiding_logger
@@ -50,18 +51,13 @@ _COMPACTION = PrivateNames(
 can't tell whether it will be compacted, so each one checks.
 """
 
+_SNAPSHOT = PrivateNames("openai-agents", "agents.memory.session", "_CompactionSnapshot")
+"""The SDK's own class, because its releases add fields."""
+
 log = hiding_logger("raftstate.integrations.openai_agents")
 
 _compacting: ContextVar[tuple[RaftSession, Row | None]] = ContextVar("raftstate_compacting")
 """The session that this task has last read for a compaction, and its newest row at that time."""
-
-
-class _Snapshot(NamedTuple):
-    """What the SDK compacts after a turn: the last items, whether they are all, and how to replace some."""
-
-    items: list[Any]
-    complete: bool
-    replace_suffix: Callable[[int, list[Any]], Awaitable[bool]]
 
 
 class RaftSession:
@@ -96,6 +92,7 @@ class RaftSession:
         owner: str | None = None,
     ) -> None:
         require(_COMPACTION)
+        require(_SNAPSHOT)
         name = name_component(session_id, "session", openai_rows.NAME_BYTES_MAX, field="session_id")
         self._prefix = (openai_rows.KIND, name)
         self._client = for_threads(store)
@@ -132,7 +129,7 @@ class RaftSession:
 
     async def _get_compaction_snapshot(
         self, limit: int, *, prune_prefix: Callable[[Any], bool] | None = None
-    ) -> _Snapshot | None:
+    ) -> sdk_session._CompactionSnapshot | None:
         """Read for an automatic compaction. `prune_prefix` tells which of the oldest items have expired."""
         if self._is_customized():
             return None
@@ -144,7 +141,9 @@ class RaftSession:
                 self._replace_last, rows, count, output, prune_prefix
             )
 
-        return _Snapshot(items[-limit:], len(items) <= limit, replace_suffix)
+        return sdk_session._CompactionSnapshot(
+            items=items[-limit:], complete=len(items) <= limit, replace_suffix=replace_suffix
+        )
 
     @property
     def _read_compaction_items(self) -> Callable[[int | None], Awaitable[tuple[list[Any], bool]]] | None:
