@@ -38,8 +38,9 @@ from raftstate.client.sync_client import Client
 from raftstate.errors import NotFoundError
 from raftstate.models import Job, Queue, QueueLimits, Wait
 from raftstate.models.interface.job_lists import line_of
-from raftstate.models.interface.jobs import job_hints, repair_rates
+from raftstate.models.interface.jobs import job_hints, repair_rates, wait_counts
 from raftstate.models.queue.diagnosis.held import answer_commands
+from raftstate.models.queue.stats import QueueStats
 from raftstate.models.queue.stored.wait_record import HELD
 from raftstate.models.queue.timeline.dialogue import ModelTurn
 
@@ -60,14 +61,34 @@ _RoundOption = Annotated[int | None, typer.Option(min=1, show_default="the prese
 @app.command("list")
 def list_queues(options: ClusterOptions) -> None:
     """List the queues with their figures. With --json, one object per line."""
-    numbers = *_COUNTS, "oldest", "mean time"
-    with options.listing("queue", *numbers, right=numbers) as add_row, options.reader() as client:
+    numbers = *_COUNTS, "oldest", "mean time", "unfinished"
+    with (
+        options.listing("queue", *numbers, "waiting for", right=numbers) as add_row,
+        options.reader() as client,
+    ):
         for name in client.queues():
-            stats = client.queue(name).stats()
+            queue = client.queue(name)
+            stats = queue.stats()
             fields = {"name": name, **msgspec.structs.asdict(stats)}
             counts = (f"{getattr(stats, each):,}" for each in _COUNTS)
             mean = "" if stats.mean_s is None else f"{stats.mean_s:,.3f} s"
-            add_row(fields, cell(name), *counts, f"{stats.oldest_s:,.0f} s", mean)
+            unfinished = f"{stats.waiting + stats.delayed + stats.running:,}"
+            add_row(
+                fields,
+                cell(name),
+                *counts,
+                f"{stats.oldest_s:,.0f} s",
+                mean,
+                unfinished,
+                _describe_waits(queue, stats),
+            )
+
+
+def _describe_waits(queue: Queue, stats: QueueStats) -> str:
+    """Say what the unfinished jobs of a queue wait for."""
+    waits = queue._run(wait_counts(queue._async)) if stats.delayed else {}
+    counts = {"worker": stats.waiting, **waits, "due time": stats.delayed - sum(waits.values())}
+    return ", ".join(f"{kind} {count:,}" for kind, count in counts.items() if count > 0)
 
 
 @app.command()

@@ -9,6 +9,7 @@ from raftstate.models.queue.diagnosis.hints import Hint, hints_for_job, hints_fo
 from raftstate.models.queue.diagnosis.overview import Overview, overview
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.queue import AsyncQueue
+from raftstate.models.queue.stats import count_waits
 from raftstate.models.queue.stored.adding import encode_data
 from raftstate.models.queue.stored.limits import cut_starts
 from raftstate.models.queue.stored.rounds import in_round
@@ -27,6 +28,11 @@ async def job_hints(job: AsyncJob, limit_s: float) -> list[Hint]:
 async def queue_hints(queue: AsyncQueue, sample: int, limit_s: float) -> list[Hint]:
     """Return why a queue's jobs don't move; see `hints_for_queue`."""
     return await hints_for_queue(queue._rows, sample, limit_s)
+
+
+async def wait_counts(queue: AsyncQueue) -> dict[str, int]:
+    """Return how many jobs wait for a question, a message, children and a sleep."""
+    return await count_waits(queue._rows, None)
 
 
 async def round_overview(job: AsyncJob, round: int, count: int) -> Overview:

@@ -20,6 +20,7 @@ from raftstate.models.queue.stored.rows import WAITING, JobRows, Listed
 _Span = tuple[bytes, bytes]
 
 _STATUSES: tuple[Listed, ...] = ("waiting", "delayed", "running", "done", "dead", "cancelled", "scheduled")
+_WAITS = ("question", "message", "children", "sleep")
 _MEAN_JOBS = 100
 """`mean_s` is the mean over this many jobs."""
 _PAGE_ROWS = 50
@@ -76,6 +77,14 @@ async def stats_of(rows: JobRows, timeout: Timeout) -> QueueStats:
         mean_s=mean_s,
         held=counts["held"],
     )
+
+
+async def count_waits(rows: JobRows, timeout: Timeout) -> dict[str, int]:
+    """Return how many jobs wait for each kind of thing. A job with several kinds counts for each."""
+    reader = ListReader(rows.store, timeout)
+    counts = {kind: await _count_rows(reader, [rows.span("parked", kind)]) for kind in _WAITS}
+    counts["message"] -= counts["question"]  # a question is listed as a message, too
+    return counts
 
 
 async def _count_lists(rows: JobRows, timeout: Timeout) -> dict[str, int]:

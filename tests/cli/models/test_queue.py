@@ -52,6 +52,7 @@ def test_queues_and_jobs_are_shown(run: Run) -> None:
     [queue] = lines(run, "list")
     assert [queue[name] for name in ("name", "waiting", "delayed", "done", "dead")] == ["send", 0, 1, 1, 1]
     assert run("queue", "list").out.splitlines()[1].split()[:6] == b"send 0 1 0 1 1".split()
+    assert run("queue", "list").out.split()[-4:] == b"1 due time 1".split()
     assert [(job["id"], job["status"]) for job in lines(run, "show", "send")] == [
         ("later", "waiting"),
         ("good", "done"),
@@ -275,3 +276,18 @@ def test_a_schedule_shows_its_overlap_and_its_last_runs(run: Run) -> None:
     )
     shown = run("queue", "show", "reports", "hourly").out
     assert (b"\nnext time " in shown, shown.count(b"\nrun "), b"skipped" in shown) == (True, 2, True)
+
+
+@pytest.mark.gate
+@pytest.mark.usefixtures("_worked")
+def test_the_list_says_what_unfinished_jobs_wait_for(run: Run) -> None:
+    @raftstate.job(name="tickets")
+    def ticket(job: raftstate.JobContext, question: str | None) -> None:
+        job.receive(raftstate.Topic("approval", bool), question=question)
+
+    with raftstate.connect(timeout=60) as store:
+        for question in ("Refund?", "Ship?", None):
+            store.queue(ticket).add(question)
+        store.work(ticket, until_empty=True)
+        store.queue(ticket).add(None)
+    assert run("queue", "list").out.split()[-7:] == b"4 worker 1, question 2, message 1".split()
