@@ -74,7 +74,7 @@ LAYERS = {
         follow
         run
         cancelling mailbox
-        inbox
+        failed_cancel inbox
         definition
         timeline settings stats
         stored""",

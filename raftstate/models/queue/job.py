@@ -349,7 +349,8 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         With `tidy`, the definition's `cancel_scope` says which calls raise the error; see `raftstate.job`. A
         step that a lost worker may have begun finishes first. A join first waits for the children that have
         begun, and returns their results if they are done. The job ends as cancelled, or as done if it makes
-        no further call. A job that has never begun is cancelled at once.
+        no further call. A job that has never begun is cancelled at once. So is one whose last try has
+        raised, and that has no stored call or child.
 
         Args:
             tidy: let the functions undo their work. Each gets an error once, at its next new step or wait,

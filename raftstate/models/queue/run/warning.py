@@ -74,6 +74,12 @@ def of_interrupted(names: list[str]) -> str:
     return _format([_interrupted(names)])
 
 
+def of_unreached_cancel(history: History) -> str:
+    """Return the warning for a job that has died before a call could raise its tidy cancel; empty: none."""
+    names = [call.name for call in finished_calls(history)]
+    return _format([(names, "each try has failed before a call could raise the cancel")] if names else [])
+
+
 def log_warning(what: str, text: str, *, is_cancelled: bool = False) -> None:
     """Log the warning of a job."""
     joint = " was cancelled, and" if is_cancelled else ":"

@@ -39,6 +39,8 @@ _ATTEMPTS_KEPT, _ATTEMPT_ERROR_MAX = 20, 300
 """Limits on the history of tries. It is part of the record, which is rewritten at each change of state."""
 PROCESS_EXITED, PROCESS_KILLED = "its process exited", "its process was killed"
 """How the error of a try begins if its child process has died, in all releases."""
+TIMED_OUT = "it took longer than"
+"""How the error of a try begins if the job's timeout has ended it, in all releases."""
 ROUND_WARNING_MS = 7 * 86_400_000
 """How long a job that loops keeps the warning of an earlier round."""
 _WARNING_MAX = 4_000

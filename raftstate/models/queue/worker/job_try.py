@@ -14,6 +14,7 @@ from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
 from raftstate.models.queue import inbox
 from raftstate.models.queue.run import ending
+from raftstate.models.queue.stored.record import TIMED_OUT
 from raftstate.models.queue.stored.wait_record import Ending
 from raftstate.models.queue.worker import outcomes
 from raftstate.models.queue.worker.places import Places, RunningJob
@@ -69,7 +70,7 @@ async def run_try(
     if outcome is not None and not is_finished:
         outcome = ending.after_interruption(run, outcome)
     if outcome is None and not was_stopped:
-        outcome = Failure(f"it took longer than {rules.timeout_s} s")
+        outcome = Failure(f"{TIMED_OUT} {rules.timeout_s} s")
 
     # 2. End the function's other tasks. After a failure, forget the errors whose calls may run again.
     await ending.close(run)
@@ -91,6 +92,8 @@ async def run_try(
     after = after if after.is_under_way else after.with_warning(run.warning)
     if after.has_lost_try and not (run.warning or run.has_calls):
         after = await retrying(partial(recorder.warn_of_loss, record, after))
+    if isinstance(outcome, Failure):
+        after = await retrying(partial(recorder.heed_tidy_cancel, record, after))
     outcomes.log_failure(rules, after)
     if after.status == "done" and not (outcomes.holds_others_back(record) or pool.has_on_end):
         # This end can't change which job is next, so the next claim need not wait for it.

@@ -110,7 +110,7 @@ def after_late_result(
 
 def log_failure(rules: Rules, job: JobRecord) -> None:
     """Log why the last try of a job has failed, if it has."""
-    if (failure := job.failure) is None:
+    if (failure := job.failure) is None or job.status == "cancelled":
         return
     args = rules.name, job.id, job.tries
     if job.status == "dead":

@@ -25,10 +25,10 @@ from raftstate.models.base.merging import Merger
 from raftstate.models.base.outages import OUTAGES
 from raftstate.models.base.scan import read_keys
 from raftstate.models.codec.codec import encode_row
-from raftstate.models.queue import mailbox
+from raftstate.models.queue import failed_cancel, mailbox
 from raftstate.models.queue.inbox import warn_of_unread
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.run.warning import log_warning, of_interrupted
+from raftstate.models.queue.run.warning import log_warning, of_interrupted, of_unreached_cancel
 from raftstate.models.queue.stored import adding
 from raftstate.models.queue.stored.failures import unstorable_end
 from raftstate.models.queue.stored.record import ENDED, JobRecord, Rules
@@ -89,6 +89,27 @@ class Recorder:
         with without_deadlines():
             if await rows.commit(Change((rows.unmoved(claimed), unmoved(key, None)), (put,))):
                 log_warning(rows.name_of(claimed.id), text)
+        return after.with_warning(text)
+
+    async def heed_tidy_cancel(self, claimed: JobRecord, after: JobRecord) -> JobRecord:
+        """Return `after`, the record after a failed try, as a tidy cancel changes it.
+
+        A job with nothing to undo is cancelled. A dead one that never got the cancel names its steps.
+        """
+        rows, keys, text = self._rows, self._rows.keys_of(claimed), ""
+        if after.warning or await rows.store.get(keys.tidy) is None:
+            return after
+        if await failed_cancel.has_nothing_to_undo(rows, after, None):
+            text = failed_cancel.MAY_HAVE_WORKED if failed_cancel.has_timed_out(after) else ""
+            after = after.ended(rows.store, "cancelled", self._rules.keep_s)
+        elif after.status == "dead" and await rows.store.get(keys.of_run(StepRow.CANCELLED)) is None:
+            with suppress(DataLossError):  # its log has the failure, and a look at its timeline the damage
+                text = of_unreached_cancel(await History.read(rows, claimed, 0, None))
+        if text:
+            with without_deadlines():
+                entry = failed_cancel.warning_entry(rows, claimed, text)
+                if await rows.commit(Change((rows.unmoved(claimed),)) + entry):
+                    log_warning(rows.name_of(claimed.id), text, is_cancelled=True)
         return after.with_warning(text)
 
     # ---- the function has returned or raised

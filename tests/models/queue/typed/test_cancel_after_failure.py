@@ -1,0 +1,92 @@
+"""A tidy cancel doesn't retry a job that has nothing to undo, and warns if a job never gets it."""
+
+import asyncio
+
+import pytest
+
+import raftstate
+from raftstate import AsyncJobContext, JobCancelled
+from tests.models.queue.typed.cancelling import ended
+from tests.support.waiting import HANG_S, until_async
+
+pytestmark = pytest.mark.gate
+scopes = pytest.mark.parametrize("scope", ["call", "job"])
+
+
+async def until_it_has_failed(job):
+    async with asyncio.timeout(HANG_S):
+        while not (job.tries and job.status == "waiting"):
+            await asyncio.sleep(0.01)
+            await job.refresh()
+
+
+@scopes
+@pytest.mark.parametrize("form", ["call", "map"])
+async def test_a_failed_child_is_not_started_again_and_holds_up_no_refund(store, scope, form):
+    effects = []
+
+    @raftstate.job(wait=3_600, cancel_scope=scope)
+    async def ship(job: AsyncJobContext, number: int) -> None:
+        effects.append("ship")
+        raise ConnectionError
+
+    @raftstate.job(cancel_scope=scope)
+    async def order(job: AsyncJobContext) -> None:
+        await job.step("charge", effects.append, "charge")
+        try:
+            await (job.call("ship", ship, 1) if form == "call" else job.map("ship", ship, [1]))
+        except JobCancelled:
+            await job.step("refund", effects.append, "refund")
+            raise
+
+    job = await store.queue(order).add()
+    async with store.worker(order, ship):
+        await until_async(lambda: "ship" in effects)
+        [child] = [each async for each in store.queue(ship).jobs()]
+        await until_it_has_failed(child)
+    await job.cancel(tidy=True)
+    await child.refresh()
+    assert child.status == "cancelled"
+    job, warnings = await ended(store, job, order, ship)
+    assert (job.status, effects, warnings) == ("cancelled", ["charge", "ship", "refund"], [])
+
+
+@scopes
+@pytest.mark.parametrize("times_out", [False, True])
+@pytest.mark.parametrize("cancel_comes", ["during the try", "afterwards"])
+async def test_a_job_without_calls_is_not_tried_again(store, scope, times_out, cancel_comes):
+    tries = []
+
+    @raftstate.job(
+        wait=0 if cancel_comes == "during the try" else 3_600,
+        timeout=1 if times_out else None,
+        cancel_scope=scope,
+    )
+    async def ship(context: AsyncJobContext) -> None:
+        tries.append(context.tries)
+        if cancel_comes == "during the try":
+            await job.cancel(tidy=True)
+        await asyncio.sleep(HANG_S if times_out else 0)
+        raise ConnectionError
+
+    job = await store.queue(ship).add()
+    if cancel_comes == "afterwards":
+        async with store.worker(ship):
+            await until_it_has_failed(job)
+        await job.cancel(tidy=True)
+    job, warnings = await ended(store, job, ship)
+    assert (job.status, tries) == ("cancelled", [1])
+    assert ["timed out" in each for each in warnings] == [True] * times_out
+
+
+async def test_a_job_that_fails_between_two_steps_until_it_is_dead_names_the_finished_one(store):
+    @raftstate.job(wait=0, retries=2, cancel_scope="job")
+    async def order(context: AsyncJobContext) -> None:
+        await context.step("charge", int)
+        await job.cancel(tidy=True)
+        raise ConnectionError
+
+    job = await store.queue(order).add()
+    job, [warning] = await ended(store, job, order)
+    assert (job.status, job.tries) == ("dead", 3)
+    assert warning.startswith("'charge' may not have been undone")
