@@ -283,6 +283,22 @@ class Compact(_Command):
         """See `Operation.result`."""
 
 
+@dataclass(frozen=True, slots=True)
+class RaiseRevision(_Command):
+    """Lets a store that has never had a key go on at a higher revision."""
+
+    revision: int
+
+    size_bytes: ClassVar[int] = _COMMAND_BYTES
+
+    def fill(self, command: pipeline_pb2.Command) -> None:
+        """See `Operation.fill`."""
+        command.raise_revision.revision = self.revision
+
+    def result(self, answer: pipeline_pb2.Answer) -> None:
+        """See `Operation.result`."""
+
+
 class Erased(NamedTuple):
     """The result of an erase."""
 

@@ -16,7 +16,7 @@ from raftstate.pb.v1 import common_pb2 as raftstate_dot_v1_dot_common__pb2
 from raftstate.pb.v1 import txn_pb2 as raftstate_dot_v1_dot_txn__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1braftstate/v1/pipeline.proto\x12\x0craftstate.v1\x1a\x19raftstate/v1/common.proto\x1a\x16raftstate/v1/txn.proto\"\xaa\x01\n\x0c\x43ommandBatch\x12\x12\n\ncluster_id\x18\x01 \x01(\x06\x12(\n\x07session\x18\x02 \x01(\x0b\x32\x17.raftstate.v1.SessionId\x12\r\n\x05\x66loor\x18\x03 \x01(\x04\x12\x10\n\x08given_up\x18\x04 \x03(\x04\x12\x12\n\ntimeout_ms\x18\x05 \x01(\r\x12\'\n\x08\x63ommands\x18\x06 \x03(\x0b\x32\x15.raftstate.v1.Command\"\xa8\x03\n\x07\x43ommand\x12\x0e\n\x06serial\x18\x01 \x01(\x04\x12\'\n\x03put\x18\x02 \x01(\x0b\x32\x18.raftstate.v1.PutCommandH\x00\x12-\n\x06\x64\x65lete\x18\x03 \x01(\x0b\x32\x1b.raftstate.v1.DeleteCommandH\x00\x12\'\n\x03txn\x18\x04 \x01(\x0b\x32\x18.raftstate.v1.TxnCommandH\x00\x12/\n\x07\x63ompact\x18\x05 \x01(\x0b\x32\x1c.raftstate.v1.CompactCommandH\x00\x12\x36\n\x0blease_grant\x18\x06 \x01(\x0b\x32\x1f.raftstate.v1.LeaseGrantCommandH\x00\x12\x38\n\x0clease_revoke\x18\x07 \x01(\x0b\x32 .raftstate.v1.LeaseRevokeCommandH\x00\x12\x36\n\x0blease_renew\x18\x08 \x01(\x0b\x32\x1f.raftstate.v1.LeaseRenewCommandH\x00\x12+\n\x05\x65rase\x18\t \x01(\x0b\x32\x1a.raftstate.v1.EraseCommandH\x00\x42\x04\n\x02op\"\"\n\x0e\x43ompactCommand\x12\x10\n\x08revision\x18\x01 \x01(\x04\"7\n\x0c\x45raseCommand\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x1a\n\x12keep_other_history\x18\x02 \x01(\x08\"/\n\x11LeaseGrantCommand\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x04\" \n\x12LeaseRevokeCommand\x12\n\n\x02id\x18\x01 \x01(\x04\"\x1f\n\x11LeaseRenewCommand\x12\n\n\x02id\x18\x01 \x01(\x04\"\x9f\x01\n\nBatchReply\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12\x0f\n\x07serials\x18\x02 \x03(\x04\x12\x11\n\trevisions\x18\x03 \x03(\x04\x12%\n\x07\x61nswers\x18\x04 \x03(\x0b\x32\x14.raftstate.v1.Answer\x12\x18\n\x10\x62\x61tch_operations\x18\x05 \x01(\x04\"\x84\x02\n\x06\x41nswer\x12\x0e\n\x06serial\x18\x01 \x01(\x04\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12\'\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x13.raftstate.v1.ErrorH\x00\x88\x01\x01\x12\x0f\n\x07\x64\x65leted\x18\x04 \x01(\x04\x12(\n\x08prev_kvs\x18\x05 \x03(\x0b\x32\x16.raftstate.v1.KeyValue\x12)\n\x03txn\x18\x06 \x01(\x0b\x32\x17.raftstate.v1.TxnResultH\x01\x88\x01\x01\x12-\n\x05lease\x18\x07 \x01(\x0b\x32\x19.raftstate.v1.LeaseResultH\x02\x88\x01\x01\x42\x08\n\x06_errorB\x06\n\x04_txnB\x08\n\x06_lease\")\n\x0bLeaseResult\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x04\x32M\n\x08Pipeline\x12\x41\n\x05Write\x12\x1a.raftstate.v1.CommandBatch\x1a\x18.raftstate.v1.BatchReply(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1braftstate/v1/pipeline.proto\x12\x0craftstate.v1\x1a\x19raftstate/v1/common.proto\x1a\x16raftstate/v1/txn.proto\"\xaa\x01\n\x0c\x43ommandBatch\x12\x12\n\ncluster_id\x18\x01 \x01(\x06\x12(\n\x07session\x18\x02 \x01(\x0b\x32\x17.raftstate.v1.SessionId\x12\r\n\x05\x66loor\x18\x03 \x01(\x04\x12\x10\n\x08given_up\x18\x04 \x03(\x04\x12\x12\n\ntimeout_ms\x18\x05 \x01(\r\x12\'\n\x08\x63ommands\x18\x06 \x03(\x0b\x32\x15.raftstate.v1.Command\"\xe6\x03\n\x07\x43ommand\x12\x0e\n\x06serial\x18\x01 \x01(\x04\x12\'\n\x03put\x18\x02 \x01(\x0b\x32\x18.raftstate.v1.PutCommandH\x00\x12-\n\x06\x64\x65lete\x18\x03 \x01(\x0b\x32\x1b.raftstate.v1.DeleteCommandH\x00\x12\'\n\x03txn\x18\x04 \x01(\x0b\x32\x18.raftstate.v1.TxnCommandH\x00\x12/\n\x07\x63ompact\x18\x05 \x01(\x0b\x32\x1c.raftstate.v1.CompactCommandH\x00\x12\x36\n\x0blease_grant\x18\x06 \x01(\x0b\x32\x1f.raftstate.v1.LeaseGrantCommandH\x00\x12\x38\n\x0clease_revoke\x18\x07 \x01(\x0b\x32 .raftstate.v1.LeaseRevokeCommandH\x00\x12\x36\n\x0blease_renew\x18\x08 \x01(\x0b\x32\x1f.raftstate.v1.LeaseRenewCommandH\x00\x12+\n\x05\x65rase\x18\t \x01(\x0b\x32\x1a.raftstate.v1.EraseCommandH\x00\x12<\n\x0eraise_revision\x18\n \x01(\x0b\x32\".raftstate.v1.RaiseRevisionCommandH\x00\x42\x04\n\x02op\"\"\n\x0e\x43ompactCommand\x12\x10\n\x08revision\x18\x01 \x01(\x04\"7\n\x0c\x45raseCommand\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x1a\n\x12keep_other_history\x18\x02 \x01(\x08\"(\n\x14RaiseRevisionCommand\x12\x10\n\x08revision\x18\x01 \x01(\x04\"/\n\x11LeaseGrantCommand\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x04\" \n\x12LeaseRevokeCommand\x12\n\n\x02id\x18\x01 \x01(\x04\"\x1f\n\x11LeaseRenewCommand\x12\n\n\x02id\x18\x01 \x01(\x04\"\x9f\x01\n\nBatchReply\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftstate.v1.ResponseHeader\x12\x0f\n\x07serials\x18\x02 \x03(\x04\x12\x11\n\trevisions\x18\x03 \x03(\x04\x12%\n\x07\x61nswers\x18\x04 \x03(\x0b\x32\x14.raftstate.v1.Answer\x12\x18\n\x10\x62\x61tch_operations\x18\x05 \x01(\x04\"\x84\x02\n\x06\x41nswer\x12\x0e\n\x06serial\x18\x01 \x01(\x04\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12\'\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x13.raftstate.v1.ErrorH\x00\x88\x01\x01\x12\x0f\n\x07\x64\x65leted\x18\x04 \x01(\x04\x12(\n\x08prev_kvs\x18\x05 \x03(\x0b\x32\x16.raftstate.v1.KeyValue\x12)\n\x03txn\x18\x06 \x01(\x0b\x32\x17.raftstate.v1.TxnResultH\x01\x88\x01\x01\x12-\n\x05lease\x18\x07 \x01(\x0b\x32\x19.raftstate.v1.LeaseResultH\x02\x88\x01\x01\x42\x08\n\x06_errorB\x06\n\x04_txnB\x08\n\x06_lease\")\n\x0bLeaseResult\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x04\x32M\n\x08Pipeline\x12\x41\n\x05Write\x12\x1a.raftstate.v1.CommandBatch\x1a\x18.raftstate.v1.BatchReply(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -26,23 +26,25 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_COMMANDBATCH']._serialized_start=97
   _globals['_COMMANDBATCH']._serialized_end=267
   _globals['_COMMAND']._serialized_start=270
-  _globals['_COMMAND']._serialized_end=694
-  _globals['_COMPACTCOMMAND']._serialized_start=696
-  _globals['_COMPACTCOMMAND']._serialized_end=730
-  _globals['_ERASECOMMAND']._serialized_start=732
-  _globals['_ERASECOMMAND']._serialized_end=787
-  _globals['_LEASEGRANTCOMMAND']._serialized_start=789
-  _globals['_LEASEGRANTCOMMAND']._serialized_end=836
-  _globals['_LEASEREVOKECOMMAND']._serialized_start=838
-  _globals['_LEASEREVOKECOMMAND']._serialized_end=870
-  _globals['_LEASERENEWCOMMAND']._serialized_start=872
-  _globals['_LEASERENEWCOMMAND']._serialized_end=903
-  _globals['_BATCHREPLY']._serialized_start=906
-  _globals['_BATCHREPLY']._serialized_end=1065
-  _globals['_ANSWER']._serialized_start=1068
-  _globals['_ANSWER']._serialized_end=1328
-  _globals['_LEASERESULT']._serialized_start=1330
-  _globals['_LEASERESULT']._serialized_end=1371
-  _globals['_PIPELINE']._serialized_start=1373
-  _globals['_PIPELINE']._serialized_end=1450
+  _globals['_COMMAND']._serialized_end=756
+  _globals['_COMPACTCOMMAND']._serialized_start=758
+  _globals['_COMPACTCOMMAND']._serialized_end=792
+  _globals['_ERASECOMMAND']._serialized_start=794
+  _globals['_ERASECOMMAND']._serialized_end=849
+  _globals['_RAISEREVISIONCOMMAND']._serialized_start=851
+  _globals['_RAISEREVISIONCOMMAND']._serialized_end=891
+  _globals['_LEASEGRANTCOMMAND']._serialized_start=893
+  _globals['_LEASEGRANTCOMMAND']._serialized_end=940
+  _globals['_LEASEREVOKECOMMAND']._serialized_start=942
+  _globals['_LEASEREVOKECOMMAND']._serialized_end=974
+  _globals['_LEASERENEWCOMMAND']._serialized_start=976
+  _globals['_LEASERENEWCOMMAND']._serialized_end=1007
+  _globals['_BATCHREPLY']._serialized_start=1010
+  _globals['_BATCHREPLY']._serialized_end=1169
+  _globals['_ANSWER']._serialized_start=1172
+  _globals['_ANSWER']._serialized_end=1432
+  _globals['_LEASERESULT']._serialized_start=1434
+  _globals['_LEASERESULT']._serialized_end=1475
+  _globals['_PIPELINE']._serialized_start=1477
+  _globals['_PIPELINE']._serialized_end=1554
 # @@protoc_insertion_point(module_scope)

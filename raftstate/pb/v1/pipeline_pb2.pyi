@@ -25,7 +25,7 @@ class CommandBatch(_message.Message):
     def __init__(self, cluster_id: _Optional[int] = ..., session: _Optional[_Union[_common_pb2.SessionId, _Mapping]] = ..., floor: _Optional[int] = ..., given_up: _Optional[_Iterable[int]] = ..., timeout_ms: _Optional[int] = ..., commands: _Optional[_Iterable[_Union[Command, _Mapping]]] = ...) -> None: ...
 
 class Command(_message.Message):
-    __slots__ = ("serial", "put", "delete", "txn", "compact", "lease_grant", "lease_revoke", "lease_renew", "erase")
+    __slots__ = ("serial", "put", "delete", "txn", "compact", "lease_grant", "lease_revoke", "lease_renew", "erase", "raise_revision")
     SERIAL_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
     DELETE_FIELD_NUMBER: _ClassVar[int]
@@ -35,6 +35,7 @@ class Command(_message.Message):
     LEASE_REVOKE_FIELD_NUMBER: _ClassVar[int]
     LEASE_RENEW_FIELD_NUMBER: _ClassVar[int]
     ERASE_FIELD_NUMBER: _ClassVar[int]
+    RAISE_REVISION_FIELD_NUMBER: _ClassVar[int]
     serial: int
     put: _txn_pb2.PutCommand
     delete: _txn_pb2.DeleteCommand
@@ -44,7 +45,8 @@ class Command(_message.Message):
     lease_revoke: LeaseRevokeCommand
     lease_renew: LeaseRenewCommand
     erase: EraseCommand
-    def __init__(self, serial: _Optional[int] = ..., put: _Optional[_Union[_txn_pb2.PutCommand, _Mapping]] = ..., delete: _Optional[_Union[_txn_pb2.DeleteCommand, _Mapping]] = ..., txn: _Optional[_Union[_txn_pb2.TxnCommand, _Mapping]] = ..., compact: _Optional[_Union[CompactCommand, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrantCommand, _Mapping]] = ..., lease_revoke: _Optional[_Union[LeaseRevokeCommand, _Mapping]] = ..., lease_renew: _Optional[_Union[LeaseRenewCommand, _Mapping]] = ..., erase: _Optional[_Union[EraseCommand, _Mapping]] = ...) -> None: ...
+    raise_revision: RaiseRevisionCommand
+    def __init__(self, serial: _Optional[int] = ..., put: _Optional[_Union[_txn_pb2.PutCommand, _Mapping]] = ..., delete: _Optional[_Union[_txn_pb2.DeleteCommand, _Mapping]] = ..., txn: _Optional[_Union[_txn_pb2.TxnCommand, _Mapping]] = ..., compact: _Optional[_Union[CompactCommand, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrantCommand, _Mapping]] = ..., lease_revoke: _Optional[_Union[LeaseRevokeCommand, _Mapping]] = ..., lease_renew: _Optional[_Union[LeaseRenewCommand, _Mapping]] = ..., erase: _Optional[_Union[EraseCommand, _Mapping]] = ..., raise_revision: _Optional[_Union[RaiseRevisionCommand, _Mapping]] = ...) -> None: ...
 
 class CompactCommand(_message.Message):
     __slots__ = ("revision",)
@@ -59,6 +61,12 @@ class EraseCommand(_message.Message):
     key: bytes
     keep_other_history: bool
     def __init__(self, key: _Optional[bytes] = ..., keep_other_history: _Optional[bool] = ...) -> None: ...
+
+class RaiseRevisionCommand(_message.Message):
+    __slots__ = ("revision",)
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    revision: int
+    def __init__(self, revision: _Optional[int] = ...) -> None: ...
 
 class LeaseGrantCommand(_message.Message):
     __slots__ = ("id", "ttl_ms")
