@@ -67,7 +67,7 @@ def test_with_the_log_format_json_every_line_is_json(tmp_path: Path, monkeypatch
     assert (node.returncode, output) == (0, "")
     events = [line["event"] for line in objects(log)]
     assert events[0].endswith("did not exist: a new cluster of one node begins there")
-    assert events[-1] == "stopping"
+    assert events[-2:] == ["stopping", "stopped"]
 
 
 @pytest.mark.slow
