@@ -24,7 +24,7 @@ from raftstate.errors import (
     InvalidArgumentError,
     UnimplementedError,
 )
-from raftstate.server.machine.types import MACHINE_VERSION
+from raftstate.server.machine.types import USUAL_MACHINE_VERSION
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster
 from tests.compat.releases import NEWEST
 from tests.encryption.conftest import keyring
@@ -85,7 +85,7 @@ def test_new_features_work_only_after_the_last_node_is_upgraded(
         cluster.kill("n3")
         cluster.restart("n3", command=upgraded)
         deadline = time.monotonic() + 60
-        while versions(client) != {MACHINE_VERSION}:
+        while versions(client) != {USUAL_MACHINE_VERSION}:
             assert time.monotonic() < deadline
         made = client.put("k", b"new")
         found = client.revision_at(time.time() + 60)
@@ -120,7 +120,7 @@ def test_nodes_of_two_releases_found_a_cluster_and_add_members_of_the_older_one(
             assert versions(client) == {4}
             cluster.kill("n2")
             cluster.restart("n2")
-            until(lambda: versions(client) == {MACHINE_VERSION})
+            until(lambda: versions(client) == {USUAL_MACHINE_VERSION})
             # It gets no data that it would misread, and takes part once it is upgraded.
             cluster.add_node("n4", start=False)
             cluster.restart("n4", command=released)

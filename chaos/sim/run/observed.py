@@ -21,7 +21,7 @@ from chaos.sim.world.memory_tables import MemoryTables
 from chaos.sim.world.serving import Serving
 from raftstate.server.machine.rows.hot_rows import META_KEY, lease_key, meta_row, read_meta
 from raftstate.server.machine.rows.tables import Table
-from raftstate.server.machine.types import BIRTH_SINCE, MACHINE_VERSION, EntryResult
+from raftstate.server.machine.types import BIRTH_SINCE, MACHINE_VERSION, USUAL_MACHINE_VERSION, EntryResult
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.consensus.freshness import Confirmed
 from raftstate.server.node.members.founding import hear
@@ -220,7 +220,9 @@ class ObservedCluster(MemberCluster):
         self._empty = 0
         self.founders = self._found()
         """What the first nodes know of each other's directories."""
-        self.release = BIRTH_SINCE - 1 if seed % UPGRADED_EVERY == UPGRADED_EVERY - 1 else MACHINE_VERSION
+        self.release = (
+            BIRTH_SINCE - 1 if seed % UPGRADED_EVERY == UPGRADED_EVERY - 1 else USUAL_MACHINE_VERSION
+        )
         """The machine version that nodes know when they first start."""
         # In different combinations: logs that are cut early, and appends of one or two entries.
         log_margin = (20, 2, 20)[seed % 3]

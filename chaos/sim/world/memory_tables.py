@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from raftstate.errors import InvariantError
+from raftstate.server.machine.rows.long_keys import ROW_KEY_BYTES_MAX
 from raftstate.server.machine.rows.tables import Table
 
 
@@ -67,6 +68,8 @@ class MemoryTables:
         return max(0, (len(keys) if end is None else bisect_left(keys, end)) - bisect_left(keys, start))
 
     def put(self, table: Table, key: bytes, value: bytes) -> None:
+        if len(key) > ROW_KEY_BYTES_MAX:
+            raise InvariantError(f"LMDB takes no key of {len(key)} bytes")
         self._undo.append((table, key, self.get(table, key)))
         self._set(table, key, value)
         self.writes += 1

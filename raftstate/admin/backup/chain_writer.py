@@ -15,6 +15,7 @@ from raftstate.admin.backup.base_reader import BaseReader
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.key_file_writer import KeyFileWriter
 from raftstate.admin.backup.layout import (
+    FORMAT_WITH_LONG_KEYS,
     FORMAT_WITH_USERS,
     BackupRecord,
     Chain,
@@ -33,6 +34,7 @@ from raftstate.admin.backup.times import Times
 from raftstate.admin.backup.users import read_users
 from raftstate.client import AsyncClient, AsyncLock
 from raftstate.errors import DataLossError, OutOfRangeError
+from raftstate.server.machine.limits import SHORT_KEY_BYTES_MAX
 
 PART_BYTES = 16 << 20
 """A part is complete when its records take this much memory. So several parts fit into memory, and little is
@@ -59,6 +61,13 @@ class Target(NamedTuple):
 def is_full(pending: PendingChanges) -> bool:
     """Return whether the pending changes fill a part."""
     return pending.bytes >= PART_BYTES
+
+
+def _fit_format(chain: Chain, records: list[BackupRecord]) -> Chain:
+    """Return a chain in a format that fits these new records."""
+    if all(len(record.key) <= SHORT_KEY_BYTES_MAX for record in records):
+        return chain
+    return replace(chain, format_version=max(chain.format_version, FORMAT_WITH_LONG_KEYS))
 
 
 @dataclass(eq=False)
@@ -94,7 +103,8 @@ class ChainWriter:
     async def _with_users(self, chain: Chain) -> Chain:
         if not self.saves_users:
             return chain
-        return replace(chain, format_version=FORMAT_WITH_USERS, users=await read_users(self._client))
+        version = max(chain.format_version, FORMAT_WITH_USERS)
+        return replace(chain, format_version=version, users=await read_users(self._client))
 
     async def update_users(self, chain: Chain) -> Chain:
         """Call `save` if users or roles have changed since the chain was saved."""
@@ -181,7 +191,7 @@ class ChainWriter:
                 part = Part(records, await self._parts.ttls_of(records, revision))
                 name = base_name(len(chain.base), chain.writer)
                 note = await self._parts.store(chain, name, part, revision, revision, chain.base_time_ms)
-                chain = replace(chain, base=(*chain.base, note))
+                chain = _fit_format(replace(chain, base=(*chain.base, note)), records)
                 if not records:
                     break
                 await self.save_begun(chain)
@@ -262,7 +272,7 @@ class ChainWriter:
         part = Part(records, ttls, moments)
         note = await self._parts.store(chain, changes_name(last, chain.writer), part, first, last, time_ms)
         stored = self.keys.stamp(replace(chain, changes=(*kept, note), mark=mark, added_keys=added_keys))
-        stored = await self.save(stored)
+        stored = await self.save(_fit_format(stored, records))
         await self.remove([chain.path(part) for part in chain.changes[len(kept) :]])
         return stored
 

@@ -35,8 +35,10 @@ import msgspec
 from raftstate._util.compression import zstd
 from raftstate.errors import DataLossError, FailedPreconditionError
 
-FORMAT_VERSION = 3
+FORMAT_VERSION = 4
 """The newest format that this version of raftstate knows."""
+FORMAT_WITH_LONG_KEYS = 4
+"""The format of a chain with a key of over 480 bytes. Earlier releases can't restore it."""
 FORMAT_WITH_USERS = 3
 """The format of a chain with users. Earlier releases would restore its data into an open cluster."""
 FORMAT_WITH_KEYS = 2

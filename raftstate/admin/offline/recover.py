@@ -50,17 +50,17 @@ from raftstate.errors import ConfigError, DataLossError, WrongClusterError
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.new_cluster import REVISION_STEP, begin_new_cluster, end_history
 from raftstate.server.machine.rows.hot_rows import Meta, read_meta
-from raftstate.server.machine.types import Member
+from raftstate.server.machine.types import USUAL_MACHINE_VERSION, Member
 from raftstate.server.node.members.member_cache import note_members, noted_members
 from raftstate.server.raft.types import NONE, Entry, HardState
 from raftstate.server.storage.directory import (
-    FORMAT_VERSION,
     GIVEN_UP,
     RECOVERING,
     DataDirectory,
     Identity,
     decode_identity,
     encode_identity,
+    format_of,
     raise_format,
 )
 from raftstate.server.storage.files import disk_errors, durable_remove, durable_write, remove
@@ -191,17 +191,17 @@ def _guess_identity(found: Examination, settings: NodeSettings | None, state: Me
         return None
     if settings.cluster.cluster_id != state.cluster_id:
         return None
-    return identity_of(state.cluster_id, settings.member)
+    return identity_of(state.cluster_id, settings.member, max(state.machine_version, USUAL_MACHINE_VERSION))
 
 
-def identity_of(cluster_id: int, member: MemberConfig) -> Identity:
-    """Return the identity for a member's data directory, in the present format."""
+def identity_of(cluster_id: int, member: MemberConfig, machine_version: int) -> Identity:
+    """Return the identity for a member's data directory, whose data have this machine version."""
     return Identity(
         cluster_id=cluster_id,
         node_id=member.id,
         incarnation=member.incarnation,
         name=member.name,
-        format_version=FORMAT_VERSION,
+        format_version=format_of(machine_version),
     )
 
 

@@ -45,6 +45,7 @@ from raftstate.config.settings import ClusterConfig, NodeSettings
 from raftstate.errors import FailedPreconditionError, StorageError
 from raftstate.server.app.parameters import initial_members
 from raftstate.server.machine.bulk_load import BulkLoad
+from raftstate.server.machine.commands.version_gate import version_for_keys
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.new_cluster import REVISION_STEP
 from raftstate.server.machine.rows.tables import Table, WriteTables
@@ -128,10 +129,10 @@ def restore(
         FailedPreconditionError: somebody else has filled the folder meanwhile.
         StorageError: the backup can't be read, or the disk failed.
     """
-    populate = _checked_filler(catalog, selection, config, done)
+    populate, machine_version = _checked_filler(catalog, selection, config, done)
     first, *others = config.members
     home = node_folder(folder, config, first.name)
-    identity = identity_of(config.cluster_id, first)
+    identity = identity_of(config.cluster_id, first, machine_version)
     staging = home / RESTORING
     any_port = f"{HOST}:0" if is_beside else None
 
@@ -165,24 +166,27 @@ def restore_first_member(catalog: Catalog, selection: Selection, settings: NodeS
     Call this only if the cluster has not begun (`cluster_check.has_begun`). If it is interrupted, the
     directory has no identity, and the next call starts over. Raises the errors of `restore`.
     """
-    populate = _checked_filler(catalog, selection, settings.cluster, lambda size: None)
-    identity = identity_of(settings.cluster.cluster_id, settings.member)
+    populate, machine_version = _checked_filler(catalog, selection, settings.cluster, lambda size: None)
+    identity = identity_of(settings.cluster.cluster_id, settings.member, machine_version)
     with _restore_errors(settings.data_path):
         DataDirectory.create(settings.data_path, identity, populate).close()
 
 
 def _checked_filler(
     catalog: Catalog, selection: Selection, config: ClusterConfig, done: Callable[[int], None]
-) -> Callable[[Path], None]:
-    """Check all needed parts of the backup. Return a function that fills a data directory with them."""
-    for _ in read_parts(catalog, selection, done):
-        pass
+) -> tuple[Callable[[Path], None], int]:
+    """Check all needed parts of the backup. Return a function that fills a data directory with them, and the
+    machine version of those data.
+    """
+    # The chain's format doesn't tell, because 0.7.0 also backs up long keys.
+    parts = read_parts(catalog, selection, done)
+    machine_version = version_for_keys(record.key for part in parts for record in part.records)
 
     def populate(data: Path) -> None:
         make_log(data / LOG_FOLDER, LOG_MAP_BYTES, _FIRST_INDEX, _FIRST_TERM)
-        _make_state(data, config, catalog, selection, done)
+        _make_state(data, config, catalog, selection, machine_version, done)
 
-    return populate
+    return populate, machine_version
 
 
 @contextmanager
@@ -225,7 +229,12 @@ def _map_bytes(selection: Selection) -> int:
 
 
 def _make_state(
-    data: Path, config: ClusterConfig, catalog: Catalog, selection: Selection, done: Callable[[int], None]
+    data: Path,
+    config: ClusterConfig,
+    catalog: Catalog,
+    selection: Selection,
+    machine_version: int,
+    done: Callable[[int], None],
 ) -> None:
     first, *others = initial_members(config)
     learners = [msgspec.structs.replace(member, learner=True, promote=True) for member in others]
@@ -233,7 +242,7 @@ def _make_state(
     clean = False
     try:
         with state.write() as tables:
-            Machine.bootstrap(tables, config.cluster_id, [first])
+            Machine.bootstrap(tables, config.cluster_id, [first], machine_version)
         with state.read() as tables:
             load = BulkLoad(tables)
         parts = read_parts(catalog, selection, done)

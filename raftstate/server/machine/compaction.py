@@ -18,6 +18,7 @@ in the same transaction as the deletions, so a crash undoes both or neither.
 from __future__ import annotations
 
 from raftstate.server.machine.history import change_rows
+from raftstate.server.machine.limits import SHORT_KEY_BYTES_MAX
 from raftstate.server.machine.rows.hot_rows import SWEEP_KEY, SweepProgress, read_sweep, sweep_row
 from raftstate.server.machine.rows.layout import (
     MILESTONE_VERSIONS,
@@ -114,7 +115,7 @@ class Sweeper:
         for row_key, row in change_rows(tables, *self._at, self._target + 1):
             if walked == changes_max or used_bytes >= SWEEP_BYTES_MAX:
                 return walked
-            if self._walked == SWEEP_WINDOW_CHANGES or self._walked_bytes >= SWEEP_WINDOW_BYTES:
+            if self._walked >= SWEEP_WINDOW_CHANGES or self._walked_bytes >= SWEEP_WINDOW_BYTES:
                 break
             revision, sub = read_change_key(row_key)
             (_, kind, _, _, version, _, previous_revision, previous_sub), key = read_head(row_key, row)
@@ -129,7 +130,7 @@ class Sweeper:
             if is_delete and revision < self._target:
                 to_delete.append((row_key, milestone_key(key, revision)))
             self._at = revision, sub + 1
-            self._walked += 1
+            self._walked += 1 + len(key) // SHORT_KEY_BYTES_MAX  # the window keeps the keys of milestones
             self._walked_bytes += len(row)
             walked += 1
             used_bytes += len(row)

@@ -18,7 +18,9 @@ from raftstate.server.machine.rows.layout import ChangeKind, read_head
 from raftstate.server.machine.rows.tables import CommittedTables, Table
 
 COUNTS_MAX = 1_024
-"""After this many other counts between two pages, a range is counted anew. They take 1.3 MB at most."""
+"""After this many other counts between two pages, a range is counted anew. They take 1.3 MB at most, or 4.5
+MB with the longest bounds.
+"""
 _KEYS_MIN = 256
 """Fewer keys are quickly counted at the latest revision. Such counts must not push the others out."""
 _KEYS_PER_CHANGE = 16

@@ -17,6 +17,7 @@ from struct import Struct, pack
 import msgspec
 from xxhash import xxh3_64
 
+from raftstate.server.machine.limits import total_weight
 from raftstate.server.machine.types import ItemResult
 
 BUCKETS = 256
@@ -45,7 +46,7 @@ class SumChanges:
 
     def add(self, applied_index: int, changes: list[tuple[bytes, int]]) -> None:
         """Add the changes of one call of apply, up to and including this entry: (key, difference)."""
-        self._keys += len(changes)
+        self._keys += _weight(changes)
         if self.is_lost or self._keys > self.KEYS_MAX:
             self.is_lost = True
             self._changes.clear()
@@ -61,8 +62,12 @@ class SumChanges:
         """Yield the changes up to and including a committed entry, each once."""
         while self._changes and self._changes[0][0] <= applied_index:
             _, changes = self._changes.popleft()
-            self._keys -= len(changes)
+            self._keys -= _weight(changes)
             yield from changes
+
+
+def _weight(changes: list[tuple[bytes, int]]) -> int:
+    return total_weight([key for key, _ in changes])
 
 
 def digest_head(

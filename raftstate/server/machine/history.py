@@ -110,7 +110,7 @@ def find_at(tables: ReadTables, key: bytes, revision: int) -> tuple[int, KeyChan
 
 
 def short_bound(bound: bytes) -> bytes:
-    """Return a bound with the same keys before it, but short enough for LMDB to seek to."""
+    """Return a bound with the same keys before it, but at most one byte longer than a key can be."""
     return bound if len(bound) <= KEY_BYTES_MAX else bound[:KEY_BYTES_MAX] + b"\x00"
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import MutableSequence, Sequence
-from itertools import islice, repeat
+from itertools import repeat
 from operator import itemgetter
 
 import msgspec
@@ -21,8 +21,9 @@ import msgspec
 from raftstate.protocol.wrapped_keys import PREFIX, REQUIRED
 from raftstate.server.machine.commands.budget import Budget
 from raftstate.server.machine.digest import BUCKET_MASK, BUCKETS, SUM_MASK
-from raftstate.server.machine.history import key_value
+from raftstate.server.machine.history import FIRST_REVISION, key_value
 from raftstate.server.machine.leases import Leases
+from raftstate.server.machine.rows.hot_rows import SWEEP_KEY, SweepProgress, sweep_row
 from raftstate.server.machine.rows.layout import (
     CHANGE_HEADER,
     CHECKSUM,
@@ -57,6 +58,9 @@ _PUT, _DELETE = ChangeKind.PUT, int(ChangeKind.DELETE)
 
 NEVER: IndexRow = (0, 0, 0, 0, 0, 0)
 """The index row of a missing key: no previous change, version 0, nothing to subtract from the sums."""
+IN_USE = failed_precondition(
+    "only a store that has never had a key can raise its revision; nothing was done", "revision"
+)
 _NEVER_ENCRYPTED = (b"\x07keys", b"raftstate/backup/")
 """The prefixes of wrapped keys, of notes about them, and of the notes of backups, which run without keys."""
 NEW_CHANGES_BYTES_MAX = 1 << 20
@@ -158,7 +162,7 @@ class Keyspace:
             live = NEVER if row is None else read_index(key, row)
         previous_revision, previous_sub, create, version, old_lease, previous_checksum = live
         if lease and lease != old_lease:
-            fault = self.leases.check_room(lease)
+            fault = self.leases.check_room(lease, key)
             if fault is not None:
                 return fault
         previous = self.pair(key, live) if want_previous and version else None
@@ -260,8 +264,10 @@ class Keyspace:
         """
         self.flush()
         self.budget.begin_command()
-        found = list(islice(self.tables.scan(_INDEX, *covers(key, range_end)), self.budget.deletes_end))
-        fault = self.budget.count_deletes(len(found)) or self.check_range_delete(found)
+        rows = self.tables.scan(_INDEX, *covers(key, range_end))
+        found, weight = self.budget.take(rows, self.budget.deletes_end)
+        del rows  # a scan must end before a write
+        fault = self.budget.count_deletes(weight) or self.check_range_delete(found)
         if fault is not None or not found:
             return fault or 0
         self.revision += 1
@@ -320,14 +326,27 @@ class Keyspace:
             self.delete_keys([(key, live)], 0)
         # A compaction keeps the changes at its own revision. That must not be the deletion, which names the
         # key. Without a compaction, this change tells readers that the history before it was altered.
-        self.revision += 1
-        row_key = change_key(self.revision, 0)
+        self._add_empty_revision(self.revision + 1)
+        self.erased.append(key)
+        return live is not None
+
+    def raise_revision(self, revision: int) -> Fault | None:
+        """Go on at a higher revision, and compact there. Return a fault if the store has ever had a key."""
+        if self.revision >= FIRST_REVISION:
+            return IN_USE
+        self._add_empty_revision(revision)
+        self.compacted_revision = revision
+        # The sweep would take the gap for lost changes.
+        self.tables.put(Table.HOT, SWEEP_KEY, sweep_row(SweepProgress(revision + 1, 0, revision)))
+        return None
+
+    def _add_empty_revision(self, revision: int) -> None:
+        self.revision = revision
+        row_key = change_key(revision, 0)
         row, row_checksum = change_row(row_key, ChangeKind.NOTHING, b"", b"", (0, 0, 0), (0, 0))
         self.changes[row_key] = row
         self.checksums.append(row_checksum)
-        self.erased.append(key)
         self._new_rows = None
-        return live is not None
 
     def take_erased(self) -> set[bytes]:
         """Return the keys that were erased since this was last called."""

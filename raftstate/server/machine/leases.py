@@ -13,7 +13,13 @@ from heapq import heapify, heappop, heappush
 from struct import Struct
 from typing import NamedTuple
 
-from raftstate.server.machine.limits import LEASE_KEYS_MAX, LEASES_MAX
+from raftstate.server.machine.limits import (
+    LEASE_KEYS_MAX,
+    LEASES_MAX,
+    SHORT_KEY_BYTES_MAX,
+    WEIGHT_NOTE,
+    key_weight,
+)
 from raftstate.server.machine.rows.hot_rows import (
     LEASES_END,
     LEASES_START,
@@ -59,6 +65,13 @@ class Lease:
     key_count: int
     owner: str = ""
     """The user that it belongs to; empty: it was granted while there were no users."""
+    extra_weight: int = 0
+    """How much more than `key_count` its keys count in limits, because some are long."""
+
+    @property
+    def weight(self) -> int:
+        """The sum of its keys' `key_weight`."""
+        return self.key_count + self.extra_weight
 
     @property
     def due_ms(self) -> int:
@@ -220,30 +233,37 @@ class Leases:
     # -- their keys
 
     def has_room(self, id: int, keys: int) -> bool:
-        """Return whether the current user may attach this many more keys to a lease."""
+        """Return whether the current user may attach this many more short keys to a lease."""
         lease = self.find(id)
-        return isinstance(lease, Lease) and lease.key_count + keys <= LEASE_KEYS_MAX
+        return isinstance(lease, Lease) and lease.key_count + lease.extra_weight + keys <= LEASE_KEYS_MAX
 
-    def check_room(self, id: int) -> Fault | None:
-        """Return why a lease can't take another key, or None."""
+    def check_room(self, id: int, key: bytes) -> Fault | None:
+        """Return why a lease can't take this further key, or None."""
         lease = self.find(id)
         if isinstance(lease, Fault):
             return lease
-        if lease.key_count < LEASE_KEYS_MAX:
+        extra_weight = lease.extra_weight + (key_weight(key) - 1 if len(key) > SHORT_KEY_BYTES_MAX else 0)
+        if lease.key_count + extra_weight < LEASE_KEYS_MAX:
             return None
         return exhausted(
-            f"lease {id} holds {lease.key_count} keys, limit {LEASE_KEYS_MAX}; use another one for more keys",
+            f"lease {id} holds {lease.key_count} keys, limit {LEASE_KEYS_MAX}; use another one for more keys"
+            + (WEIGHT_NOTE if extra_weight else ""),
             "lease",
         )
 
     def move(self, key: bytes, old: int, new: int) -> None:
         """Move a key from lease `old` to lease `new`; 0: none. Both must exist and differ."""
+        extra_weight = key_weight(key) - 1 if len(key) > SHORT_KEY_BYTES_MAX else 0
         if old:
-            self._by_id[old].key_count -= 1
+            lease = self._by_id[old]
+            lease.key_count -= 1
+            lease.extra_weight -= extra_weight
             self._attached[attachment_key(old, key)] = False
             self._touched.add(old)
         if new:
-            self._by_id[new].key_count += 1
+            lease = self._by_id[new]
+            lease.key_count += 1
+            lease.extra_weight += extra_weight
             self._attached[attachment_key(new, key)] = True
             self._touched.add(new)
 
@@ -299,7 +319,7 @@ class Leases:
                 rows[row_key] = None
             else:
                 rows[row_key] = lease_row(
-                    row_key, lease.renewed_ms, lease.ttl_ms, lease.key_count, lease.owner
+                    row_key, lease.renewed_ms, lease.ttl_ms, lease.key_count, lease.owner, lease.extra_weight
                 )
         write_rows(tables, rows)
         self._attached.clear()

@@ -18,6 +18,7 @@ from functools import cached_property
 import msgspec
 from xxhash import xxh3_64_intdigest
 
+from raftstate.server.machine.limits import KEY_BYTES_MAX, WEIGHT_NOTE, total_weight
 from raftstate.server.machine.rows.tables import prefix_end
 from raftstate.server.machine.rows.user_records import (
     Directory,
@@ -48,7 +49,6 @@ ROLE_RIGHTS_MAX = 100
 USER_ROLES_MAX = 100
 TOKEN_HASH_BYTES = 32
 """The size of a SHA-256. Tokens have 256 random bits, so no slower hash is needed."""
-PREFIX_BYTES_MAX = 480
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,62}")
 
 
@@ -162,15 +162,24 @@ def check_change(change: UserChange) -> Fault | None:
     if isinstance(change, PutRole):
         if len(change.rights) > ROLE_RIGHTS_MAX:
             return invalid(f"a role may have {ROLE_RIGHTS_MAX} rights, got {len(change.rights)}", "rights")
-        return next(filter(None, map(_check_right, change.rights)), None)
+        return next(filter(None, map(_check_right, change.rights)), None) or _check_weight(change.rights)
     return None
+
+
+def _check_weight(rights: list[Right]) -> Fault | None:
+    weight = total_weight([right.prefix for right in rights])
+    if weight <= ROLE_RIGHTS_MAX:
+        return None
+    return invalid(
+        f"a role may have {ROLE_RIGHTS_MAX} rights, and these count as {weight}{WEIGHT_NOTE}", "rights"
+    )
 
 
 def _check_right(right: Right) -> Fault | None:
     if right.action in (READ, WRITE, READ + WRITE):
-        if len(right.prefix) <= PREFIX_BYTES_MAX:
+        if len(right.prefix) <= KEY_BYTES_MAX:
             return None
-        return invalid(f"a prefix has at most {PREFIX_BYTES_MAX} bytes, got {len(right.prefix)}", "prefix")
+        return invalid(f"a prefix has at most {KEY_BYTES_MAX} bytes, got {len(right.prefix)}", "prefix")
     if right.action in OPERATIONS and not right.prefix:
         return None
     return invalid(

@@ -26,7 +26,7 @@ MANAGING = frozenset(
 )
 CANCELLED = "cancelled, outcome unknown"
 """The caller has gone, or its time was over. The request may still be applied."""
-_COMMANDS = frozenset({"compact", "erase"})
+_COMMANDS = {"compact": "KV/Compact", "erase": "KV/Erase", "raise_revision": "KV/RaiseRevision"}
 _NOT_LOGGED = frozenset({"context", "token_hash"})
 
 
@@ -67,7 +67,7 @@ def note_commands(
     for command in batch.commands:
         kind = command.WhichOneof("op")
         if kind in _COMMANDS:
-            note(caller, f"KV/{kind.title()}", getattr(command, kind), refusals.get(command.serial))
+            note(caller, _COMMANDS[kind], getattr(command, kind), refusals.get(command.serial))
 
 
 def note_batch(caller: Caller, batch: pipeline_pb2.CommandBatch, refusal: common_pb2.Error | str) -> None:
@@ -75,7 +75,7 @@ def note_batch(caller: Caller, batch: pipeline_pb2.CommandBatch, refusal: common
     for command in batch.commands:
         kind = command.WhichOneof("op")
         if kind in _COMMANDS:
-            note(caller, f"KV/{kind.title()}", getattr(command, kind), refusal)
+            note(caller, _COMMANDS[kind], getattr(command, kind), refusal)
 
 
 def note_refused(caller: Caller, faults: Mapping[int, Fault], batch: pipeline_pb2.CommandBatch) -> None:
@@ -84,7 +84,7 @@ def note_refused(caller: Caller, faults: Mapping[int, Fault], batch: pipeline_pb
         command = batch.commands[position]
         kind = command.WhichOneof("op")
         if kind in _COMMANDS:
-            note(caller, f"KV/{kind.title()}", getattr(command, kind), fault)
+            note(caller, _COMMANDS[kind], getattr(command, kind), fault)
 
 
 def _describe(message: Message) -> str:

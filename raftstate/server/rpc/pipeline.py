@@ -29,6 +29,7 @@ from raftstate.pb.v1 import pipeline_pb2
 from raftstate.protocol.framing import LARGE_BYTES
 from raftstate.server.machine.commands.budget import answer_pairs, pair_bytes
 from raftstate.server.machine.commands.checks import check_batch, parse_batch
+from raftstate.server.machine.commands.version_gate import too_new
 from raftstate.server.machine.types import Batch, BatchResult, Fault, Item
 from raftstate.server.node.eager import EagerGroup, Waiter
 from raftstate.server.node.local_service import LocalService
@@ -48,11 +49,11 @@ from raftstate.server.rpc.refusals import (
 )
 from raftstate.server.rpc.stream import Stream
 from raftstate.server.rpc.validation import check_cluster
+from raftstate.server.rpc.versions import fit_to_version
 from raftstate.server.rpc.writing import (
     author_of_call,
     authored,
     expected_bytes,
-    refuse_too_new,
     reserve,
     result_of,
 )
@@ -219,13 +220,17 @@ class _Pipeline:
                 denied = denied_commands(batch, await current_caller.get().rights(max_age_ms=0))
                 current_caller.get().count_refusals("permission_denied", len(denied))
             author = author_of_call(self._service)
-            faults = await refuse_too_new(self._service, batch, timeout_s) | denied | check.faults
+            faults, is_shortened = denied | check.faults, False
+            if too_new(batch, check.long, self._service.machine_version):
+                long = [at for at in check.long if at not in faults]
+                too_new_faults, is_shortened = await fit_to_version(self._service, batch, long, timeout_s)
+                faults = too_new_faults | faults
             reading = [at for at in check.reading if at not in faults] if faults else check.reading
             expected, basis, _ = expected_bytes(self._service, batch, check.serials, reading)
             if expected > SMALL_BYTES_MAX:
                 memory = self._new_memory()
                 timeout_s = await reserve(memory, expected, timeout_s)
-            if faults:
+            if faults or is_shortened:
                 note_refused(current_caller.get(), faults, batch)
                 refused = remove_refused(batch.commands, faults, pipeline_pb2.Answer)
                 raw = batch.SerializeToString()
@@ -233,7 +238,7 @@ class _Pipeline:
                 checked_key = self._service.checked.add(raw, batch, check)
             item = authored(author, Batch(raw))
             index, revision, result = await self._write(
-                item, batch, check.operations, expected, basis, timeout_s
+                item, batch, check.operations, expected, basis, is_shortened, timeout_s
             )
         except Exception as error:  # noqa: BLE001 - every command gets an answer, and unexpected errors are logged
             self._release(memory)
@@ -284,6 +289,7 @@ class _Pipeline:
         operations: int,
         expected: int,
         basis: Basis | None,
+        is_shortened: bool,
         timeout_s: float,
     ) -> tuple[int, int, BatchResult]:
         """Apply a checked batch. Return (index of its log entry, revision, result)."""
@@ -297,6 +303,7 @@ class _Pipeline:
                 txn_operations=operations,
                 answer_bytes=expected,
                 basis=basis,
+                is_shortened=is_shortened,
                 timeout_s=timeout_s,
             )
         except asyncio.CancelledError:

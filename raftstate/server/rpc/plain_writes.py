@@ -12,6 +12,7 @@ Each command gets its own answer, and an invalid one never reaches the log.
 A command that is expected to return large pairs gets a batch of its own, once it has the memory for them. A
 pair that has just become large can still fill a shared batch's answers. The machine then says that it has not
 run the later commands, so each of them gets a batch of its own, too. No other command is ever sent twice.
+A command that may have to wait for a machine version also gets a batch of its own.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ from raftstate.pb.v1.txn_pb2 import RequestOp
 from raftstate.protocol.wrapped_keys import REQUIRED
 from raftstate.server.machine.commands.batch import is_not_run
 from raftstate.server.machine.commands.checks import BatchCheck, check_batch, parse_batch
-from raftstate.server.machine.types import MACHINE_VERSION, Answer, Batch, BatchResult, Fault, exhausted
+from raftstate.server.machine.commands.version_gate import too_new
+from raftstate.server.machine.types import Answer, Batch, BatchResult, Fault, exhausted
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.rpc.access import current_caller
 from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX, Reservation
@@ -38,12 +40,12 @@ from raftstate.server.rpc.conversion import SharedHeader, write_header
 from raftstate.server.rpc.port.call_queue import FEW_CALLS_MAX
 from raftstate.server.rpc.refusals import RefusedError, raise_if_fault, refusal_of_error, refusal_of_fault
 from raftstate.server.rpc.validation import check_cluster
+from raftstate.server.rpc.versions import fit_to_version
 from raftstate.server.rpc.writing import (
     Author,
     author_of_call,
     authored,
     expected_bytes,
-    refuse_too_new,
     reserve,
     result_of,
 )
@@ -72,7 +74,7 @@ class _NotRunError(RefusedError):
 
 
 _RANGE_END = attrgetter("range_end")
-_LEFT_OUT = refusal_of_fault(exhausted("a command with a large answer needs a batch of its own"))
+_LEFT_OUT = refusal_of_fault(exhausted("this command needs a batch of its own"))
 
 
 class PlainWrites:
@@ -99,7 +101,6 @@ class PlainWrites:
             RefusedError: the command is invalid, or it was not applied, or its outcome is unknown.
             WrongClusterError, InvalidArgumentError: the context is invalid.
             DeadlineError: the command was not applied in time.
-            RaftstateError: see `refuse_too_new`.
         """
         service, address = self._service, current_caller.get().address
         author = author_of_call(service)  # before any wait, because rights may change meanwhile
@@ -107,10 +108,6 @@ class PlainWrites:
         if context is not None:
             check_cluster(context.cluster_id, service.cluster_id)
             is_numbered = bool(context.serial or context.floor or context.HasField("session"))
-        if service.machine_version < MACHINE_VERSION:
-            alone = _batch_of_one(command, context)
-            _, check = _checked(alone)  # no version will take an invalid command, so it doesn't wait for one
-            raise_if_fault((check.faults or await refuse_too_new(service, alone, timeout_s)).get(0))
         kind = command.WhichOneof("op")
         size_bytes = _shared_bytes(command, kind)
         if size_bytes <= SHARED_BYTES_MAX and not is_numbered:
@@ -177,8 +174,15 @@ class PlainWrites:
         try:
             raw, check = _checked(batch)
             left_out: dict[int, RefusedError] = {}
-            if check.faults:
-                left_out = {at: RefusedError(refusal_of_fault(fault)) for at, fault in check.faults.items()}
+            faults, is_shortened = check.faults, False
+            if not faults and (new := too_new(batch, check.long, service.machine_version)):
+                if memory is None:
+                    left_out = {at: _NotRunError(_LEFT_OUT) for at in new}
+                else:
+                    faults, is_shortened = await fit_to_version(service, batch, check.long, timeout_s)
+                    raw, check = _checked(batch)
+            if faults:
+                left_out = {at: RefusedError(refusal_of_fault(fault)) for at, fault in faults.items()}
             answer_bytes, basis, sizes = expected_bytes(
                 service, batch, check.serials, [] if left_out else check.reading
             )
@@ -203,6 +207,7 @@ class PlainWrites:
                     txn_operations=check.operations,
                     answer_bytes=answer_bytes,
                     basis=basis,
+                    is_shortened=is_shortened,
                     timeout_s=timeout_s,
                 )
                 result = result_of(done, BatchResult)

@@ -80,6 +80,7 @@ COMMANDS: Mapping[str, Needs] = {
     "delete": _delete,
     "txn": _txn,
     "compact": _operation("compact"),
+    "raise_revision": _operation("compact"),
     "erase": _erase,
     "lease_grant": _nothing,
     "lease_revoke": _nothing,

@@ -23,6 +23,7 @@ from raftstate.server.rpc.access import CONFIRM_S
 from raftstate.server.rpc.conversion import present_header, write_header
 from raftstate.server.rpc.refusals import raise_if_fault
 from raftstate.server.rpc.validation import check_cluster
+from raftstate.server.rpc.versions import fit_change_to_version
 from raftstate.server.rpc.writing import apply_item
 
 
@@ -68,7 +69,7 @@ class UserHandlers:
             )
         check_cluster(request.cluster_id, service.cluster_id)
         change = _change_of(request)
-        raise_if_fault(check_change(change))
+        raise_if_fault(check_change(change) or await fit_change_to_version(service, change, timeout_s))
         item = ChangeUsers(change, request.cluster_id)
         index, revision, _ = await apply_item(service, item, Done, timeout_s=timeout_s)
         # The client's next call may come to this node, too, and must see the change. Even if this fails, the

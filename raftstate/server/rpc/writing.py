@@ -7,16 +7,13 @@ from typing import TypeVar
 
 from raftstate.errors import InvariantError
 from raftstate.pb.v1 import pipeline_pb2
-from raftstate.server.machine.commands.version_gate import too_new
 from raftstate.server.machine.limits import BATCH_ANSWERS_BYTES_MAX, PAIR_OVERHEAD_BYTES_MAX
 from raftstate.server.machine.types import (
-    MACHINE_VERSION,
     BatchResult,
     ByUser,
     Cancelled,
     ClientItem,
     Closed,
-    Fault,
     Item,
     ItemResult,
     LeaseDone,
@@ -32,12 +29,6 @@ from raftstate.server.node.peers.messages import UNKNOWN_BYTES, Basis
 from raftstate.server.rpc.access import current_caller
 from raftstate.server.rpc.budgets.reservations import Reservation
 from raftstate.server.rpc.refusals import RefusedError, refusal_of_fault
-
-MOVE_WAIT_S = 3.0
-"""How long a command that is too new waits for the cluster to move to its machine version. A new cluster
-begins with an old version, and moves soon after it has elected a leader.
-"""
-_MOVE_POLL_S = 0.02
 
 Result = TypeVar("Result", BatchResult, Registered, Cancelled, Closed, DoneItem)
 Done = TypeVar("Done", TxnDone, LeaseDone)
@@ -106,23 +97,6 @@ async def reserve(answer: Reservation, size_bytes: int, timeout_s: float) -> flo
     deadline_s = now() + timeout_s
     await answer.wait(size_bytes, timeout_s)
     return deadline_s - now()
-
-
-async def refuse_too_new(
-    service: LocalService, batch: pipeline_pb2.CommandBatch, timeout_s: float
-) -> dict[int, Fault]:
-    """Return the refusals of the commands that the cluster has no rules for yet, by position.
-
-    Raises `NoLeaderError` or `ClosedError` if this node can't confirm the version, because it may be behind.
-    """
-    if not too_new(batch, service.machine_version):
-        return {}
-    await service.freshness.confirm(timeout_s)
-    for _ in range(round(min(MOVE_WAIT_S, timeout_s / 2) / _MOVE_POLL_S)):
-        if service.machine_version == MACHINE_VERSION:
-            break
-        await asyncio.sleep(_MOVE_POLL_S)
-    return too_new(batch, service.machine_version)
 
 
 def outcome(done: Done | None) -> Done:

@@ -75,7 +75,7 @@ def test_after_the_sweep_no_row_holds_the_erased_key_or_its_values() -> None:
     sweep_all(rig)
     assert rows_with(rig.tables) == []
     assert rig.reader.lease_keys(5, 1_000) == []
-    assert rig.machine.lease_key_count(5) == 0
+    assert rig.machine.lease_weight(5) == 0
     assert [pair.key for pair in rig.reader.range(b"\x00", None).kvs] == [b"other"]
     assert recount(rig.tables) == read_sums(rig.tables)
 
@@ -274,7 +274,7 @@ def test_the_digest_covers_forgotten_answers() -> None:
 
 def test_an_erase_needs_a_valid_key() -> None:
     assert check(erase(1, KEY)) is None
-    for key in (b"", b"k" * 481):
+    for key in (b"", b"k" * 2049):
         fault = check(erase(1, key))
         assert fault is not None
         assert (fault.code, fault.field) == (Code.INVALID, "key")

@@ -214,7 +214,7 @@ def test_milestones_are_in_the_order_of_keys_then_of_revisions(keys: list[bytes]
     for revision in (0, 1, 255, 256, (1 << 64) - 1):
         assert (milestone_key(a, revision) < milestone_key(b, 256)) == ((a, revision) < (b, 256))
         assert (milestones_start(a) <= milestone_key(b, revision)) == (a <= b)
-        assert (milestones_start(b"k" * 480 + a) <= milestone_key(b, revision)) == (b"k" * 480 + a <= b)
+        assert (milestones_start(b"k" * 2048 + a) <= milestone_key(b, revision)) == (b"k" * 2048 + a <= b)
         assert len(milestone_key(a, revision)) <= 503
 
 

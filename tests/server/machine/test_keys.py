@@ -198,7 +198,7 @@ def test_a_range_delete_writes_the_same_rows_alone_and_in_a_transaction() -> Non
             put(1, b"k/leased", lease=7), put(2, b"k/gone"), delete(3, b"k/gone"), command, put(30, b"k")
         )
         taken = list(changed.take(rig.machine.applied_index))
-        rigs.append((rig.tables.dump(), rig.machine.lease_key_count(7), taken))
+        rigs.append((rig.tables.dump(), rig.machine.lease_weight(7), taken))
     for tables, _, _ in rigs:
         del tables["HOT"][META_KEY]  # the digest covers the answers, too
     assert rigs[0] == rigs[1]

@@ -7,7 +7,7 @@ import pytest
 from raftstate.pb.v1 import common_pb2
 from raftstate.server.machine.limits import KEY_BYTES_MAX, PAIR_OVERHEAD_BYTES_MAX
 from raftstate.server.machine.reader import RangePage
-from raftstate.server.machine.types import KeyValue, covers
+from raftstate.server.machine.types import LONG_SINCE, KeyValue, covers
 from tests.server.machine.rig import Rig, put
 
 
@@ -83,7 +83,7 @@ def test_no_pair_takes_more_bytes_in_a_reply_than_estimated() -> None:
 
 
 def test_a_page_may_begin_right_after_the_longest_key() -> None:
-    rig = Rig()
+    rig = Rig(LONG_SINCE)
     longest = b"k" * KEY_BYTES_MAX
     rig.write(put(1, longest), put(2, b"l"))
     assert [found.key for found in rig.reader.range(longest + b"\x00", None).kvs] == [b"l"]

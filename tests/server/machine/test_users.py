@@ -111,7 +111,7 @@ def test_a_cluster_is_open_until_a_user_may_manage_users() -> None:
         (PutRole("admin", []), Code.FAILED_PRECONDITION, "can't be changed"),
         (PutRole("x", [Right("rx", b"a")]), Code.INVALID, "a right is r, w or rw"),
         (PutRole("x", [Right("users", b"a")]), Code.INVALID, "with a prefix"),
-        (PutRole("x", [Right("r", b"a" * 481)]), Code.INVALID, "at most 480 bytes"),
+        (PutRole("x", [Right("r", b"a" * 2049)]), Code.INVALID, "at most 2048 bytes"),
         (PutRole("x", [Right("r")] * 101), Code.INVALID, "100 rights"),
     ],
 )

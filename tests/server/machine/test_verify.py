@@ -203,7 +203,7 @@ def wrong_count_of_a_lease(tables: MemoryTables) -> None:
     key = lease_key(7)
     row = tables.get(Table.HOT, key)
     assert row is not None
-    renewed, ttl, count, owner = read_lease(key, row)
+    renewed, ttl, count, owner, _ = read_lease(key, row)
     tables.put(Table.HOT, key, lease_row(key, renewed, ttl, count + 1, owner))
 
 

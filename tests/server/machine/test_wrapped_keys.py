@@ -67,7 +67,7 @@ def test_a_transaction_is_refused_whichever_branch_needs_the_missing_key() -> No
 
 
 def test_a_needed_key_that_is_too_long_is_invalid() -> None:
-    command = put(1, b"a", needs=bytes(481))
+    command = put(1, b"a", needs=bytes(2049))
     assert check(command).field == Rig().write(command)[1].fault.field == "needs"
     assert check(command).code == Code.INVALID
 

@@ -108,6 +108,10 @@ STREAMS: dict[str, list[tuple[Message, frozenset[str]]]] = {
             pipeline_pb2.CommandBatch(commands=[{"serial": 1, "compact": {"revision": 1}}]),
             frozenset({"compact"}),
         ),
+        (
+            pipeline_pb2.CommandBatch(commands=[{"serial": 1, "raise_revision": {"revision": 9}}]),
+            frozenset({"compact"}),
+        ),
         (pipeline_pb2.CommandBatch(commands=[{"serial": 1, "erase": {"key": KEY}}]), frozenset()),
         (pipeline_pb2.CommandBatch(commands=[{"serial": 1, "lease_grant": {"ttl_ms": 5_000}}]), ALL),
         (pipeline_pb2.CommandBatch(commands=[{"serial": 1, "lease_renew": {"id": 1}}]), ALL),

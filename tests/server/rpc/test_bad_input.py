@@ -14,7 +14,7 @@ from tests.server.rpc.conftest import Served
 from tests.server.rpc.errors import refusal
 from tests.server.rpc.fake_node import CLUSTER_ID
 
-LONG = b"k" * 481
+LONG = b"k" * 2049
 SESSION = common_pb2.SessionId(index=1, nonce=2)
 OTHER_CLUSTER = 0xBAD
 
@@ -24,8 +24,8 @@ def get(key: bytes, range_end: bytes = b"", **fields: int) -> RequestOp:
 
 
 INVALID: list[tuple[str, Message, str, str]] = [
-    ("KV/Put", kv_pb2.PutRequest(), "key", "key must have 1 to 480 bytes, got 0"),
-    ("KV/Put", kv_pb2.PutRequest(key=LONG), "key", "key must have 1 to 480 bytes, got 481"),
+    ("KV/Put", kv_pb2.PutRequest(), "key", "key must have 1 to 2048 bytes, got 0"),
+    ("KV/Put", kv_pb2.PutRequest(key=LONG), "key", "key must have 1 to 2048 bytes, got 2049"),
     (
         "KV/Put",
         kv_pb2.PutRequest(key=b"a", value=bytes((8 << 20) + 1)),
@@ -44,21 +44,21 @@ INVALID: list[tuple[str, Message, str, str]] = [
         "serial",
         "serial must be at least 1 in a session, got 0",
     ),
-    ("KV/Delete", kv_pb2.DeleteRequest(), "key", "key must have 1 to 480 bytes, got 0"),
-    ("KV/Delete", kv_pb2.DeleteRequest(key=LONG), "key", "key must have 1 to 480 bytes, got 481"),
+    ("KV/Delete", kv_pb2.DeleteRequest(), "key", "key must have 1 to 2048 bytes, got 0"),
+    ("KV/Delete", kv_pb2.DeleteRequest(key=LONG), "key", "key must have 1 to 2048 bytes, got 2049"),
     (
         "KV/Delete",
         kv_pb2.DeleteRequest(key=b"a", range_end=LONG),
         "range_end",
-        "range_end must have 1 to 480 bytes, got 481",
+        "range_end must have 1 to 2048 bytes, got 2049",
     ),
-    ("KV/Get", kv_pb2.GetRequest(), "key", "key must have 1 to 480 bytes, got 0"),
-    ("KV/Get", kv_pb2.GetRequest(key=LONG), "key", "key must have 1 to 480 bytes, got 481"),
+    ("KV/Get", kv_pb2.GetRequest(), "key", "key must have 1 to 2048 bytes, got 0"),
+    ("KV/Get", kv_pb2.GetRequest(key=LONG), "key", "key must have 1 to 2048 bytes, got 2049"),
     (
         "KV/Get",
-        kv_pb2.GetRequest(key=b"k" * 480 + b"\x00"),
+        kv_pb2.GetRequest(key=b"k" * 2048 + b"\x00"),
         "key",
-        "key must have 1 to 480 bytes, got 481",
+        "key must have 1 to 2048 bytes, got 2049",
     ),
     (
         "KV/Get",
@@ -72,13 +72,13 @@ INVALID: list[tuple[str, Message, str, str]] = [
         "consistency",
         "got -1",
     ),
-    ("KV/Range", kv_pb2.RangeRequest(range_end=b"z"), "key", "key must have 1 to 480 bytes, got 0"),
-    ("KV/Range", kv_pb2.RangeRequest(key=LONG), "key", "key must have 1 to 480 bytes, got 481"),
+    ("KV/Range", kv_pb2.RangeRequest(range_end=b"z"), "key", "key must have 1 to 2048 bytes, got 0"),
+    ("KV/Range", kv_pb2.RangeRequest(key=LONG), "key", "key must have 1 to 2048 bytes, got 2049"),
     (
         "KV/Range",
         kv_pb2.RangeRequest(key=b"a", range_end=LONG),
         "range_end",
-        "range_end must have 1 to 480 bytes, got 481",
+        "range_end must have 1 to 2048 bytes, got 2049",
     ),
     (
         "KV/Range",
@@ -104,14 +104,14 @@ INVALID: list[tuple[str, Message, str, str]] = [
                 "got 4",
             ),
             (txn_pb2.TxnCommand(success=[get(b"a"), RequestOp()]), "success[1].op", "got none"),
-            (txn_pb2.TxnCommand(failure=[get(b"")]), "failure[0].range.key", "480 bytes, got 0"),
-            (txn_pb2.TxnCommand(failure=[get(b"a", LONG)]), "failure[0].range.range_end", "bytes, got 481"),
+            (txn_pb2.TxnCommand(failure=[get(b"")]), "failure[0].range.key", "2048 bytes, got 0"),
+            (txn_pb2.TxnCommand(failure=[get(b"a", LONG)]), "failure[0].range.range_end", "bytes, got 2049"),
             (txn_pb2.TxnCommand(success=[get(b"a", sort_order=3)]), "success[0].range.sort_order", "got 3"),
             (txn_pb2.TxnCommand(success=[get(b"a", sort_target=9)]), "success[0].range.sort_target", "got 9"),
             (
                 txn_pb2.TxnCommand(success=[RequestOp(put=txn_pb2.PutCommand(key=LONG))]),
                 "success[0].put.key",
-                "480 bytes, got 481",
+                "2048 bytes, got 2049",
             ),
             (
                 txn_pb2.TxnCommand(
@@ -123,15 +123,15 @@ INVALID: list[tuple[str, Message, str, str]] = [
             (
                 txn_pb2.TxnCommand(success=[RequestOp(delete=txn_pb2.DeleteCommand())]),
                 "success[0].delete.key",
-                "480 bytes, got 0",
+                "2048 bytes, got 0",
             ),
         )
     ),
     ("KV/Compact", kv_pb2.CompactRequest(), "revision", "revision must be at least 1, got 0"),
-    ("KV/Erase", kv_pb2.EraseRequest(), "key", "key must have 1 to 480 bytes, got 0"),
+    ("KV/Erase", kv_pb2.EraseRequest(), "key", "key must have 1 to 2048 bytes, got 0"),
     *(
-        ("Lease/Grant", lease_pb2.LeaseGrantRequest(ttl_ms=ttl_ms), "ttl_ms", f"86400000, got {ttl_ms}")
-        for ttl_ms in (0, 999, 86_400_001)
+        ("Lease/Grant", lease_pb2.LeaseGrantRequest(ttl_ms=ttl_ms), "ttl_ms", f"9000000000000, got {ttl_ms}")
+        for ttl_ms in (0, 999, 9_000_000_000_001)
     ),
     ("Lease/Revoke", lease_pb2.LeaseRevokeRequest(), "id", "got 0"),
     ("Lease/Renew", lease_pb2.LeaseRenewRequest(), "id", "got 0"),

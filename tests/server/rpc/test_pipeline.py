@@ -197,7 +197,7 @@ async def test_answers_too_large_for_one_message_are_split_into_several(served: 
 
 async def test_a_bad_command_is_refused_and_the_rest_of_its_batch_is_run(served: Served) -> None:
     stream = served.pipeline.Write()
-    commands = [put(1, b"a"), put(2, b""), put(3, b"c" * 481), put(4, b"d"), pipeline_pb2.Command(serial=5)]
+    commands = [put(1, b"a"), put(2, b""), put(3, b"c" * 2049), put(4, b"d"), pipeline_pb2.Command(serial=5)]
     answers = await exchange(stream, batch(commands, cluster_id=CLUSTER_ID, timeout_ms=700))
     invalid = (common_pb2.ERROR_CODE_INVALID, common_pb2.OUTCOME_NOT_APPLIED)
     assert errors_of(answers) == {2: (*invalid, "key"), 3: (*invalid, "key"), 5: (*invalid, "op")}

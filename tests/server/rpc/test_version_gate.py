@@ -9,7 +9,7 @@ import pytest
 from raftstate.errors import NoLeaderError
 from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
 from raftstate.server.machine.types import KEYS_SINCE, plain
-from raftstate.server.rpc import writing
+from raftstate.server.rpc import versions
 from tests.server.rpc.guarded import KEY, SECRET, Guarded
 
 BATCH = pipeline_pb2.CommandBatch(commands=[{"serial": 1, "put": {"key": KEY, "needs": b"needed"}}])
@@ -28,7 +28,7 @@ async def test_new_commands_are_refused_by_an_old_cluster_but_not_by_a_node_that
     async def confirm(timeout_s: float) -> None:
         node.machine_version += is_behind
 
-    monkeypatch.setattr(writing, "MOVE_WAIT_S", 0.05)
+    monkeypatch.setattr(versions, "MOVE_WAIT_S", 0.05)
     node = guarded.node
     assert await guarded.ask("KV/Put", kv_pb2.PutRequest(key=b"needed"), SECRET) is None
     node.machine_version, node.freshness = KEYS_SINCE - 1, SimpleNamespace(confirm=confirm)
@@ -47,5 +47,5 @@ async def test_an_old_cluster_calls_an_invalid_command_invalid_without_a_leader(
         raise NoLeaderError("there is no leader")
 
     guarded.node.machine_version, guarded.node.freshness = KEYS_SINCE - 1, SimpleNamespace(confirm=confirm)
-    refused = await guarded.ask("KV/Put", kv_pb2.PutRequest(key=bytes(481), needs=b"needed"), SECRET)
+    refused = await guarded.ask("KV/Put", kv_pb2.PutRequest(key=bytes(2_049), needs=b"needed"), SECRET)
     assert (refused.code, refused.field) == (common_pb2.ERROR_CODE_INVALID, "key")

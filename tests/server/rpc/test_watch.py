@@ -32,7 +32,7 @@ from tests.server.rpc.fake_watches import FakeWatches
 Stream = grpc.aio.StreamStreamCall[watch_pb2.WatchRequest, watch_pb2.WatchResponse]
 INVALID = common_pb2.ERROR_CODE_INVALID
 PUT, DELETE = watch_pb2.Event.KIND_PUT, watch_pb2.Event.KIND_DELETE
-LONG = b"k" * 481
+LONG = b"k" * 2049
 
 
 def create(watch_id: int, key: bytes = b"a", range_end: bytes = b"", **fields: int) -> watch_pb2.WatchRequest:
@@ -127,8 +127,8 @@ async def test_a_watch_from_a_past_revision_gets_the_changes_since_then(served: 
             WatchSpec(3, b"a", b"b", 0, progress_notify=True, no_put=True),
         ),
         (
-            create(3, b"k" * 480 + b"\x00", b"z", no_delete=True),
-            WatchSpec(3, b"k" * 480 + b"\x00", b"z", 0, no_delete=True),
+            create(3, b"k" * 2048 + b"\x00", b"z", no_delete=True),
+            WatchSpec(3, b"k" * 2048 + b"\x00", b"z", 0, no_delete=True),
         ),
     ],
     ids=["one key", "all keys", "no puts", "no deletes"],
@@ -238,12 +238,12 @@ def with_unknown_in_create(watch_id: int) -> bytes:
 @pytest.mark.parametrize(
     ("raw", "field", "says"),
     [
-        (create(5, b"").SerializeToString(), "key", "key must have 1 to 480 bytes, got 0"),
-        (create(5, LONG).SerializeToString(), "key", "key must have 1 to 480 bytes, got 481"),
+        (create(5, b"").SerializeToString(), "key", "key must have 1 to 2048 bytes, got 0"),
+        (create(5, LONG).SerializeToString(), "key", "key must have 1 to 2048 bytes, got 2049"),
         (
             create(5, b"a", LONG).SerializeToString(),
             "range_end",
-            "range_end must have 1 to 480 bytes, got 481",
+            "range_end must have 1 to 2048 bytes, got 2049",
         ),
         (create(5, b"b", b"b").SerializeToString(), "range_end", "got key b'b', range_end b'b'"),
         (create(5, b"b", b"a").SerializeToString(), "range_end", "range_end must lie above key"),

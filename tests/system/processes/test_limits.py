@@ -92,13 +92,13 @@ def op_put(key: bytes) -> txn_pb2.RequestOp:
 
 
 MALFORMED: dict[str, tuple[str, Message, type[Message], str, str]] = {
-    "empty key": ("KV/Put", kv_pb2.PutRequest(), kv_pb2.PutResponse, "key", "1 to 480 bytes, got 0"),
+    "empty key": ("KV/Put", kv_pb2.PutRequest(), kv_pb2.PutResponse, "key", "1 to 2048 bytes, got 0"),
     "long key": (
         "KV/Put",
-        kv_pb2.PutRequest(key=b"k" * 481),
+        kv_pb2.PutRequest(key=b"k" * 2049),
         kv_pb2.PutResponse,
         "key",
-        "480 bytes, got 481",
+        "2048 bytes, got 2049",
     ),
     "large value": (
         "KV/Put",
@@ -151,7 +151,7 @@ async def test_the_client_library_refuses_malformed_requests_itself(endpoint: st
     async with raftstate.connect_async(endpoint) as store:
         for wrong in (
             lambda: store.put("", b""),
-            lambda: store.put("k" * 481, b""),
+            lambda: store.put("k" * 2049, b""),
             lambda: store.put("k", bytes((8 << 20) + 1)),
             lambda: store.get("k", consistency="eventual"),  # type: ignore[arg-type]
             lambda: store.txn().then(*(Put(f"{number}", b"") for number in range(1_025))).commit(),

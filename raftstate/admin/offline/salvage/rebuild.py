@@ -25,6 +25,7 @@ from raftstate.config.settings import NodeSettings
 from raftstate.errors import DataLossError, FailedPreconditionError
 from raftstate.protocol.wrapped_keys import PREFIX
 from raftstate.server.machine.bulk_load import LEASE_TTL_MS_UNKNOWN, BulkLoad
+from raftstate.server.machine.commands.version_gate import version_for_keys
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.rows import hot_rows
 from raftstate.server.machine.rows.hot_rows import LEASES_END, LEASES_START, USERS_KEY, Meta, read_lease
@@ -187,7 +188,7 @@ def install(
             _fill(state, saved, cluster_id, member)
         finally:
             state.close(clean=False)
-        raise_format(data, MACHINE_VERSION)
+        raise_format(data, version_for_keys(saved.pairs))
         generation = new_generation(data)
         os.replace(state.path, generation.path)
         remove(building)
@@ -203,7 +204,7 @@ def _link_or_copy(source: str, target: str) -> None:
 
 def _fill(state: StateStore, saved: Salvage, cluster_id: int, member: Member) -> None:
     with state.write() as tables:
-        Machine.bootstrap(tables, cluster_id, [member])
+        Machine.bootstrap(tables, cluster_id, [member], version_for_keys(saved.pairs))
         load = BulkLoad(tables)
     pairs = sorted(saved.pairs.values(), key=lambda pair: pair.mod_revision)
     for at in range(0, len(pairs), _PAIRS_AT_ONCE):
@@ -223,10 +224,12 @@ def _put_hot_rows(tables: WriteTables, saved: Salvage) -> Meta:
     loaded = dict(tables.scan(Table.HOT, LEASES_START, LEASES_END))
     rows = loaded | saved.hot
     for key in rows.keys() - {USERS_KEY}:
-        renewed_ms, ttl_ms, _, owner = read_lease(key, rows[key])
-        count = read_lease(key, loaded[key])[2] if key in loaded else 0
+        renewed_ms, ttl_ms, _, owner, _ = read_lease(key, rows[key])
+        count = extra_weight = 0
+        if key in loaded:
+            _, _, count, _, extra_weight = read_lease(key, loaded[key])
         renewed_ms = min(renewed_ms, old.lease_clock_ms) if key in saved.hot else old.lease_clock_ms
-        rows[key] = hot_rows.lease_row(key, renewed_ms, ttl_ms, count, owner)
+        rows[key] = hot_rows.lease_row(key, renewed_ms, ttl_ms, count, owner, extra_weight)
     meta = msgspec.structs.replace(
         meta,
         lease_clock_ms=old.lease_clock_ms,

@@ -249,6 +249,9 @@ def _run(keyspace: Keyspace, at: LogPosition, command: Command, simple: SimpleTx
             done = txn if isinstance(txn, Fault) else Answer(command.serial, keyspace.revision, txn=txn)
         case "compact":
             done = compact(keyspace, command.compact.revision) or Answer(command.serial, keyspace.revision)
+        case "raise_revision":
+            fault = keyspace.raise_revision(command.raise_revision.revision)
+            done = fault or Answer(command.serial, keyspace.revision)
         case "lease_grant":
             done = _grant(keyspace, at, command.serial, command.lease_grant)
         case "lease_revoke":
@@ -320,7 +323,7 @@ def _revoke(keyspace: Keyspace, serial: int, id: int) -> Answer | Fault:
     lease = keyspace.leases.find_to_renew_or_end(id)
     if isinstance(lease, Fault):
         return lease
-    fault = keyspace.budget.count_lease_keys(lease.key_count)
+    fault = keyspace.budget.count_lease_keys(lease.key_count, lease.extra_weight)
     if fault is not None:
         return fault
     step = Step(keyspace, reads_tables=False)

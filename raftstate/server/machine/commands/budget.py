@@ -2,19 +2,28 @@
 
 The limits of a batch are part of the machine's rules, so all nodes must count alike. Reads for a command that
 is later refused count, too. The limit of a call belongs to the caller and affects no result.
+
+Keys count by their weight (`limits.key_weight`), which is 1 unless they are long.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from itertools import islice
+from operator import itemgetter
+from typing import TypeVar
 
 from raftstate.server.machine.limits import (
     ANSWERS_BYTES_MAX,
     BATCH_PAIRS_MAX,
     COMMAND_PAIRS_MAX,
+    KEY_WEIGHT_MAX,
     PAIR_OVERHEAD_BYTES_MAX,
     RANGE_DELETE_KEYS_MAX,
     TXN_READ_KEYS_MAX,
+    WEIGHT_NOTE,
+    key_weight,
+    total_weight,
 )
 from raftstate.server.machine.types import Answer, DeleteDone, Fault, KeyValue, LongApply, PutDone, exhausted
 
@@ -32,6 +41,9 @@ _KEY_WORK, _OPERATION_WORK = 4_096, 1_024
 """The cost of a key in a range, and of a transaction's compare or operation, expressed as bytes of values
 that are read and not returned.
 """
+_KEY = itemgetter(0)
+
+Row = TypeVar("Row")
 
 
 class ReadsSpentError(Exception):
@@ -63,6 +75,8 @@ class Budget:
         """The number of those pairs."""
         self._deletes_left = RANGE_DELETE_KEYS_MAX
         self._reads_left = TXN_READ_KEYS_MAX
+        self._weight_note = ""
+        """Ends the refusals by these two limits, once the batch has met a long key."""
         self.begin_command()
 
     def begin_command(self) -> None:
@@ -143,6 +157,23 @@ class Budget:
         """Scan limit for keys that are read or compared, like `deletes_end`."""
         return self._scan_limit(self._reads_left)
 
+    def take(self, rows: Iterator[tuple[bytes, Row]], scan_limit: int) -> tuple[list[tuple[bytes, Row]], int]:
+        """Return the first rows whose keys weigh as much as a scan limit, or all rows. Also return their
+        weight.
+        """
+        taken: list[tuple[bytes, Row]] = []
+        weight = 0
+        while weight < scan_limit:
+            count = max(1, (scan_limit - weight) // KEY_WEIGHT_MAX)  # only a single key can pass the limit
+            part = list(islice(rows, count))
+            taken += part
+            weight += total_weight(list(map(_KEY, part)))
+            if len(part) < count:
+                break
+        if weight > len(taken):
+            self._weight_note = WEIGHT_NOTE
+        return taken, weight
+
     def count_deletes(self, count: int) -> Fault | None:
         """Count the keys of a range delete. Return a fault if the batch has covered too many.
 
@@ -154,19 +185,23 @@ class Budget:
             return None
         return exhausted(
             f"the range deletes of a batch may meet {RANGE_DELETE_KEYS_MAX} keys, and this range "
-            f"holds more than the {left} left; delete it in parts, each in a batch of its own",
+            f"holds more than the {left} left; delete it in parts, each in a batch of its own"
+            + self._weight_note,
             "range_end",
         )
 
-    def count_lease_keys(self, count: int) -> Fault | None:
+    def count_lease_keys(self, key_count: int, extra_weight: int) -> Fault | None:
         """Count the keys of a revoked lease, like `count_deletes`."""
+        count = key_count + extra_weight
+        if extra_weight:
+            self._weight_note = WEIGHT_NOTE
         self.spend(count)
         left, self._deletes_left = self._deletes_left, max(0, self._deletes_left - count)
         if count <= left:
             return None
         return exhausted(
             f"the range deletes and revokes of a batch may meet {RANGE_DELETE_KEYS_MAX} keys, and this lease "
-            f"holds {count} where {left} were left; revoke it in a batch of its own",
+            f"holds {count} where {left} were left; revoke it in a batch of its own{self._weight_note}",
             "id",
         )
 
@@ -182,7 +217,7 @@ class Budget:
         return exhausted(
             f"the ranges that the transactions of a batch read or compare may look at {TXN_READ_KEYS_MAX} "
             f"keys, and this one looks at more than the {left} left; read it outside of a transaction, or in "
-            "parts",
+            f"parts{self._weight_note}",
             "range_end",
         )
 
@@ -193,6 +228,12 @@ class Budget:
         """
         self.spend(rows)
         self._count_past_reads(rows)
+
+    def count_past_key(self, key: bytes) -> None:
+        """Count the extra weight of a key that a read of the past has found. Raises as `count_past_rows`."""
+        if extra_weight := key_weight(key) - 1:
+            self._weight_note = WEIGHT_NOTE
+            self.count_past_rows(extra_weight)
 
     def begin_past_range(self) -> None:
         """Count the fixed cost of a range of the past. Raises `ReadsSpentError`."""
@@ -206,7 +247,7 @@ class Budget:
                     f"the ranges that the transactions of a batch read may look at {TXN_READ_KEYS_MAX} keys"
                     " and, for earlier revisions, later changes of keys; each range there counts "
                     f"{PAST_RANGE_KEYS} more; this one looks at more than were left; read it outside of a "
-                    "transaction, or in parts",
+                    f"transaction, or in parts{self._weight_note}",
                     "range_end",
                 )
             )

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Iterator
-from itertools import islice
 
 from raftstate.errors import DataLossError
 from raftstate.server.machine.digest import BUCKET_MASK, SUM_MASK
@@ -86,18 +85,13 @@ class Step:
         return self._keyspace.find(key)
 
     def find_range(
-        self, key: bytes, range_end: bytes, count_max: int
+        self, key: bytes, range_end: bytes, scan_limit: int
     ) -> tuple[list[tuple[bytes, IndexRow]], int]:
-        """Return the keys and index rows of a range, in order, as the step sees it. Also return how many keys
-        it examined, including those that the step has deleted; at most `count_max`.
+        """Return the keys and index rows of a range, in order, as the step sees it. Also return the weight
+        of the keys that it examined, including those that the step has deleted; see `Budget.take`.
         """
-        found = []
-        count = 0
-        for each, row in islice(self._scan(*covers(key, range_end)), count_max):
-            count += 1
-            if row is not None:
-                found.append((each, row))
-        return found, count
+        rows, weight = self._budget.take(self._scan(*covers(key, range_end)), scan_limit)
+        return [(each, row) for each, row in rows if row is not None], weight
 
     def _scan(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, IndexRow | None]]:
         """Yield the keys of the table merged with those of the step; None: the step has deleted the key."""

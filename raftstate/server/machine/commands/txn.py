@@ -198,7 +198,11 @@ class _Run:
             if operation.range_end:
                 self._budget.begin_past_range()
             # Drop the values that were read on the way. They may be large, and not all are wanted.
-            return [(key, live, None) for key, live, _ in rows]
+            found: list[FoundRow] = []
+            for key, live, _ in rows:
+                self._budget.count_past_key(key)
+                found.append((key, live, None))
+            return found
         except ReadsSpentError as error:
             return error.fault
 

@@ -56,7 +56,7 @@ class TwoWayTables(ReadTables, Protocol):
     """Tables that can also be read backwards."""
 
     def scan_back(self, table: Table, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows of `scan` in descending order. `end` must not be longer than a row's key can be."""
+        """Yield the rows of `scan` in descending order."""
 
 
 class CommittedTables(TwoWayTables, Protocol):

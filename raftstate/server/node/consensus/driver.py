@@ -48,6 +48,7 @@ from raftstate.server.node.peers.messages import (
     Basis,
     Forward,
     ForwardReply,
+    MoveRequest,
     PeerBody,
     Rejected,
     Reply,
@@ -140,6 +141,7 @@ class Driver:
         self._handlers: dict[type, Callable[[int, Any], None]] = {
             Forward: self.requests.receive,
             ForwardReply: self.requests.replied,
+            MoveRequest: self.housekeeping.receive_move_request,
             **Inbox(self, self._ready.appends).handlers,
             **self.snapshots.handlers,
         }
@@ -248,6 +250,7 @@ class Driver:
         txn_operations: int = 0,
         answer_bytes: int = 0,
         basis: Basis | None = None,
+        is_shortened: bool = False,
     ) -> Request | None:
         """Apply an item, and call `reply` once with the outcome. See `Requests.submit`."""
         if not self.running or self._retire_reason:
@@ -262,6 +265,7 @@ class Driver:
             txn_operations=txn_operations,
             answer_bytes=answer_bytes,
             basis=basis,
+            is_shortened=is_shortened,
         )
         if self.requests.needs_flush:
             self.schedule_turn()

@@ -65,6 +65,8 @@ class Request(msgspec.Struct, eq=False):
     """The work and the bytes that were under way when its turn came."""
     only_renews: bool = False
     """Whether it does nothing but renew leases. It then goes ahead of all others."""
+    is_shortened: bool = False
+    """Whether it is only right on a store without long keys; see `version_gate.shorten`."""
 
     @property
     def queue(self) -> Hashable:

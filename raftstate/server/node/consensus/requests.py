@@ -94,6 +94,8 @@ applied them by then.
 LARGE_ANSWER_BYTES = 64 << 10
 """A refusal names the size of an answer as its reason only above this."""
 
+_MOVING = "the cluster may just have moved to another machine version; not run; ask again"
+
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -171,6 +173,7 @@ class Requests:
         txn_operations: int = 0,
         answer_bytes: int = 0,
         basis: Basis | None = None,
+        is_shortened: bool = False,
         forwarded: bool = False,
     ) -> Request | None:
         """Take a request. `reply` is called exactly once, at the latest soon after the deadline.
@@ -210,6 +213,7 @@ class Requests:
             answer_bytes=0 if leases else answer_bytes,
             basis=basis,
             only_renews=bool(leases),
+            is_shortened=is_shortened,
         )
         self.admission.note_client(queue, now_ns)
         if leases is not None and self._may_propose():
@@ -262,6 +266,7 @@ class Requests:
             txn_operations=forward.txn_operations,
             answer_bytes=forward.answer_bytes,
             basis=forward.basis,
+            is_shortened=forward.is_shortened,
             forwarded=True,
         )
 
@@ -343,6 +348,9 @@ class Requests:
         while (request := self.held.first()) is not None:
             if request.deadline_ns - now_ns < min(2 * self.took_ns, now_ns - request.arrived_ns):
                 self._refuse_late(request)
+                continue
+            if request.is_shortened and hold and self._driver.housekeeping.may_have_long_keys():
+                request.answer(refused(Code.NO_LEADER, _MOVING))
                 continue
             more_bytes = request.size_bytes + (0 if hold else request.answer_bytes)
             has_many_bytes = size_bytes > max(bytes_max - more_bytes, bytes_max * TRICKLE_FRACTION)
@@ -449,6 +457,7 @@ class Requests:
             hash(request.client),
             request.answer_bytes,
             request.basis,
+            request.is_shortened,
         )
         if not self._network.send(leader, forward):
             self.held.append(request)

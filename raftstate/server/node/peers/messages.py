@@ -79,6 +79,8 @@ class Forward(msgspec.Struct, array_like=True, frozen=True, tag=1):
     """See `Request.answer_bytes`. Releases up to 0.6.0 don't say it."""
     basis: Basis | None = None
     """See `Request.basis`. Releases up to 0.7.0 don't say it."""
+    is_shortened: bool = False
+    """See `Request.is_shortened`. Releases up to 0.7.0 ignore it, but never lead at version 7."""
 
 
 class ForwardReply(msgspec.Struct, array_like=True, frozen=True, tag=2):
@@ -109,6 +111,14 @@ class LeaseStamp(msgspec.Struct, array_like=True, frozen=True, tag=4):
     """
 
     lease_clock_ms: Uint
+
+
+class MoveRequest(msgspec.Struct, array_like=True, frozen=True, tag=5):
+    """Asks the leader to move the cluster to a machine version, because a write needs it. There is no
+    answer. It is only sent to a node that supports the version.
+    """
+
+    machine_version: Uint
 
 
 class Digests(msgspec.Struct, array_like=True, frozen=True, tag=40):
@@ -428,6 +438,7 @@ PeerBody = (
     | ForwardReply
     | TransferLeader
     | LeaseStamp
+    | MoveRequest
     | SnapshotOffer
     | SnapshotPull
     | SnapshotChunk

@@ -27,6 +27,7 @@ from typing import Any
 
 from raftstate.errors import ClosedError, DataLossError, RaftstateError, ResourceExhaustedError
 from raftstate.server.machine.keyspace import NewChanges
+from raftstate.server.machine.limits import WEIGHT_NOTE, key_weight
 from raftstate.server.machine.rows.hot_rows import read_meta
 from raftstate.server.machine.rows.tables import ReadTables
 from raftstate.server.node.environment import Clock, Timer
@@ -83,6 +84,8 @@ class WatchHub:
         self._on_first = on_first
         self.watch_count = 0
         """Watches, including those that have ended while their client has yet to hear of it."""
+        self._extra_weight = 0
+        """The sum of all `Stream.extra_weights`."""
         self._streams: dict[Stream, None] = {}
         self.memory = PendingMemory(self.limits, self.give_room)
         self.groups = Groups(self._streams, self.memory, self.limits, clock, on_damage)
@@ -303,23 +306,31 @@ class WatchHub:
             stream.release(group)
             self.groups.forget(group)
         del self._streams[stream]
-        self.watch_count -= stream.end(why_given_up)
+        self.uncount_watches(stream, stream.end(why_given_up))
         stream.written()
         self.memory.forget(stream)
 
-    def count_watch(self) -> None:
+    def count_watch(self, stream: Stream, spec: WatchSpec) -> None:
         """Count a watch that is being created. Raises `ResourceExhaustedError` at the limit of watches."""
-        if self.watch_count >= self.limits.watches:
+        # The end of a key's interval is one byte longer than the key.
+        extra_weight = max(key_weight(spec.start), key_weight((spec.end or b"")[:-1])) - 1
+        if self.watch_count + self._extra_weight + extra_weight >= self.limits.watches:
             raise ResourceExhaustedError(
                 f"{self.watch_count} watches are open at this node, its limit; end some, or use another node"
+                + (WEIGHT_NOTE if self._extra_weight or extra_weight else "")
             )
+        if extra_weight:
+            stream.extra_weights[spec.watch_id] = extra_weight
+            self._extra_weight += extra_weight
         self.watch_count += 1
         if self.watch_count == 1:
             self._on_first()
 
-    def uncount_watches(self, count: int) -> None:
+    def uncount_watches(self, stream: Stream, watch_ids: list[int]) -> None:
         """Stop counting watches that are gone, once their client knows."""
-        self.watch_count -= count
+        self.watch_count -= len(watch_ids)
+        for watch_id in watch_ids:
+            self._extra_weight -= stream.extra_weights.pop(watch_id, 0)
 
     def begin(self, stream: Stream, spec: WatchSpec) -> None:
         """Begin a watch, or end it at once if that is not possible."""

@@ -98,6 +98,8 @@ class Stream:
         self._watches: dict[int, object] = {}
         """Each watch's group, by watch id. None: the watch has ended, but its client has yet to hear of it,
         so the id can't be used again. Any other object: the watch is still being created."""
+        self.extra_weights: dict[int, int] = {}
+        """How much more than 1 each watch of a long key counts in the node's limit, by watch id."""
         self._created: list[tuple[int, int]] = []
         self._ended: list[WatchEnd] = []
         self._wake = asyncio.Event()
@@ -191,18 +193,18 @@ class Stream:
         self._due_notes[group] = None
         self._wake.set()
 
-    def end(self, why_given_up: str) -> int:
-        """End all watches, and return how many there were. Their events must have been dropped before.
+    def end(self, why_given_up: str) -> list[int]:
+        """End all watches, and return their ids. Their events must have been dropped before.
 
         `why_given_up`: the reason, if the node gives up the stream. `until_given_up` raises it.
         """
         self.is_closed = True
         if why_given_up and self._given_up is not None and not self._given_up.done():
             self._given_up.set_result(why_given_up)
-        count = len(self._watches)
+        watch_ids = list(self._watches)
         self._watches.clear()
         self._wake.set()
-        return count
+        return watch_ids
 
     # -- events
 

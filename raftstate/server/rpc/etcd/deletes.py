@@ -8,7 +8,7 @@ from raftstate._util.logs import get_logger
 from raftstate.errors import RaftstateError
 from raftstate.pb.etcd import rpc_pb2 as pb
 from raftstate.pb.v1.pipeline_pb2 import Command
-from raftstate.server.machine.limits import RANGE_DELETE_KEYS_MAX
+from raftstate.server.machine.limits import RANGE_DELETE_KEYS_MAX, WEIGHT_NOTE
 from raftstate.server.machine.types import Answer, Code, covers, exhausted
 from raftstate.server.node.service import ReadConsistency
 from raftstate.server.rpc.etcd.conversion import fill_delete, fill_pair
@@ -21,7 +21,7 @@ PORTION_BYTES = 256 << 10
 _TOO_MANY = exhausted(
     f"a delete may cover {RANGE_DELETE_KEYS_MAX} keys, and this range holds more; nothing was deleted."
     " Delete it in parts, or give the nodes etcd_delete_in_portions = true if no program needs such a delete"
-    " to be atomic",
+    f" to be atomic{WEIGHT_NOTE}",
     "range_end",
 )
 

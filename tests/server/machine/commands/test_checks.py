@@ -79,21 +79,21 @@ GOOD = [
     renew(1, (1 << 64) - 1),
 ]
 BAD = [
-    (put(1, b""), "key", "key must have 1 to 480 bytes, got 0"),
-    (put(1, LONGEST + b"k"), "key", "key must have 1 to 480 bytes, got 481"),
+    (put(1, b""), "key", "key must have 1 to 2048 bytes, got 0"),
+    (put(1, LONGEST + b"k"), "key", "key must have 1 to 2048 bytes, got 2049"),
     (
         put(1, b"k", b"." * (VALUE_BYTES_MAX + 1)),
         "value",
         "value must have at most 8388608 bytes, got 8388609",
     ),
-    (delete(1, b""), "key", "key must have 1 to 480 bytes, got 0"),
-    (delete(1, LONGEST + b"\x00"), "key", "key must have 1 to 480 bytes, got 481"),
-    (delete(1, b"", b"z"), "key", "key must have 1 to 480 bytes, got 0"),
-    (delete(1, LONGEST + b"k", b"z"), "key", "key must have 1 to 480 bytes, got 481"),
-    (delete(1, b"a", LONGEST + b"\x00\x00"), "range_end", "range_end must have 1 to 481 bytes, got 482"),
+    (delete(1, b""), "key", "key must have 1 to 2048 bytes, got 0"),
+    (delete(1, LONGEST + b"\x00"), "key", "key must have 1 to 2048 bytes, got 2049"),
+    (delete(1, b"", b"z"), "key", "key must have 1 to 2048 bytes, got 0"),
+    (delete(1, LONGEST + b"k", b"z"), "key", "key must have 1 to 2048 bytes, got 2049"),
+    (delete(1, b"a", LONGEST + b"\x00\x00"), "range_end", "range_end must have 1 to 2049 bytes, got 2050"),
     (compact(1, 0), "revision", "revision must be at least 1, got 0"),
-    (grant(1, 7, 999), "ttl_ms", "ttl_ms must be 1000 to 86400000, got 999"),
-    (grant(1, 7, 86_400_001), "ttl_ms", "ttl_ms must be 1000 to 86400000, got 86400001"),
+    (grant(1, 7, 999), "ttl_ms", "ttl_ms must be 1000 to 9000000000000, got 999"),
+    (grant(1, 7, LEASE_TTL_MS_MAX + 1), "ttl_ms", "ttl_ms must be 1000 to 9000000000000, got 9000000000001"),
     (revoke(1, 0), "id", "id must be that of a lease, got 0"),
     (renew(1, 0), "id", "id must be that of a lease, got 0"),
     (
@@ -109,12 +109,12 @@ BAD = [
     (
         txn(1, [compare(b"", version=0)]),
         "compares[0].key",
-        "compares[0]: key must have 1 to 480 bytes, got 0",
+        "compares[0]: key must have 1 to 2048 bytes, got 0",
     ),
     (
         txn(1, [compare(b"a", range_end=LONGEST + b"kk", version=0)]),
         "compares[0].range_end",
-        "compares[0]: range_end must have 1 to 480 bytes, got 482",
+        "compares[0]: range_end must have 1 to 2048 bytes, got 2050",
     ),
     (
         txn(1, [Compare(key=b"k", result=4, version=0)]),  # type: ignore[arg-type]
@@ -125,7 +125,7 @@ BAD = [
     (
         txn(1, (), [], [op_range(b"k"), op_range(LONGEST + b"k")]),
         "failure[1].range.key",
-        "failure[1]: key must have 1 to 480 bytes, got 481",
+        "failure[1]: key must have 1 to 2048 bytes, got 2049",
     ),
     (
         txn(1, (), [op_range(b"k", sort_order=3)]),
@@ -145,7 +145,7 @@ BAD = [
     (
         txn(1, (), [], [op_delete(b"", b"z")]),
         "failure[0].delete.key",
-        "failure[0]: key must have 1 to 480 bytes, got 0",
+        "failure[0]: key must have 1 to 2048 bytes, got 0",
     ),
     *[
         (

@@ -46,7 +46,7 @@ def _key(random: Random) -> bytes:
 def _compare(random: Random) -> Compare:
     target = random.choice(("version", "create_revision", "mod_revision", "lease", "value"))
     operand = b"%d" % random.randrange(3) if target == "value" else random.choice((0, 0, 1, 2, 50))
-    range_end = random.choice((b"l", b"k5", b"\0", b"x" * 482)) if random.random() < 0.12 else b""
+    range_end = random.choice((b"l", b"k5", b"\0", b"x" * 2050)) if random.random() < 0.12 else b""
     made = compare(_key(random), random.choice(("==", "!=", ">", "<")), range_end, **{target: operand})
     if random.random() < 0.01:
         made.result = random.choice((-1, 4))  # type: ignore[assignment]

@@ -69,10 +69,10 @@ class Expiry:
         taken: list[int] = []
         keys = 0
         while due and len(taken) < BATCH_COMMANDS_MAX and self._work < work_max:
-            key_count = self._machine.lease_key_count(due[0])
-            keys += key_count
+            weight = self._machine.lease_weight(due[0])
+            keys += weight
             if taken and keys > LEASE_KEYS_AT_ONCE_MAX:
                 break
             taken.append(due.popleft())
-            self._work += 1 + key_count
+            self._work += 1 + weight
         return taken
