@@ -96,7 +96,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         the background. Leaving the block revokes it.
 
         Args:
-            ttl: the time to live in seconds, from 1 to 86,400; None: use the existing lease `id`.
+            ttl: the time to live in seconds, from 1 to 9e9 (285 years); None: use the existing lease `id`.
             id: the lease's id; None: the cluster chooses one.
             give_up: stop renewing as soon as the lease may have ended, as a lock does. False: go on through
                 an outage, until `check` or `wait_ended` has told you that it may have ended.
@@ -114,7 +114,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             )
         number = 0 if id is None else limits.check_count(id, "id", 1, limits.LEASE_ID_MAX)
         limits.check_flag(give_up, "give_up")
-        return AsyncLease(self, None if ttl is None else limits.ttl_ms(ttl), number, give_up=give_up)
+        ttl_ms = None if ttl is None else limits.ttl_ms(ttl, limits.LEASE_TTL_MS_MAX)
+        return AsyncLease(self, ttl_ms, number, give_up=give_up)
 
     def register(
         self, key: Key, value: BytesLike, *, ttl: float | timedelta = TTL_S_DEFAULT
@@ -126,7 +127,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
                 await serve()
 
         Args:
-            key: 1 to 480 bytes. In a cluster with users, this takes the rights to read and write it.
+            key: 1 to 2,048 bytes. In a cluster with users, this takes the rights to read and write it.
             value: bytes-like, at most 8 MiB.
             ttl: how long the key survives a program that has died or lost its connection, in seconds, from 1
                 to 86,400.

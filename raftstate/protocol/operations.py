@@ -68,7 +68,7 @@ class Put:
     """Stores a value under a key.
 
     Args:
-        key: 1 to 480 bytes; a str counts in UTF-8.
+        key: 1 to 2,048 bytes; a str counts in UTF-8.
         value: bytes-like, at most 8 MiB.
         lease: attach the key to this lease, given as a handle or an id. A key has at most one lease; 0
             detaches it.
@@ -188,7 +188,7 @@ class Get:
     """Reads the pair under a key, in a transaction.
 
     Args:
-        key: 1 to 480 bytes; a str counts in UTF-8.
+        key: 1 to 2,048 bytes; a str counts in UTF-8.
         revision: read as of this revision; None: see the effects of the operations before it.
 
     Raises:

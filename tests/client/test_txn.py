@@ -173,7 +173,7 @@ async def test_a_refused_transaction_leaves_nothing_and_says_why(node, store):
         (lambda txn: where("k"), None),
         (lambda txn: where(), "give a key or a prefix; got neither"),
         (lambda txn: where("k", prefix="k"), "not both"),
-        (lambda txn: where(""), "key must have 1 to 480 bytes, got 0"),
+        (lambda txn: where(""), "key must have 1 to 2048 bytes, got 0"),
         (lambda txn: where("k").version == -1, "version must be a whole number from 0"),
         (lambda txn: where("k").version == b"1", "version must be a whole number from 0"),
         (lambda txn: where("k").mod_revision > 1.5, "mod_revision must be a whole number from 0"),
@@ -218,7 +218,7 @@ async def test_a_transaction_that_is_too_large_is_not_sent(node, store):
 
 
 def test_a_transaction_with_the_largest_put_and_a_condition_fits_a_batch() -> None:
-    key = "k" * 480
+    key = "k" * 2048
     txn = TxnCommand((where(key).version == 0,), (Put(key, bytes(8 << 20)),), (Get(key),))
     batch = pipeline_pb2.CommandBatch()
     txn.fill(batch.commands.add(serial=1))
@@ -232,7 +232,7 @@ def test_operations_can_be_printed_and_compared() -> None:
 
 
 def sizes() -> list[Any]:
-    most, wide = (1 << 64) - 1, b"\xff" * 480
+    most, wide = (1 << 64) - 1, b"\xff" * 2048
     largest = [
         Put(wide, b"", lease=most, prev_kv=True),
         Delete(wide, range_end=wide, prev_kv=True),

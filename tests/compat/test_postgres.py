@@ -55,7 +55,9 @@ def python_of(commit: str, folder: Path) -> list[str]:
     return [env, path, python, "-P", "-c"]
 
 
-@pytest.mark.parametrize(("commit", "version"), [("ef8d5cf5", 1), ("99c2b6cc", 2), ("434de23a", 3)])
+@pytest.mark.parametrize(
+    ("commit", "version"), [("ef8d5cf5", 1), ("99c2b6cc", 2), ("434de23a", 3), ("708c6cac", 4)]
+)
 def test_the_release_works_before_during_and_after_the_upgrade(
     run: Run, postgres: PostgresServer, tmp_path: Path, commit: str, version: int
 ) -> None:

@@ -24,6 +24,7 @@ from raftstate.supervisor import NODES_DEFAULT
     "name",
     [
         "KEY_BYTES_MAX",
+        "SHORT_KEY_BYTES_MAX",
         "VALUE_BYTES_MAX",
         "BATCH_COMMANDS_MAX",
         "BATCH_BYTES_MAX",
@@ -31,6 +32,7 @@ from raftstate.supervisor import NODES_DEFAULT
         "TXN_OPERATIONS_MAX",
         "LEASE_TTL_MS_MIN",
         "LEASE_TTL_MS_MAX",
+        "SHORT_LEASE_TTL_MS_MAX",
     ],
 )
 def test_client_and_state_machine_have_the_same_limits(name: str) -> None:

@@ -287,7 +287,7 @@ def test_an_open_page_hears_that_its_thing_is_gone(server, store):
         ("workflows?after=zz", 400, "after"),
         ("workflow/compare?name=invoices/march&old=none", 404, "tag"),
         ("keys?prefix=%5Cq", 400, "prefix"),
-        ("keys?prefix=" + "x" * 481, 400, "prefix"),
+        ("keys?prefix=" + "x" * 2049, 400, "prefix"),
         ("key?key=version&revision=" + "9" * 30, 400, "revision"),
         ("follow/conversation?name=c&after=x", 400, "after"),
         ("follow/keys?after=x", 400, "after"),

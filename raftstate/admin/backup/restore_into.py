@@ -19,6 +19,7 @@ from raftstate.admin.backup.pending import to_record
 from raftstate.admin.backup.reader import Selection, read_parts
 from raftstate.admin.backup.restore_sealed import NEEDS_KEYS, SealedRestorer
 from raftstate.admin.backup.restore_things import ThingRestorer
+from raftstate.admin.backup.revisions import raise_revision
 from raftstate.admin.backup.row_writer import RestoredKeys, RowWriter
 from raftstate.admin.backup.saved_rows import SavedRows, SavedStore
 from raftstate.admin.loss import check_for_loss
@@ -60,6 +61,7 @@ async def restore_into(
     overwrite: bool,
     choice: Choice = EVERYTHING,
     with_keys: Store | None = None,
+    raises_revision: bool = False,
 ) -> RestoredKeys:
     """Write the keys with a prefix to the cluster, as they were at a revision.
 
@@ -76,6 +78,7 @@ async def restore_into(
         overwrite: also replace things and keys that exist in the cluster.
         choice: restore only these things.
         with_keys: a client of the same cluster with the master keys, if there are any.
+        raises_revision: first raise the cluster's revision above the backup's newest; see `revisions`.
 
     Raises:
         DataLossError: a part of the backup is missing or damaged; nothing was written.
@@ -85,6 +88,9 @@ async def restore_into(
     for _ in read_parts(catalog, selection):  # find damage before anything is written
         pass
     done = RestoredKeys()
+    if raises_revision:
+        newest = max(chain.last for chain in (selection.chain, *catalog.chains()))
+        done.low_revisions = await raise_revision(client, newest)
     if selection.keys is not None:
         key_file = selection.keys.place_id, selection.keys.revision
         await _restore_encryption_keys(client, selection.keys.records, prefix, choice, done, key_file)
@@ -103,6 +109,7 @@ async def copy_into(
     overwrite: bool,
     choice: Choice = EVERYTHING,
     with_keys: Store | None = None,
+    raises_revision: bool = False,
 ) -> RestoredKeys:
     """Like `restore_into`, but read the keys from a running store of any engine, as of a revision.
 
@@ -111,6 +118,9 @@ async def copy_into(
     """
     await check_for_loss(source._async)
     done = RestoredKeys()
+    if raises_revision:
+        newest = source.range(limit=1, keys_only=True, skip_count=True).revision
+        done.low_revisions = await raise_revision(client, newest)
     # Like a backup, it takes the present encryption keys. An older one may have been forgotten since.
     keys = list(map(to_record, source.scan(prefix=wrapped_keys.PREFIX)))
     if keys:

@@ -13,7 +13,7 @@ from itertools import groupby
 from typing import Any
 
 from raftstate._util.tasks import cancel_all
-from raftstate.admin.backup.row_writer import BYTES_AT_ONCE, KEYS_AT_ONCE, RowWriter, value_bytes
+from raftstate.admin.backup.row_writer import BYTES_AT_ONCE, KEYS_AT_ONCE, RowWriter
 from raftstate.admin.backup.saved_rows import SavedRows, SavedStore
 from raftstate.client import where
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError, NeededKeyMissingError
@@ -180,7 +180,7 @@ class ThingRestorer:
         last_first = sorted(orders, key=orders.__getitem__)[::-1]
         for _, same_order_keys in groupby(last_first, lambda key: orders[key][0]):
             for batch in batches(
-                self._saved.rows_of(same_order_keys), _COMMIT_KEYS, _COMMIT_BYTES, value_bytes
+                self._saved.rows_of(same_order_keys), _COMMIT_KEYS, _COMMIT_BYTES, lambda row: len(row.value)
             ):
                 plan.append([row.key for row in batch])
         return plan[::-1]

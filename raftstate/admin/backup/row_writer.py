@@ -13,7 +13,7 @@ from raftstate.errors import InvalidArgumentError, NeededKeyMissingError
 from raftstate.models.base.change import batches
 from raftstate.models.base.store import Row
 from raftstate.protocol import wrapped_keys
-from raftstate.protocol.limits import KEY_BYTES_MAX
+from raftstate.protocol.limits import key_bytes_max
 
 KEYS_AT_ONCE, BYTES_AT_ONCE = 500, 8 << 20
 
@@ -32,6 +32,7 @@ class RestoredKeys:
         not_needed: skipped, because the store rebuilds them, or they were left over from a delete.
         things_written, things_present: jobs, conversations and so on that came back, and that stayed.
         failed: says what was asked for and did not come back, and why.
+        low_revisions: says why the store's revisions stay below the source's, after a copy of everything.
     """
 
     written: int = 0
@@ -44,6 +45,7 @@ class RestoredKeys:
     things_written: int = 0
     things_present: int = 0
     failed: list[str] = field(default_factory=list)
+    low_revisions: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,16 +74,17 @@ class RowWriter:
 
     async def write_each(self, rows: Iterable[Row]) -> None:
         """Write rows one by one, in their order."""
-        for batch in batches(rows, KEYS_AT_ONCE, BYTES_AT_ONCE, value_bytes):
+        for batch in batches(rows, KEYS_AT_ONCE, BYTES_AT_ONCE, lambda row: len(row.key) + len(row.value)):
             for row in batch:
                 self._check_key(row.key)
             await asyncio.gather(*(self.write_together([row], row.key) for row in batch))
 
     def _check_key(self, key: bytes) -> None:
         """Other clients of an etcd can write longer keys than ours."""
-        if len(key) > KEY_BYTES_MAX:
+        bytes_max = key_bytes_max(key)
+        if len(key) > bytes_max:
             raise InvalidArgumentError(
-                f"the key {key[:60]!r}... has {len(key)} bytes, and the limit is {KEY_BYTES_MAX}. Rename it,"
+                f"the key {key[:60]!r}... has {len(key)} bytes, and the limit is {bytes_max}. Rename it,"
                 f" and run this again. Keys copied so far: {self.done.written:,}",
                 field="key",
             )
@@ -100,8 +103,3 @@ class RowWriter:
         self.done.written += len(rows)
         for row in rows:
             self.count_if_clear(row)
-
-
-def value_bytes(row: Row) -> int:
-    """Return the size of a row, for `batches`."""
-    return len(row.value)

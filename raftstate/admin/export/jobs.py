@@ -51,7 +51,7 @@ from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import StepRow, below, sequence_of
 from raftstate.models.queue.stored.wait_record import NEVER_MS, Parent, WaitRecord
 from raftstate.protocol.compare import where
-from raftstate.protocol.limits import KEY_BYTES_MAX
+from raftstate.protocol.limits import SHORT_KEY_BYTES_MAX
 from raftstate.protocol.operations import Delete, Put
 
 Positive = Annotated[int, msgspec.Meta(ge=1, le=1 << 31)]
@@ -204,7 +204,7 @@ class JobLine(ThingLine, frozen=True, kw_only=True, tag="job"):
         seen: set[object] = set()
         for key, value in job_rows.rows_of(parts):
             require_new(seen, key, f"the key {[*key]!r:.80}")
-            require_size(len(prefix + pack(key)), KEY_BYTES_MAX, "the key")
+            require_size(len(prefix + pack(key)), SHORT_KEY_BYTES_MAX, "the key")
             require_size(len(value), ENTRY_BYTES_MAX, "the value")
 
     async def find(self, store: Store) -> Found | None:

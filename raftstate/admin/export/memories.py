@@ -36,7 +36,7 @@ from raftstate.models.memory.calls import NUMBERS_MAX
 from raftstate.models.memory.item import FACT, record_of
 from raftstate.models.memory.rows import KIND, MemoryHead, MemoryRecord, MemoryRows
 from raftstate.models.memory.writes import Draft, check_size, delete_owner, write
-from raftstate.protocol.limits import KEY_BYTES_MAX
+from raftstate.protocol.limits import SHORT_KEY_BYTES_MAX
 
 Score = Annotated[float, msgspec.Meta(gt=-1e300, lt=1e300)]
 
@@ -165,7 +165,7 @@ class MemoriesLine(ThingLine, frozen=True, kw_only=True, tag="memories"):
                 name = codec.decode(part.conversation.raw)
                 if not isinstance(name, str | bytes):
                     raise InvalidArgumentError(f'"conversation" must be a name, got {name!r:.80}')
-                require_size(len(rows.key("learned", name)), KEY_BYTES_MAX, "the key")
+                require_size(len(rows.key("learned", name)), SHORT_KEY_BYTES_MAX, "the key")
                 require_size(len(part.note.raw), ENTRY_BYTES_MAX, "the note")
                 continue
             metadata = None if part.metadata is None else codec.decode(part.metadata.raw)

@@ -46,7 +46,7 @@ def erase(
     loop's lease renewals.
 
     Args:
-        key: 1 to 480 bytes.
+        key: 1 to 2,048 bytes.
         wait: Wait until every member has rewritten its files.
         keep_other_history: Erase only the values of KEY. Its name stays until the history is compacted.
         progress: Show the progress of the erase with this index.

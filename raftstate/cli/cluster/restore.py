@@ -63,6 +63,7 @@ class _Target(NamedTuple):
     prefix: bytes
     choice: Choice
     overwrite: bool
+    raises_revision: bool
 
 
 def restore(
@@ -81,6 +82,7 @@ def restore(
     only: Annotated[list[str] | None, typer.Option(metavar="KIND:NAME")] = None,
     owner: str | None = None,
     overwrite: bool = False,
+    keep_revisions_low: bool = False,
     without_keys: bool = False,
     if_new: bool = False,
     machine_identity: MachineIdentityOption = False,
@@ -92,6 +94,9 @@ def restore(
     In a new cluster, keys keep their revisions, versions and leases. The next revisions and lock tokens are
     far above all earlier ones, so that none is given out twice. In a running cluster, the copied keys are new
     writes. A job, a conversation or another thing comes back whole, and one that exists stays as it is.
+
+    With --into and --prefix "", a store that has never had a key also goes on far above the source's
+    revisions. If the store can't do that, the command copies the keys anyway, and warns.
 
     If the backups were made with --with-users, a new cluster has their newest users, roles and tokens, also
     with --time or --revision. Otherwise it is open. --into copies no users.
@@ -132,6 +137,8 @@ def restore(
             Put a backslash before a colon in QUEUE.
         owner: With --into: copy what belongs to this owner.
         overwrite: With --into: also replace things and keys that exist there.
+        keep_revisions_low: With --into: don't raise the store's revision. Lock tokens then start lower, but
+            nodes can still go back to 0.7.0.
         without_keys: Leave out the key file, if both copies are lost. Encrypted values then stay unreadable.
         if_new: For containers, before each `serve --data DIR`, with the node's environment. Only the first
             member restores, once all others are up and have no data. In any other case, this does nothing.
@@ -153,7 +160,12 @@ def restore(
         )
     if into is None and (prefix is not None or overwrite or choice != EVERYTHING):
         raise InvalidArgumentError("--only, --owner, --prefix and --overwrite need --into")
-    target = None if into is None else _Target(into, timeout, raw_argument(prefix or ""), choice, overwrite)
+    if into is None and keep_revisions_low:
+        raise InvalidArgumentError("--keep-revisions-low needs --into")
+    target = None
+    if into is not None:
+        raises_revision = prefix == "" and not keep_revisions_low
+        target = _Target(into, timeout, raw_argument(prefix or ""), choice, overwrite, raises_revision)
     if _STORE_URL.match(source):
         if target is None or time is not None or without_keys:
             raise InvalidArgumentError(
@@ -279,12 +291,19 @@ def _explain_other_engines(source: str, folder: Path) -> None:
 
 
 async def _run_copy(copy: Callable[..., Awaitable[RestoredKeys]], target: _Target) -> RestoredKeys:
-    url, timeout, prefix, choice, overwrite = target
+    url, timeout, prefix, choice, overwrite, raises_revision = target
     async with (
         connect_async(url, timeout=timeout, keys=False) as client,
         connect_async(url, timeout=timeout) as with_keys,
     ):
-        return await copy(client, prefix=prefix, overwrite=overwrite, choice=choice, with_keys=with_keys)
+        return await copy(
+            client,
+            prefix=prefix,
+            overwrite=overwrite,
+            choice=choice,
+            with_keys=with_keys,
+            raises_revision=raises_revision,
+        )
 
 
 def _copy_into(source_url: str, revision: int | None, target: _Target, *, json: bool) -> None:
@@ -303,6 +322,11 @@ def _report_copy(done: RestoredKeys, revision: int, target: _Target, *, json: bo
         print_json({"revision": revision, **asdict(done)})
     else:
         _print_counts(done, revision, target)
+    if done.low_revisions:
+        tell(
+            "revisions and lock tokens start lower than in the source, so reset those that programs remember."
+            f" The store's revision was not raised: {done.low_revisions}"
+        )
     for reason in done.failed:
         tell(f"left out {reason}")
     if done.failed:

@@ -59,10 +59,10 @@ def put(
     """Store VALUE under KEY. Without --lease or --ttl, KEY does not expire, even if it did before.
 
     Args:
-        key: 1 to 480 bytes.
+        key: 1 to 2,048 bytes.
         value: The value, at most 8 MiB. "-" reads it from stdin.
         lease: Attach KEY to the lease with this id. The key is deleted when the lease ends.
-        ttl: Delete KEY after this many seconds, from 1 to 86,400. That may be late by a tenth of the time, or
+        ttl: Delete KEY after this many seconds, from 1 to 9e9. That may be late by a tenth of the time, or
             by a second.
         owner: Encrypt VALUE under this owner's key; see `raftstate keys`.
     """
@@ -83,7 +83,7 @@ def get(
     """Print the value of KEY. A pipe or a file gets its exact bytes. Exit code 1: there is no such key.
 
     Args:
-        key: 1 to 480 bytes.
+        key: 1 to 2,048 bytes.
     """
     with options.reader() as client:
         pair = client.get(

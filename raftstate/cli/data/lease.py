@@ -38,7 +38,7 @@ def grant(
     """Create a lease and print its id.
 
     Args:
-        ttl: Time to live in seconds, 1 to 86,400.
+        ttl: Time to live in seconds, 1 to 9e9, which is 285 years.
         id: The lease's id.
     """
     with options.client() as client:

@@ -3,7 +3,8 @@
 A cluster allows only 100,000 leases, so keys that expire at about the same time share one.
 
 Time is divided into *slots*, and a key gets a lease that ends just after its slot. A slot is at most 5 % of
-the TTL long. So all TTLs together have fewer than 600 slots, however many keys are put.
+the TTL long. So the TTLs of up to a day have fewer than 600 slots together, however many keys are put.
+Longer TTLs have fewer than 750 more.
 
 A lease's id derives from its slot, so that programs that put one key and exit share leases, too. The wall
 clock only names the slots. Before a client uses a lease that another has granted, it asks the store how long
@@ -38,7 +39,7 @@ from raftstate.errors import (
 )
 from raftstate.pb.v1 import lease_pb2
 from raftstate.protocol.clocks import boot_s
-from raftstate.protocol.limits import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN
+from raftstate.protocol.limits import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, SHORT_LEASE_TTL_MS_MAX
 from raftstate.protocol.operations import GrantLease, RenewLease
 from raftstate.protocol.types import PutResult, Timeout
 from raftstate.protocol.waiting import acquire_within
@@ -59,7 +60,8 @@ _NO_ANSWER = NoLeaderError, DeadlineError, IndefiniteError, SessionExpiredError
 
 class _Lease(NamedTuple):
     id: int
-    ttl_ms: int
+    is_longest: bool
+    """Whether it has its slot's `ttl_ms_max`. Such a lease may end before its slot."""
 
 
 @dataclass
@@ -68,6 +70,8 @@ class _Slot:
 
     length_s: float
     end_s: float
+    ttl_ms_max: int
+    """A day for TTLs of up to a day. Clients of 0.7.0 share those leases, and its nodes grant no more."""
     ids: Iterator[int]
     """The shared ids to try for the slot's next leases."""
     lease: asyncio.Task[_Lease] | None = None
@@ -80,7 +84,7 @@ class ExpiringPuts:
     """The leases of one client's puts with a TTL."""
 
     def __init__(self) -> None:
-        self._slots: dict[tuple[asyncio.AbstractEventLoop, float, float], _Slot] = {}
+        self._slots: dict[tuple[asyncio.AbstractEventLoop, float, float, int], _Slot] = {}
         self._booted_s = time.time() - boot_s()
         self._succeeded_s = -math.inf
 
@@ -136,14 +140,16 @@ class ExpiringPuts:
         now_s = self._now_s()
         length_s = max(SLOT_S_MIN, 2.0 ** math.floor(math.log2(ttl_s / SLOTS_PER_TTL)))
         end_s = math.ceil((now_s + ttl_s) / length_s) * length_s
-        key = asyncio.get_running_loop(), length_s, end_s
+        ttl_ms_max = SHORT_LEASE_TTL_MS_MAX if ttl_s <= SHORT_LEASE_TTL_MS_MAX / 1_000 else LEASE_TTL_MS_MAX
+        key = asyncio.get_running_loop(), length_s, end_s, ttl_ms_max
         slot = self._slots.get(key)
         if slot is None:
             for old in list(self._slots):
-                loop, _, old_end_s = old
+                loop, _, old_end_s, _ = old
                 if loop.is_closed() or old_end_s < now_s:
                     self._slots.pop(old, None)
-            slot = self._slots[key] = _Slot(length_s, end_s, _shared_ids(client, length_s, end_s))
+            ids = _shared_ids(client, length_s, end_s, is_long=ttl_ms_max == LEASE_TTL_MS_MAX)
+            slot = self._slots[key] = _Slot(length_s, end_s, ttl_ms_max, ids)
         return slot
 
     def _assign_lease(self, client: BaseClient, slot: _Slot) -> asyncio.Task[_Lease]:
@@ -168,9 +174,9 @@ class ExpiringPuts:
     async def _grant(self, client: BaseClient, slot: _Slot, lease_id: int) -> _Lease:
         # The leases of a slot end at different times, so that other writes get in between.
         end_s = slot.end_s + slot.length_s * random.uniform(0.35, 0.85)
-        ttl_ms = min(max(math.ceil((end_s - self._now_s()) * 1_000), LEASE_TTL_MS_MIN), LEASE_TTL_MS_MAX)
+        ttl_ms = min(max(math.ceil((end_s - self._now_s()) * 1_000), LEASE_TTL_MS_MIN), slot.ttl_ms_max)
         granted = await client._execute(GrantLease(lease_id, ttl_ms), None, first=True)
-        return _Lease(granted.id, granted.ttl_ms)
+        return _Lease(granted.id, granted.ttl_ms == slot.ttl_ms_max)
 
     async def _join(self, client: BaseClient, slot: _Slot, lease_id: int) -> _Lease | None:
         """Return another client's lease; None: it ends at the wrong time, as when the clocks differ."""
@@ -180,10 +186,11 @@ class ExpiringPuts:
         except LeaseNotFoundError:
             return None
         spare_s = asked_s + status.remaining_ms / 1_000 - slot.end_s
-        lasts_long_enough = spare_s >= slot.length_s / 4 or status.ttl_ms == LEASE_TTL_MS_MAX
+        is_longest = status.ttl_ms == slot.ttl_ms_max
+        lasts_long_enough = spare_s >= slot.length_s / 4 or is_longest
         ends_near_slot = abs(spare_s) <= slot.length_s
         if lasts_long_enough and ends_near_slot:
-            return _Lease(lease_id, status.ttl_ms)
+            return _Lease(lease_id, is_longest)
         return None
 
 
@@ -198,22 +205,25 @@ async def _usable_lease(client: BaseClient, finding: asyncio.Task[_Lease], timeo
         if isinstance(error, RaftstateError):
             raise copy(error)  # the slot keeps the original, whose traceback must not get the caller's value
         lease = finding.result()
-        if lease.ttl_ms == LEASE_TTL_MS_MAX:  # the longest lease may end before its slot
+        if lease.is_longest:
             await client._execute(RenewLease(lease.id), timeout)
     except _NO_ANSWER:
         return None
     return lease.id
 
 
-def _shared_ids(client: BaseClient, length_s: float, end_s: float) -> Iterator[int]:
+def _shared_ids(client: BaseClient, length_s: float, end_s: float, *, is_long: bool) -> Iterator[int]:
     """Return the ids that all clients with this token try for a slot. Users can't use each other's leases.
+
+    `is_long`: the slot is for TTLs over a day. It has other ids, because a day's lease would end early.
 
     On an etcd, clients share no leases. It has no limit on their number, and it reports a lease's remaining
     time only together with all its keys.
     """
     if length_s == SLOT_S_MIN or not engine_of(client.endpoints).has("history"):
         return iter(())
-    slot = hashlib.sha256(f"{length_s} {end_s} {client._token.read()}".encode()).digest()
+    name = f"{'long ' if is_long else ''}{length_s} {end_s} {client._token.read()}"
+    slot = hashlib.sha256(name.encode()).digest()
     return (int.from_bytes(hashlib.sha256(b"%b%d" % (slot, n)).digest()[:8]) >> 1 for n in count())
 
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import Awaitable, Iterable, Sequence
 from copy import copy
 from datetime import timedelta
 from functools import cached_property
+from itertools import accumulate
 
 from raftstate.client.api.expiring import ExpiringPuts
 from raftstate.client.api.values import ValueCalls
@@ -37,6 +39,8 @@ PORTION = 2_000
 """Writes handed over in one go, about 20 ms of work. Then other tasks get a turn, such as lease renewal."""
 DELETED_AT_ONCE = 1_000
 """Keys in one portion of a delete. All other requests to the cluster wait while a portion is deleted."""
+_DELETED_BYTES_AT_ONCE = DELETED_AT_ONCE * limits.SHORT_KEY_BYTES_MAX
+"""So a portion has fewer keys if they are long."""
 
 
 class KvCalls(ValueCalls):
@@ -59,11 +63,11 @@ class KvCalls(ValueCalls):
         """Store a value under a key.
 
         Args:
-            key: 1 to 480 bytes; a str counts in UTF-8.
+            key: 1 to 2,048 bytes; a str counts in UTF-8.
             value: bytes-like, at most 8 MiB.
             lease: attach the key to this lease, given as a handle or an id. The key is deleted when the lease
                 ends. A key has at most one lease; 0 detaches it.
-            ttl: delete the key this many seconds after the call, from 1 to 86,400. The key may outlive that
+            ttl: delete the key this many seconds after the call, from 1 to 9e9. The key may outlive that
                 by a tenth of the time, or by a second. The key shares a lease with others, so you can't give
                 `lease` too.
             prev_kv: also return the previous pair.
@@ -98,7 +102,7 @@ class KvCalls(ValueCalls):
             attempt.lease = lease_id
             return self._put(attempt, timeout)
 
-        return self._expiring.put(self, send, limits.ttl_ms(ttl) / 1_000, timeout)
+        return self._expiring.put(self, send, limits.ttl_ms(ttl, limits.LEASE_TTL_MS_MAX) / 1_000, timeout)
 
     @cached_property
     def _expiring(self) -> ExpiringPuts:
@@ -194,7 +198,7 @@ class KvCalls(ValueCalls):
         Raises:
             InvalidArgumentError: a key is out of its limits, or the arguments contradict each other.
             ResourceExhaustedError: the delete covers more than 100,000 keys, or too many pairs for `prev_kv`;
-                nothing was deleted.
+                nothing was deleted. A key counts once for each 480 bytes, rounded up.
             FailedPreconditionError: the interval holds encryption keys, and the client has no `keys`; nothing
                 was deleted. An etcd doesn't check that, and deletes them.
             RaftstateError: otherwise as `put`. With `in_portions`, it is about the portion that failed, and
@@ -220,13 +224,15 @@ class KvCalls(ValueCalls):
                 )
                 if not page.kvs:
                     return DeleteResult(page.revision, deleted)
+                count = bisect_right([*accumulate(len(kv.key) for kv in page.kvs)], _DELETED_BYTES_AT_ONCE)
+                next_start = page.kvs[count].key if count < len(page.kvs) else page.next_start
                 # Not from `start`: the node would pass all the keys again that are already deleted.
-                portion = Delete(page.kvs[0].key, range_end=page.next_start or end)
+                portion = Delete(page.kvs[0].key, range_end=next_start or end)
                 done = await self._write(portion, timeout)
                 deleted += done.deleted
-                if page.next_start is None:
+                if next_start is None:
                     return DeleteResult(done.revision, deleted)
-                start = page.next_start
+                start = next_start
         except RaftstateError as error:
             if not deleted:
                 raise
@@ -315,7 +321,7 @@ class KvCalls(ValueCalls):
         """Return the pair under a key.
 
         Args:
-            key: 1 to 480 bytes; a str counts in UTF-8.
+            key: 1 to 2,048 bytes; a str counts in UTF-8.
             revision: read as of this revision; None: the latest.
             consistency: "linearizable" includes every write acknowledged before the call. "bounded" is at
                 most `max_lag_ms` old. "local" is whatever the asked node has applied. "session" may come from

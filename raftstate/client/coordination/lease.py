@@ -415,7 +415,7 @@ class AsyncLease:
         """Renew the lease. Return the error if that failed and the lease may still exist."""
         slack_s = min(_SLACK_S_MAX, _SLACK_PART * min(timeout_s, self.ttl_s or 0.0))
         try:
-            await self._renew(timeout_s, slack_s)
+            await self._renew(min(timeout_s, limits.TIMEOUT_S_MAX), slack_s)
         except LeaseNotFoundError:
             return None
         except ClosedError as error:

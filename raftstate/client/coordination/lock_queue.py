@@ -67,7 +67,7 @@ LONG_QUEUE = 100
 HEAD_KEYS = 8
 
 _ID_DIGITS = 16
-_NAME_BYTES_MAX = limits.KEY_BYTES_MAX - 1 - _ID_DIGITS
+_NAME_BYTES_MAX = limits.SHORT_KEY_BYTES_MAX - 1 - _ID_DIGITS
 
 log = get_logger("raftstate.client")
 

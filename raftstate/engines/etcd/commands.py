@@ -43,6 +43,8 @@ async def answer_of(
             "raftstate compacts no etcd: that is up to its --auto-compaction-retention, or `etcdctl compact`"
         )
         raise _failure(address, common_pb2.ERROR_CODE_UNIMPLEMENTED, text)
+    if kind == "raise_revision":
+        raise _failure(address, common_pb2.ERROR_CODE_UNIMPLEMENTED, "a running etcd can't skip revisions")
     if command.erase.keep_other_history:
         text = (
             "an etcd can't erase the history of one key: its old values stay until the whole etcd is"

@@ -136,7 +136,7 @@ def _operation_json(message: pipeline_pb2.Command | txn_pb2.RequestOp, command: 
     op = getattr(message, kind)
     if kind == "range":
         return range_json(op)
-    if kind == "compact":
+    if kind in ("compact", "raise_revision"):
         return {"kind": kind, "revision": min(op.revision, REVISION_MAX)}
     if kind == "erase":
         return {"kind": kind, "key": bytea(op.key), "keep_other_history": op.keep_other_history}

@@ -13,7 +13,7 @@ from typing import Any
 from raftstate.engines.postgres.statements import LONG_ANSWER_S, StatementError, select
 from raftstate.errors import ConfigError, FailedPreconditionError
 
-FILES = {"tables": 1, "cuts": 4, "reads": 4, "commands": 4, "writes": 4, "joining": 3, "triggers": 1}
+FILES = {"tables": 1, "cuts": 4, "reads": 5, "commands": 5, "writes": 5, "joining": 3, "triggers": 1}
 """The files of `sql/` in their order, each with the version that last changed it.
 
 To change tables, add a file. To change functions, edit their file, and give it the next version.
@@ -21,6 +21,8 @@ To change tables, add a file. To change functions, edit their file, and give it 
 VERSION = max(FILES.values())
 OLDEST_CLIENT = 1
 """Clients that know this version work with the newest one. It is stored as `meta.version`."""
+RAISES_REVISION = 5
+"""The first version that knows the command `raise_revision`."""
 _SERVER_VERSION_MIN = 140_000
 _IN_USE = "55006"
 """The SQLSTATE object_in_use, after which clients try again."""

@@ -123,7 +123,7 @@ class PostgresTransport:
             stream = WatchStream(self._database, self._confirmer, self._forget)
             self._watching.add(stream)
         else:
-            stream = WriteStream(self._writing)
+            stream = WriteStream(self._database, self._writing)
         return cast(Stream[Request, Response], stream)
 
     async def close(self) -> None:

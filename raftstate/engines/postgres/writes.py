@@ -8,7 +8,9 @@ from collections.abc import Sequence
 import msgspec
 
 from raftstate.client.connection.errors import RpcFailure, not_applied
+from raftstate.engines.postgres import schema
 from raftstate.engines.postgres.connection import Connection, OverLimitError, SessionEndedError
+from raftstate.engines.postgres.database import Database
 from raftstate.engines.postgres.messages import Answer, Json, Reply, answer_of, command_json
 from raftstate.engines.sql.changes import signed
 from raftstate.engines.sql.refusals import refusal
@@ -63,7 +65,8 @@ class Confirmer:
 class WriteStream:
     """Implements `connection.transport.Stream` for batches of commands."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, database: Database, connection: Connection) -> None:
+        self._database = database
         self._connection = connection
         self._batches: asyncio.Queue[pipeline_pb2.CommandBatch] = asyncio.Queue()
 
@@ -106,6 +109,10 @@ class WriteStream:
                 else:
                     commands[command.serial] = command
         sent = {serial: command_json(command) for serial, command in commands.items()}
+        if self._database.version < schema.RAISES_REVISION:
+            for serial, command in commands.items():
+                if command.HasField("raise_revision"):
+                    sent[serial] = {"serial": serial, "refusal": "old schema"}
         request: Json = {
             "session": signed(batches[-1].session.nonce),
             "floor": batches[-1].floor,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftstate.client.connection.errors import not_applied
+from raftstate.engines.sql.changes import RAISED_REVISION_MAX
 from raftstate.errors import OutOfRangeError
 from raftstate.pb.v1 import common_pb2 as pb
 from raftstate.protocol.wrapped_keys import RANGE_REFUSAL
@@ -20,6 +21,17 @@ _REFUSALS: dict[str, tuple[pb.ErrorCode, str, str]] = {
         "revision",
         "revision {subject} {where}; nothing compacted; it must be above {compacted}, and at most {last}",
     ),
+    "in use": (pb.ERROR_CODE_FAILED_PRECONDITION, "revision", "the store has had keys already; not run"),
+    "revision too high": (
+        pb.ERROR_CODE_FAILED_PRECONDITION,
+        "revision",
+        f"SQLite and PostgreSQL can skip to revision {RAISED_REVISION_MAX} at most, got {{subject}}; not run",
+    ),
+    "old schema": (
+        pb.ERROR_CODE_UNIMPLEMENTED,
+        "",
+        "the schema is too old for this; have its owner run the output of `raftstate schema`",
+    ),
     "no lease": (
         pb.ERROR_CODE_LEASE_NOT_FOUND,
         "lease",
@@ -29,7 +41,8 @@ _REFUSALS: dict[str, tuple[pb.ErrorCode, str, str]] = {
     "lease is full": (
         _EXHAUSTED,
         "lease",
-        f"a lease holds at most {limits.LEASE_KEYS_MAX} keys; use another one for more keys",
+        f"a lease holds at most {limits.LEASE_KEYS_MAX} keys; use another one for more keys"
+        f"{limits.WEIGHT_NOTE}",
     ),
     "needed key missing": (
         pb.ERROR_CODE_NEEDED_KEY_MISSING,
@@ -51,17 +64,19 @@ _REFUSALS: dict[str, tuple[pb.ErrorCode, str, str]] = {
         _EXHAUSTED,
         "range_end",
         f"a command may delete {limits.RANGE_DELETE_KEYS_MAX} keys in ranges; nothing was deleted; delete"
-        " them in parts",
+        f" them in parts{limits.WEIGHT_NOTE}",
     ),
     "too many to read": (
         _EXHAUSTED,
         "range_end",
-        f"a compare may cover {limits.TXN_READ_KEYS_MAX} keys; nothing was done; compare a smaller range",
+        f"a compare may cover {limits.TXN_READ_KEYS_MAX} keys; nothing was done; compare a smaller range"
+        f"{limits.WEIGHT_NOTE}",
     ),
     "too many to sort": (
         _EXHAUSTED,
         "sort_target",
-        f"a sorted range may hold {limits.SORT_KEYS_MAX} keys; read it in the order of its keys",
+        f"a sorted range may hold {limits.SORT_KEYS_MAX} keys; read it in the order of its keys"
+        f"{limits.WEIGHT_NOTE}",
     ),
     "too many pairs": (
         _EXHAUSTED,

@@ -41,6 +41,7 @@ from raftstate.engines.sqlite.commands import Machine, clock_ms
 from raftstate.engines.sqlite.connection import WAL_BYTES_MAX
 from raftstate.engines.sqlite.schema import IS_WHOLE_LEASE
 from raftstate.engines.sqlite.snapshot import Snapshot
+from raftstate.server.machine.limits import SHORT_LEASE_TTL_MS_MAX
 
 GRACE_MS = 2_000
 SWEEP_DELAY_MS = 5_000
@@ -54,7 +55,10 @@ _TRUNCATE_ATTEMPTS = 4
 """SQLite may wait for a slot that newer readers keep in use. The next attempt sees that they don't matter."""
 _BOOT_ID = "/proc/sys/kernel/random/boot_id"
 _BOOT_S_APART = 5
-_RESTARTS_AFTER_REBOOT = f"(not has_grace or due_ms > ? + ttl_ms) and {IS_WHOLE_LEASE}"
+_NOTE_STEP_MS = 3_600_000
+_LEFT_MS_MAX = "case when has_grace > 1 then has_grace else ttl_ms end"
+"""The most time that a lease can have left; see `note_time_left`."""
+_RESTARTS_AFTER_REBOOT = f"(not has_grace or due_ms > ? + {_LEFT_MS_MAX}) and {IS_WHOLE_LEASE}"
 """The leases that a reboot changes. The parameter is the present time."""
 
 
@@ -102,8 +106,8 @@ def end_leases(machine: Machine, was_stalled: bool) -> None:
     db, now_ms = machine.db, clock_ms()
     if _is_rebooted(machine):
         db.execute("update meta set boot = ?", (_boot(),))
-        restart = f"update leases set due_ms = ? + ttl_ms, has_grace = 1 where {_RESTARTS_AFTER_REBOOT}"
-        db.execute(restart, (now_ms, now_ms))
+        restart = f"update leases set due_ms = ? + {_LEFT_MS_MAX}, has_grace = max(1, has_grace)"
+        db.execute(f"{restart} where {_RESTARTS_AFTER_REBOOT}", (now_ms, now_ms))
     if was_stalled:
         db.execute(
             "update leases set due_ms = :end, has_grace = 1"
@@ -114,6 +118,21 @@ def end_leases(machine: Machine, was_stalled: bool) -> None:
         due = f"select id from leases where due_ms <= ? and {IS_WHOLE_LEASE} order by due_ms limit ?"
         for (lease,) in db.execute(due, (now_ms, _LEASES_AT_ONCE)).fetchall():
             machine.end_lease(lease)
+
+
+def note_time_left(machine: Machine) -> None:
+    """Store how much time each lease of over a day has left, to within an hour. Call `end_leases` first.
+
+    After a reboot, such a lease goes on with at most that time. Otherwise it would never end on a machine
+    that reboots more often than its TTL. No wall clock is involved, so a wrong one can't end it early.
+
+    The time goes into `has_grace`, because every release clears that column at a renewal.
+    """
+    machine.db.execute(
+        "update leases set has_grace = due_ms - :now where ttl_ms > :day and due_ms > :now + 1"
+        f" and (has_grace <= 1 or has_grace > due_ms - :now + :step) and {IS_WHOLE_LEASE}",
+        {"now": clock_ms(), "day": SHORT_LEASE_TTL_MS_MAX, "step": _NOTE_STEP_MS},
+    )
 
 
 def sweep(machine: Machine, rows_max: int) -> bool:

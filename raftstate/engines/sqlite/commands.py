@@ -6,12 +6,13 @@ import secrets
 import sqlite3
 import time
 from collections.abc import Sequence
-from operator import eq, gt, lt, ne
+from contextlib import closing
+from operator import eq, gt, itemgetter, lt, ne
 
 from raftstate.client.connection.errors import not_applied
-from raftstate.engines.sql.changes import NEVER_ENCRYPTED, POSITION_BITS, end_of, signed
+from raftstate.engines.sql.changes import NEVER_ENCRYPTED, POSITION_BITS, RAISED_REVISION_MAX, end_of, signed
 from raftstate.engines.sqlite.schema import PAGE_BYTES
-from raftstate.engines.sqlite.snapshot import RefusedError, Row, Snapshot, row_sum, value_sum
+from raftstate.engines.sqlite.snapshot import RefusedError, Row, Snapshot, row_sum, take_weighed, value_sum
 from raftstate.errors import DataLossError, NoLeaderError
 from raftstate.pb.v1 import common_pb2, pipeline_pb2, txn_pb2
 from raftstate.protocol import wrapped_keys
@@ -25,6 +26,11 @@ _KEY_AND_PUT = (
 """For deletions, which must work on damaged rows, too. If the id is damaged, a scan finds the put by its sum.
 Otherwise no sweep or erase would reach its value.
 """
+_LEASE_WEIGHT = (
+    f"select sum((length(key) - 1) / {limits.SHORT_KEY_BYTES_MAX} + 1) from keys"
+    " where lease = ? and lease <> 0"
+)
+"""The `total_weight` of a lease's keys."""
 _PADDING = bytes(PAGE_BYTES)
 """Pushes an encryption key into an overflow page. When SQLite moves a row between pages, a copy may stay in
 unused space, even with `secure_delete`. Overflow pages never move, so a forget needs no VACUUM.
@@ -98,13 +104,14 @@ class Machine(Snapshot):
         id, checksum = self._append_change(key, value, 0, created, version, signed(lease))
         self.db.execute("insert into keys values (?, ?, ?, ?)", (key, id, signed(lease), checksum))
         if lease:
-            self._attach(signed(lease))
+            self._attach(signed(lease), key)
 
     def end_load(self, revision: int) -> None:
         """Let the history begin at a revision above those of the loaded pairs."""
         self.revision, self._position = revision - 1, 0
         self.add_empty_revision()
         self.index_history()
+        self.compacted = self.swept = revision
         self.db.execute("update meta set compacted = ?, swept = ?", (revision, revision))
 
     def compact(self, revision: int) -> None:
@@ -161,6 +168,16 @@ class Machine(Snapshot):
                 self.compact(revision)
             case "erase":
                 answer.deleted = self._erase(command.erase)
+            case "raise_revision":
+                self._raise_revision(command.raise_revision.revision)
+
+    def _raise_revision(self, revision: int) -> None:
+        if self.revision != 1:
+            raise RefusedError("in use")
+        if revision > RAISED_REVISION_MAX:
+            raise RefusedError("revision too high", revision)
+        self.db.execute("delete from log")  # no sweep would reach the row of revision 1
+        self.end_load(revision)
 
     # ---- transactions
 
@@ -191,7 +208,7 @@ class Machine(Snapshot):
         if compare.range_end:
             with self.between(compare.key, compare.range_end, is_value) as rows:
                 for row in rows:
-                    self._scanned += 1
+                    self._scanned += limits.key_weight(row.key)
                     if self._scanned > limits.TXN_READ_KEYS_MAX:
                         raise RefusedError("too many to read")
                     if not holds(getattr(row, target), wanted):
@@ -239,18 +256,18 @@ class Machine(Snapshot):
             )
         self.db.execute("replace into keys values (?, ?, ?, ?)", (key, id, lease, checksum))
         if lease and (old is None or old.signed_lease != lease):
-            self._attach(lease)
+            self._attach(lease, key)
         return old if old and put.prev_kv and self._count_pair(old) else None
 
     def _delete(
         self, delete: txn_pb2.DeleteCommand, result: pipeline_pb2.Answer | txn_pb2.DeleteResult
     ) -> None:
-        to_delete = self._puts_between(delete.key, delete.range_end)
+        to_delete, weight = self._puts_between(delete.key, delete.range_end)
         wrapped = [key for key, _ in to_delete if key.startswith(wrapped_keys.PREFIX)]
         if delete.range_end:
             if wrapped:
                 raise RefusedError("wrapped keys")
-            self._range_deleted += len(to_delete)
+            self._range_deleted += weight
             if self._range_deleted > limits.RANGE_DELETE_KEYS_MAX:
                 raise RefusedError("too many to delete")
         self._deleted_wrapped_keys += wrapped
@@ -261,12 +278,14 @@ class Machine(Snapshot):
             self._remove(key, id)
         result.deleted = len(to_delete)
 
-    def _puts_between(self, key: bytes, range_end: bytes) -> list[tuple[bytes, int]]:
-        """Return keys and the ids of their puts. They are not verified, so a damaged key can be deleted."""
-        return self.db.execute(
-            f"select {_KEY_AND_PUT} from keys where key >= ? and key < ? order by key limit ?",
-            (key, end_of(key, range_end), limits.RANGE_DELETE_KEYS_MAX + 1),
-        ).fetchall()
+    def _puts_between(self, key: bytes, range_end: bytes) -> tuple[list[tuple[bytes, int]], int]:
+        """Return keys with the ids of their puts, and their weight; see `take_weighed`.
+
+        They are not verified, so a damaged key can be deleted.
+        """
+        query = f"select {_KEY_AND_PUT} from keys where key >= ? and key < ? order by key"
+        with closing(self.db.execute(query, (key, end_of(key, range_end)))) as rows:
+            return take_weighed(rows, itemgetter(0), limits.RANGE_DELETE_KEYS_MAX)
 
     def _remove(self, key: bytes, put_id: int) -> None:
         self._append_change(key, b"", put_id, 0, 0, 0)
@@ -293,7 +312,7 @@ class Machine(Snapshot):
             self.revision, self._position = self.revision + 1, 0
 
     def _erase(self, erase: pipeline_pb2.EraseCommand) -> int:
-        to_delete = self._puts_between(erase.key, b"")
+        to_delete, _ = self._puts_between(erase.key, b"")
         for key, id in to_delete:
             self._remove(key, id)
         self._end_revision()
@@ -338,11 +357,12 @@ class Machine(Snapshot):
         for lease in {put.lease for put in puts if put.lease}:
             self._ttl_ms(lease)
 
-    def _attach(self, lease: int) -> None:
+    def _attach(self, lease: int, key: bytes) -> None:
         """Count a new key of a lease. Only near the limit does this count all its keys."""
-        counting = "update leases set attached = attached + 1 where id = ? and attached < ?"
-        if not self.db.execute(counting, (lease, limits.LEASE_KEYS_MAX)).rowcount:
-            count = self.count_attached(lease)
+        counting = "update leases set attached = attached + ? where id = ? and attached <= ?"
+        weight = limits.key_weight(key)
+        if not self.db.execute(counting, (weight, lease, limits.LEASE_KEYS_MAX - weight)).rowcount:
+            count = self.one(_LEASE_WEIGHT, lease)
             if count > limits.LEASE_KEYS_MAX:
                 raise RefusedError("lease is full")
             self.db.execute("update leases set attached = ? where id = ?", (count, lease))

@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing
 from itertools import islice, starmap
 from operator import attrgetter
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 from xxhash import xxh3_64_intdigest
@@ -21,7 +21,9 @@ from raftstate.engines.sqlite import litestream, schema
 from raftstate.engines.sqlite.connection import RESTORE
 from raftstate.errors import DataLossError
 from raftstate.pb.v1 import common_pb2, kv_pb2, txn_pb2
-from raftstate.server.machine.limits import PAIR_OVERHEAD_BYTES_MAX, SORT_KEYS_MAX
+from raftstate.server.machine.limits import PAIR_OVERHEAD_BYTES_MAX, SORT_KEYS_MAX, total_weight
+
+T = TypeVar("T")
 
 _HEAD = (
     f"select version, store, coalesce((select max(id) from log), 0) >> {POSITION_BITS}, compacted, swept,"
@@ -66,6 +68,16 @@ def row_sum(key: bytes, *numbers: int) -> int:
 def value_sum(value: bytes | None, id: int) -> int:
     """Return the column `value_sum`."""
     return 0 if value is None else xxh3_64_intdigest(value, id) >> 1 | 1
+
+
+def take_weighed(rows: Iterator[T], key_of: Callable[[T], bytes], weight_max: int) -> tuple[list[T], int]:
+    """Return rows, and the `total_weight` of their keys. Stop soon after that exceeds `weight_max`."""
+    taken: list[T] = []
+    weight = 0
+    while weight <= weight_max and (more := list(islice(rows, _WINDOW_ROWS))):
+        taken += more
+        weight += total_weight(list(map(key_of, more)))
+    return taken, weight
 
 
 class Row(msgspec.Struct, gc=False):
@@ -308,8 +320,8 @@ class Snapshot:
     def _sorted_rows(self, request: kv_pb2.RangeRequest | txn_pb2.RangeOp) -> Generator[Row, None, None]:
         target = _SORT_TARGETS[request.sort_target]
         with self.between(request.key, request.range_end, target == "value", request.revision) as rows:
-            ranked = list(islice(rows, SORT_KEYS_MAX + 1))
-        if len(ranked) > SORT_KEYS_MAX:
+            ranked, weight = take_weighed(rows, attrgetter("key"), SORT_KEYS_MAX)
+        if weight > SORT_KEYS_MAX:
             raise RefusedError("too many to sort")
         ranked.sort(key=attrgetter(target), reverse=request.sort_order == txn_pb2.SORT_ORDER_DESCEND)
         for row in ranked:

@@ -37,6 +37,8 @@ from raftstate.protocol.limits import REVISION_MAX
 STALL_MS = 500
 """If no write was possible for this long, leases get some grace."""
 CLEANUP_S = 1.0
+NOTE_S = 60.0
+"""How often a writer notes the time that long leases have left. That reads all leases."""
 _FIRST_SWEEP_ROWS = 10
 _SWEEP_PAUSE_S = 0.005
 """Other writers get the lock between two parts of a long sweep."""
@@ -103,7 +105,7 @@ class Writer:
         self._waits_for_lock = False
         self._first_try_ms: int | None = None
         """When this thread first tried to write since its last commit."""
-        self._cleanup_at = self._clean_at = 0.0
+        self._cleanup_at = self._clean_at = self._note_at = 0.0
         self._has_cleanup = False
         """Whether cleanup must go on even if nobody writes."""
         self._erased = self._changes = 0
@@ -208,6 +210,9 @@ class Writer:
             if makes_store and not machine.revision:
                 machine.add_empty_revision()
             cleanup.end_leases(machine, was_stalled)
+            if machine.due_ms is not None and time.monotonic() >= self._note_at:
+                self._note_at = time.monotonic() + NOTE_S
+                cleanup.note_time_left(machine)
             taken += filter(Job.take, jobs)
             outcomes = [job.work(machine) if job.work else None for job in taken]
             try:

@@ -24,7 +24,7 @@ from raftstate.errors import (
 )
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import MiddlewareStore, send
-from raftstate.models.base.store import Committed, Lease, Row, Store, Timeout, release_lease
+from raftstate.models.base.store import Committed, Lease, Row, Store, Timeout, new_lease, release_lease
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Get, Put
 from raftstate.protocol.waiting import confirming
@@ -120,7 +120,7 @@ class Claim:
         """Take the claim if it is free. Otherwise return the current owner's row, and the revision of the
         read.
         """
-        lease = self._store.lease(self._ttl_s, give_up=True)
+        lease = new_lease(self._store, self._ttl_s)
         await lease.__aenter__()
         is_taken = False
         try:

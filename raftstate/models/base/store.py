@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import Any, Literal, Protocol, Self, runtime_checkable
 
 from raftstate.errors import ConfigError, PermissionDeniedError, RaftstateError
+from raftstate.protocol import limits
 from raftstate.protocol.clocks import Clocks
 from raftstate.protocol.sealed import NO_KEYS
 from raftstate.protocol.types import KeyValue, PutResult, RangeResult
@@ -271,6 +272,16 @@ async def refuse_missing_keys(store: Store, timeout: Timeout) -> None:
                     f"this store is encrypted, and a client without keys can't find owners; {NO_KEYS}",
                     field="keys",
                 )
+
+
+def new_lease(store: Store, ttl_s: float) -> Lease:
+    """Return a lease for a worker or a claim. Raises `InvalidArgumentError` for a TTL over a day.
+
+    A longer lease would keep the store from going back to 0.7.0.
+    """
+    if isinstance(ttl_s, int | float) and ttl_s > limits.SHORT_LEASE_TTL_MS_MAX / 1_000:
+        limits.ttl_ms(ttl_s)
+    return store.lease(ttl_s, give_up=True)
 
 
 async def release_lease(lease: Lease | None) -> None:

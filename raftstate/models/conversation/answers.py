@@ -29,7 +29,7 @@ from raftstate.models.base.claim import this_worker
 from raftstate.models.base.follow import TRANSIENT_ERRORS
 from raftstate.models.base.log.log import ENTRY_BYTES_MAX, Seen
 from raftstate.models.base.log.rows import LogHead
-from raftstate.models.base.store import Lease, Timeout, release_lease
+from raftstate.models.base.store import Lease, Timeout, new_lease, release_lease
 from raftstate.models.base.streams import Streamed
 from raftstate.models.codec.codec import encode_row
 from raftstate.models.conversation.messages import Message
@@ -98,7 +98,7 @@ class AsyncAnswer:
             raise FailedPreconditionError("this answer was used before; call answer() again")
         # Workers that race for each question should not each grant and revoke a lease.
         await self._check_claimable(await self._chat._head(self._timeout))
-        lease = await self._chat._store.lease(self._ttl_s, give_up=True).__aenter__()
+        lease = await new_lease(self._chat._store, self._ttl_s).__aenter__()
         self._exit_stack.push_async_callback(release_lease, lease)
         try:
             await commit(self._chat._store, lambda: self._prepare_claim(lease), timeout=self._timeout)

@@ -30,7 +30,7 @@ async def left_s(store, key):
     return (await store.lease(id=pair.lease).time_to_live()).remaining_s
 
 
-@pytest.mark.parametrize("ttl_s", [1, 9.9, 20, 39.9, 3_600, DAY_S - 3_000, DAY_S])
+@pytest.mark.parametrize("ttl_s", [1, 9.9, 20, 39.9, 3_600, DAY_S - 3_000, DAY_S, DAY_S + 1, 30 * DAY_S])
 async def test_a_key_ends_neither_early_nor_much_later_whatever_the_clocks(node, store, offsets_s, ttl_s):
     chance = random.Random(1)
     for offset_s in (0, 0.01 * ttl_s, -0.03 * ttl_s, 0.06 * ttl_s, -0.2 * ttl_s):
@@ -46,10 +46,21 @@ async def test_a_key_ends_neither_early_nor_much_later_whatever_the_clocks(node,
 async def test_keys_with_many_ttls_take_few_leases(node, store):
     await asyncio.gather(*(store.put(f"k{ttl}", b"", ttl=ttl) for ttl in range(1, DAY_S, 43)))
     assert node.machine.lease_count < 200
+    await asyncio.gather(*(store.put(f"k{n}", b"", ttl=DAY_S * 1.01**n) for n in range(1, 1_160)))
+    assert node.machine.lease_count < 700
 
 
 @pytest.mark.usefixtures("offsets_s")
-@pytest.mark.parametrize("ttl_s", [20, DAY_S])
+async def test_a_ttl_of_a_day_never_shares_a_lease_with_a_longer_one(node):
+    for ttl_s in (DAY_S, DAY_S + 0.001):
+        async with node.connect() as client:
+            await client.put("k", b"", ttl=ttl_s)
+            ttls_s = sorted(lease.ttl_s for lease in await client.leases())
+    assert ttls_s[0] == DAY_S < ttls_s[1]
+
+
+@pytest.mark.usefixtures("offsets_s")
+@pytest.mark.parametrize("ttl_s", [20, DAY_S, 365 * DAY_S, 9e9])
 async def test_clients_with_one_token_share_a_lease(node, ttl_s):
     for token in "aaabb":
         async with raftstate.connect_async(node.url, token=token) as client:

@@ -65,6 +65,18 @@ async def test_the_remaining_time_of_one_lease_and_of_all_leases_can_be_read(nod
     assert await store.leases() == [raftstate.LeaseStatus(other.id, 2.5, 0.5, 0)]
 
 
+@pytest.mark.parametrize("ttl_s", [30 * 86_400, 9e9])
+async def test_a_lease_that_outlasts_the_longest_timeout_is_renewed(node, store, ttl_s):
+    clock = Clock()
+    lease = await AsyncLease(store, int(ttl_s * 1_000), 0, clock).grant()
+    clock.now_s += ttl_s / 2
+    lease.keep_alive()
+    async with asyncio.timeout(10):
+        while lease._renewed_s != clock.now_s:  # noqa: ASYNC110 - a renewal sets no event
+            await asyncio.sleep(0.01)
+    await lease.close()
+
+
 async def test_leases_are_listed_over_several_pages(node, store, monkeypatch):
     monkeypatch.setattr("raftstate.server.rpc.lease.LEASES_PAGE_MAX", 2)
     for number in range(5, 0, -1):
@@ -412,7 +424,7 @@ def _keepers() -> list[asyncio.Task[None]]:
     ("arguments", "field", "says"),
     [
         ({}, "ttl", "give a ttl in seconds for a new lease, or the id of an existing one; got neither"),
-        ({"ttl": 0.9}, "ttl", "ttl must be a number of seconds from 1 to 86400 (a day), got 0.9"),
+        ({"ttl": 0.9}, "ttl", "ttl must be a number of seconds from 1 to 9000000000 (285 years), got 0.9"),
         ({"ttl": 86_401}, "ttl", "got 86401"),
         ({"ttl": float("nan")}, "ttl", "got nan"),
         ({"ttl": "10"}, "ttl", "got '10'"),

@@ -116,7 +116,7 @@ async def test_a_progress_note_counts_once_the_events_before_it_were_handed_out(
     [
         ({"key": ""}, "key"),
         ({"key": 5}, "key"),
-        ({"key": "x" * 481}, "key"),
+        ({"key": "x" * 2049}, "key"),
         ({"key": "b", "range_end": "a"}, "range_end"),
         ({"key": "b", "range_end": "b"}, "range_end"),
         ({"key": "b", "prefix": "b"}, "prefix"),

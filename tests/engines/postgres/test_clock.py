@@ -72,6 +72,23 @@ async def test_a_clock_that_is_behind_for_a_moment_ends_no_lease(
     assert await store.get("1") is None
 
 
+async def test_a_lease_of_over_a_day_keeps_its_end_through_restarts_and_a_wrong_clock(
+    postgres: PostgresServer, schema: str, store: raftstate.AsyncClient
+) -> None:
+    async def days_left_after_restart(clock_step: str) -> list[float]:
+        move_clock(postgres, schema, clock_step)
+        postgres.sql(f"update {schema}.meta set signature = ''; delete from {schema}.cuts")
+        return [round(lease.remaining_s / 86_400, 1) for lease in await store.leases()]
+
+    await put_leased(store, 1, 86_400)
+    await put_leased(store, 2, 30 * 86_400)
+    await days_left_after_restart("-100 days")
+    assert await days_left_after_restart("107 days") == [1, 23]
+    assert await days_left_after_restart("28 days") == [1, 0]  # its holder has a minute to renew it
+    move_clock(postgres, schema, "61 s")
+    assert await store.get("2") is None
+
+
 async def test_a_role_that_may_only_read_goes_on_after_the_clock_was_set_back(
     postgres: PostgresServer, url: str, schema: str, store: raftstate.AsyncClient
 ) -> None:

@@ -13,7 +13,13 @@ from raftstate.engines.postgres import schema as schemas
 from tests.support.commands import Run
 from tests.support.postgres_server import ON_POSTGRES, PostgresServer, marked
 
-DIGESTS = {1: "9ee2fc3463f14890", 2: "651b839c9cbb0f2b", 3: "9978c22b688e2d41", 4: "28c8fbf197787c48"}
+DIGESTS = {
+    1: "9ee2fc3463f14890",
+    2: "651b839c9cbb0f2b",
+    3: "9978c22b688e2d41",
+    4: "28c8fbf197787c48",
+    5: "a8dc399591d1a5e8",
+}
 """Of the SQL of each version, without comments."""
 
 

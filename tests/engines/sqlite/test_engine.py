@@ -92,6 +92,23 @@ async def test_after_a_reboot_leases_start_again(store, path, due_ms):
     assert before_ms <= sql(path, "select due_ms from leases")[0][0] - 600_000 <= clock_ms()
 
 
+async def test_a_lease_of_a_month_ends_although_the_machine_reboots_weekly(store, path, monkeypatch):
+    monkeypatch.setattr(writer, "NOTE_S", 0)
+    week_ms = 7 * 86_400_000
+    await store.lease(30 * 86_400, id=7).grant()
+    for _ in range(4):
+        sql(path, "update leases set due_ms = due_ms - ?", week_ms)
+        await store.put("a", b"", lease=7)
+        sql(path, "update meta set boot = boot + 100")
+        sql(path, "update leases set due_ms = due_ms + ?", week_ms)  # the monotonic clock starts again
+        await store.put("a", b"", lease=7)
+    assert (await store.leases())[0].remaining_s == pytest.approx(2 * 86_400, abs=600)
+    await store.lease(id=7).renew()
+    sql(path, "update meta set boot = boot + 100")
+    await store.put("a", b"", lease=7)
+    assert (await store.leases())[0].remaining_s == pytest.approx(30 * 86_400, abs=600)
+
+
 async def test_a_lease_that_came_due_during_a_stall_gets_grace_once(store, path, monkeypatch):
     await store.lease(600, id=7).grant()
     monkeypatch.setattr(writer, "STALL_MS", -1)

@@ -62,7 +62,7 @@ begin
         else
             pair := null;
             for pair in select * from raftstate.keys where key >= compare.key and key < compare.range_end loop
-                key_count := key_count + 1;
+                key_count := key_count + raftstate.key_weight(pair.key);
                 if key_count > 100000 then
                     perform raftstate.refuse(serial, 'too many to read');
                 end if;
@@ -108,6 +108,9 @@ begin
                 subject := op.lease;
                 return;
             end if;
+        elsif op.kind = 'raise_revision' then
+            refusal := case when last <> 1 then 'in use' when op.revision > 1::int8 << 38 then 'revision too high' end;
+            subject := op.revision;
         elsif op.revision is not null and refusal is null then
             select meta.compacted into compacted from raftstate.meta;
             if op.revision not between compacted + (op.kind = 'compact')::int and last then
@@ -135,14 +138,14 @@ begin
     select id, prev, created, version, lease, clock_timestamp(), key, puts[array_position(ids, id)].value from put;
 end $$;
 
--- Counts a put for its lease. Only near the limit does it count the lease's keys.
+-- Counts a put for its lease; call it `key_weight` times. Only near the limit does it count the lease's keys.
 create or replace function raftstate.check_lease_size(serial int8, lease_id int8) returns void language plpgsql as $$
 declare
     key_count int8;
 begin
     update raftstate.leases set attached = attached + 1 where id = lease_id returning attached into key_count;
     if key_count > 100000 then
-        select count(*) into key_count from raftstate.keys where lease = lease_id and lease <> 0;
+        select sum(raftstate.key_weight(key)) into key_count from raftstate.keys where lease = lease_id and lease <> 0;
         if key_count > 100000 then
             perform raftstate.refuse(serial, 'lease is full');
         end if;
@@ -174,10 +177,20 @@ create or replace function raftstate.delete_range(serial int8, op raftstate.oper
 language plpgsql as $$
 declare
     doomed bytea[] := array[op.key];
+    weight int8;
+    weight_before int8 := first_id & 16777215;  -- of the command's earlier changes
 begin
     if op.range_end is not null then
-        doomed := array(select key from raftstate.keys where key >= op.key and key < op.range_end order by key limit 100001);
-        if cardinality(doomed) + (first_id & 16777215) > 100000 + 1024 or cardinality(doomed) > 100000 then
+        select coalesce(array_agg(key) filter (where so_far <= 100000), '{}'), coalesce(max(so_far), 0) into doomed, weight
+        from (
+            select key, sum(raftstate.key_weight(key)) over (order by key rows unbounded preceding) as so_far
+            from raftstate.keys where key >= op.key and key < op.range_end order by key limit 100001
+        ) weighed;
+        if weight > cardinality(doomed) then  -- only long keys pay for this query
+            select coalesce(sum(raftstate.key_weight(key)), 0) into weight_before from raftstate.log
+            where id >= first_id - (first_id & 16777215);
+        end if;
+        if weight + weight_before > 100000 + 1024 or weight > 100000 then
             perform raftstate.refuse(serial, 'too many to delete');
         end if;
     end if;
@@ -195,6 +208,9 @@ declare
     doomed bytea[] := array(select key from raftstate.keys where lease = lease_id and lease <> 0 limit keys_max + 1);
     was_ending bool;
 begin
+    if keys_max is not null then
+        keys_max := keys_max / (select max(raftstate.key_weight(key)) from unnest(doomed) key);
+    end if;
     if cardinality(doomed) > keys_max then
         update raftstate.leases set ttl_ms = 0, due = 'epoch' where id = lease_id;
         doomed := doomed[1:keys_max];
@@ -245,6 +261,11 @@ begin
     when 'compact' then
         perform raftstate.lock_history();
         update raftstate.meta set compacted = greatest(compacted, op.revision);
+    when 'raise_revision' then
+        perform raftstate.lock_history();
+        revision := op.revision;
+        insert into raftstate.log values (revision << 24, 0, 0, 0, 0, clock_timestamp(), '', '');
+        update raftstate.meta set compacted = op.revision, swept = op.revision;  -- `swept` ends open watches, too
     end case;
 end $$;
 
@@ -271,7 +292,7 @@ begin
             puts := array_append(puts, op);
             next_id := next_id + 1;
             if op.lease is not null then
-                lease_ids := array_append(lease_ids, op.lease);
+                lease_ids := lease_ids || array_fill(op.lease, array[raftstate.key_weight(op.key)]);
             end if;
             if op.prev_kv then
                 ids := array(select id from raftstate.keys where key = op.key);

@@ -11,6 +11,11 @@ create or replace function raftstate.server_signature() returns text language sq
     select extract(epoch from pg_postmaster_start_time())::text || ' ' || pg_relation_filepath('raftstate.log')
 $$;
 
+-- Returns how many times a key counts in the limits on keys, so that these limit their bytes, too.
+create or replace function raftstate.key_weight(key bytea) returns int language sql immutable as $$
+    select (length(key) - 1) / 480 + 1
+$$;
+
 -- Returns whether a lease has lost only a part of its keys so far; see `end_lease`.
 create or replace function raftstate.is_lease_ending() returns bool language plpgsql stable as $$
 begin
@@ -18,9 +23,11 @@ begin
 end $$;
 
 -- Returns the leases whose last renewal seems to come after `moment`. The index `leases_renewed` finds them.
+-- Leases of over a day are left out: no restart renews them, so they would end early if a crash emptied `cuts`.
 create or replace function raftstate.leases_ahead(moment timestamptz) returns setof raftstate.leases
 language sql stable as $$
-    select * from raftstate.leases where timezone('UTC', due) - ttl_ms * interval '1 ms' > timezone('UTC', moment)
+    select * from raftstate.leases
+    where timezone('UTC', due) - ttl_ms * interval '1 ms' > timezone('UTC', moment) and ttl_ms <= 86400000
 $$;
 
 -- Returns the state of the store. Raises RS001 if the store lacks a revision that the client has seen.
@@ -46,7 +53,7 @@ begin
     end if;
     if head.lease_due_ms < 0 then
         if raftstate.is_lease_ending() then
-            head.needed := 1::int8 << 38;  -- REVISION_MAX: the revision of its last part is not known yet
+            head.needed := 1::int8 << 39;  -- above all others: the revision of its last part is not known yet
         end if;
     elsif exists (select from raftstate.leases_ahead(moment)) then
         -- The clock was set back. This makes readers and watches of every release write, and that cuts the leases.
@@ -178,17 +185,18 @@ declare
     result raftstate.result;
     ids int8[] := '{}';
     size int;
+    weight int8;
 begin
     if op.range_end is null then
         ids := array_remove(array[raftstate.find(op.key, revision, last)], null);
         result.count := cardinality(ids);
     elsif op.count_only or op.sort_by is not null then
-        select count(*) into result.count
+        select count(*), sum(raftstate.key_weight(key)) filter (where op.sort_by is not null) into result.count, weight
         from raftstate.as_of(op.key, op.range_end, (revision + 1) << 24, last - revision < 200);
     end if;
     if op.count_only then
         return result;
-    elsif op.sort_by is not null and result.count > 100000 then
+    elsif weight > 100000 then
         result.refusal := 'too many to sort';
         return result;
     elsif op.range_end is not null then
@@ -203,7 +211,7 @@ begin
     if op.keys_only then
         ids := array(select -id from unnest(ids) id);
     end if;
-    if cardinality(ids) > (case when op.keys_only then bytes_max / 544 else 1 end) then
+    if cardinality(ids) > (case when op.keys_only then bytes_max / (2048 + 64) else 1 end) then
         ids := raftstate.fitting(ids, bytes_max);
     end if;
     return row(null, case when op.skip_count then 0 else coalesce(result.count, size) end, size > cardinality(ids),
@@ -254,7 +262,8 @@ begin
     if request.since < next_id then
         next_id := least(next_id, (select id from raftstate.log where id >= request.since order by id offset 5000 limit 1));
         for change in
-            select id, case when request.prev_kv then prev else 0 end as prev, coalesce(length(value), 0) as size
+            select id, case when request.prev_kv then prev else 0 end as prev,
+                length(key) + coalesce(length(value), 0) as size
             from raftstate.log
             where id >= request.since and id < next_id and width_bucket(key, request.bounds) & 1 = 1 order by id
         loop
@@ -266,7 +275,7 @@ begin
             bytes := bytes + change.size;
             if change.prev > 0 then
                 prev_ids := prev_ids || change.prev;
-                bytes := bytes + coalesce((select length(value) from raftstate.log where id = change.prev), 0);
+                bytes := bytes + coalesce((select length(key) + length(value) from raftstate.log where id = change.prev), 0);
             end if;
         end loop;
     end if;

@@ -1,6 +1,7 @@
 -- Writes: one order for all clients, each command exactly once, and nothing shown before it is safe.
 
--- Begins an epoch. All leases start again, because nobody could renew them while the server was away.
+-- Begins an epoch. Leases start again, because nobody could renew them while the server was away. Those of over a day
+-- only get a minute to be renewed. Otherwise they would never end on a server that restarts more often than their TTL.
 create or replace function raftstate.begin_epoch(last int8) returns void language plpgsql as $$
 begin
     if exists (select from pg_subscription_rel where srrelid = 'raftstate.log'::regclass) then
@@ -18,7 +19,8 @@ begin
     insert into raftstate.past_epochs select epoch, begin_epoch.last from raftstate.meta
     on conflict (epoch) do update set last = excluded.last;
     update raftstate.meta set epoch = raftstate.random_id(), signature = raftstate.server_signature();
-    update raftstate.leases set due = clock_timestamp() + ttl_ms * interval '1 ms' where ttl_ms > 0;
+    update raftstate.leases set due = clock_timestamp() + ttl_ms * interval '1 ms' where ttl_ms between 1 and 86400000;
+    update raftstate.leases set due = greatest(due, clock_timestamp() + interval '1 min') where ttl_ms > 86400000;
     delete from raftstate.confirmed;
     delete from raftstate.unconfirmed;
     insert into raftstate.confirmed values (0);

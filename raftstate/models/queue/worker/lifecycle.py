@@ -19,7 +19,7 @@ from raftstate.errors import (
 )
 from raftstate.models.base.outages import AGAIN_S, OUTAGES
 from raftstate.models.base.sigterm import Sigterm, listeners
-from raftstate.models.base.store import release_lease
+from raftstate.models.base.store import new_lease, release_lease
 from raftstate.models.queue.run import introspection
 from raftstate.models.queue.stored.record import Rules
 from raftstate.models.queue.stored.rows import JobRows, are_empty, log
@@ -58,7 +58,7 @@ class Runners:
     ) -> None:
         self._queues = [rows for rows, _ in queues]
         self._chore = chore
-        self._lease = self._queues[0].store.lease(ttl_s, give_up=True)
+        self._lease = new_lease(self._queues[0].store, ttl_s)
         self._places = Places(pool)
         self.over: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
         """Gets the error after which the work can't continue; None: the queues are empty."""

@@ -1,0 +1,43 @@
+"""Keeps revisions rising when a whole store is copied into another.
+
+Programs remember revisions, as lock tokens and as the positions of watches. If the new store began at 1, its
+tokens would be refused as outdated, and a resumed watch would wait in silence for a revision in the future.
+"""
+
+from __future__ import annotations
+
+from raftstate.client import AsyncClient
+from raftstate.client.connection.engine import POSTGRES, SQLITE, engine_of
+from raftstate.engines.sql.changes import RAISED_REVISION_MAX
+from raftstate.errors import (
+    FailedPreconditionError,
+    InvalidArgumentError,
+    PermissionDeniedError,
+    UnimplementedError,
+)
+from raftstate.protocol.operations import RaiseRevision
+
+MARGIN = 10**9
+"""The source may have gone on after its backup, or may go on during the copy."""
+
+
+async def raise_revision(client: AsyncClient, source_revision: int) -> str:
+    """Make a store's next revisions higher than the source's. Return why it can't; empty: they are higher.
+
+    Raises as `AsyncClient.put` if the store doesn't answer. Calling this again is safe.
+    """
+    margin = MARGIN
+    if engine_of(client.endpoints) in (SQLITE, POSTGRES) and source_revision < RAISED_REVISION_MAX:
+        margin = min(MARGIN, (RAISED_REVISION_MAX - source_revision + 1) // 2)  # the rest is for new writes
+    try:
+        revision = (await client.range(limit=1, keys_only=True, skip_count=True)).revision
+        if revision >= source_revision:  # as when a copy is resumed
+            return ""
+        if revision > 1:
+            return "it has had keys already"
+        await client._execute(RaiseRevision(source_revision + margin), None)
+    except InvalidArgumentError as error:  # a node of 0.7.0 doesn't know the command
+        return f"its nodes may need an upgrade: {error.message}"
+    except (FailedPreconditionError, PermissionDeniedError, UnimplementedError) as error:
+        return error.message
+    return ""
