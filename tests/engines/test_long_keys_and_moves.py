@@ -49,7 +49,7 @@ def url(request, tmp_path) -> Iterator[str]:
             case "postgres":
                 yield request.getfixturevalue("postgres").new_url()
             case "etcd":
-                yield stack.enter_context(EtcdServer(tmp_path / "etcd", 1)).url
+                yield stack.enter_context(EtcdServer(tmp_path, 1)).url
 
 
 @pytest.fixture
