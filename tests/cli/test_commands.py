@@ -83,7 +83,7 @@ def test_a_key_that_is_put_with_a_ttl_expires(run: Run, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("options", "told"),
-    [("60 --lease 7", "a ttl or a lease, not both"), ("0", "ttl"), ("86401", "ttl"), ("nan", "ttl")],
+    [("60 --lease 7", "a ttl or a lease, not both"), ("0", "ttl"), ("1e10", "ttl"), ("nan", "ttl")],
 )
 def test_put_refuses_a_bad_ttl_and_one_with_a_lease(
     run: Run, tmp_path: Path, options: str, told: str

@@ -100,7 +100,7 @@ async def test_a_put_that_gives_up_does_not_fail_one_that_waits_for_the_same_lea
 
 
 @pytest.mark.parametrize(
-    "options", [{"ttl": 0}, {"ttl": DAY_S + 1}, {"ttl": 5, "lease": 7}, {"ttl": 5, "owner": "ann"}]
+    "options", [{"ttl": 0}, {"ttl": 9e9 + 1}, {"ttl": 5, "lease": 7}, {"ttl": 5, "owner": "ann"}]
 )
 async def test_bad_arguments_take_no_lease(node, store, options):
     with pytest.raises(raftstate.InvalidArgumentError):

@@ -425,7 +425,7 @@ def _keepers() -> list[asyncio.Task[None]]:
     [
         ({}, "ttl", "give a ttl in seconds for a new lease, or the id of an existing one; got neither"),
         ({"ttl": 0.9}, "ttl", "ttl must be a number of seconds from 1 to 9000000000 (285 years), got 0.9"),
-        ({"ttl": 86_401}, "ttl", "got 86401"),
+        ({"ttl": 9e9 + 1}, "ttl", "got 9000000001"),
         ({"ttl": float("nan")}, "ttl", "got nan"),
         ({"ttl": "10"}, "ttl", "got '10'"),
         ({"ttl": True}, "ttl", "got True"),
