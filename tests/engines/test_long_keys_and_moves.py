@@ -187,11 +187,12 @@ def test_a_move_keeps_revisions_rising_and_old_watches_are_told(run, source, url
 
 def test_an_earlier_revision_is_copied_above_the_newest_one(run, source, tmp_path):
     assert run("backup", tmp_path / "backup", "--url", source).code == 0
+    earlier = next_revision(source)
     newest = max(next_revision(source) for _ in range(5))
     assert run("backup", tmp_path / "backup", "--url", source).code == 0
     for number, origin in enumerate((source, tmp_path / "backup")):
         url = f"sqlite:///{tmp_path}/{number}.db"
-        move(run, origin, url, "--revision", 4)
+        move(run, origin, url, "--revision", earlier)
         assert next_revision(url) > newest + revisions.MARGIN
 
 

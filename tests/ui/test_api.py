@@ -88,6 +88,11 @@ def test_a_list_is_the_same_in_pages_of_any_size(server, view, query, field, exp
         assert whole(server, view, field, within, limit=limit, **query) == expected
 
 
+def test_a_tree_reaches_the_last_of_all_keys(server, store):
+    store.put(b"\xff" * 2_048, b"")
+    assert whole(server, "keys", "key", "branches", prefix=r"\xff") == [r"\xff" * 2_048]
+
+
 def test_a_tree_has_every_key_once(server, store):
     keys = [
         b"t/",

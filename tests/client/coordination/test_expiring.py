@@ -52,7 +52,7 @@ async def test_keys_with_many_ttls_take_few_leases(node, store):
 
 @pytest.mark.usefixtures("offsets_s")
 async def test_a_ttl_of_a_day_never_shares_a_lease_with_a_longer_one(node):
-    for ttl_s in (DAY_S, DAY_S + 0.001):
+    for ttl_s in (DAY_S + 0.001, DAY_S):
         async with node.connect() as client:
             await client.put("k", b"", ttl=ttl_s)
             ttls_s = sorted(lease.ttl_s for lease in await client.leases())
