@@ -221,8 +221,8 @@ class _Pipeline:
                 current_caller.get().count_refusals("permission_denied", len(denied))
             author = author_of_call(self._service)
             faults, is_shortened = denied | check.faults, False
-            if too_new(batch, check.long, self._service.machine_version):
-                long = [at for at in check.long if at not in faults]
+            long = [at for at in check.long if at not in faults] if faults else check.long
+            if too_new(batch, long, self._service.machine_version):
                 too_new_faults, is_shortened = await fit_to_version(self._service, batch, long, timeout_s)
                 faults = too_new_faults | faults
             reading = [at for at in check.reading if at not in faults] if faults else check.reading
