@@ -16,7 +16,7 @@ from raftstate.server.machine.answer_size import AnswerSizes
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.reader import Found, LeaseStatus, RangePage, Reader, Sort
 from raftstate.server.machine.times import TimeFound
-from raftstate.server.machine.types import Envelope, Item, ItemResult, KeyValue, Member
+from raftstate.server.machine.types import LONG_SINCE, Envelope, Item, ItemResult, KeyValue, Member
 from raftstate.server.machine.users import Users
 from raftstate.server.node.environment import Timing
 from raftstate.server.node.peers.messages import MemberRequest, MembersChanged
@@ -88,7 +88,7 @@ class FakeNode:
         self.members_error: Exception | None = None
         self.changed = MembersChanged(7, list(MEMBERS), [1])
         self.tables = MemoryTables()
-        Machine.bootstrap(self.tables, CLUSTER_ID, MEMBERS)
+        Machine.bootstrap(self.tables, CLUSTER_ID, MEMBERS, LONG_SINCE)
         self._machine = Machine(self.tables)
         self.checked = self._machine.checked
         self.machine_version, self.birth = self._machine.machine_version, 0
