@@ -17,6 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.client.api.kv import KvCalls
+from raftstate.client.runtime import plaintext
 from raftstate.encryption import key_rows
 from raftstate.encryption.key_rows import FORGOTTEN, KEYS, SWEPT, Tombstone
 from raftstate.encryption.keys import Keys, is_unsealed
@@ -38,6 +39,7 @@ async def forget(keys: Keys, owner: str, sweeps: bool, timeout: Timeout) -> Forg
     index = keys.raw._connected().tracker.applied_index if was_known else 0
     try:
         await keys.outlast_trust()
+        plaintext.drop_all()  # only now, because no read can bring the owner's data back
         return ForgetResult(had_key, index, await sweep(keys, timeout) if sweeps else 0)
     except RaftstateError as error:
         if not had_key:

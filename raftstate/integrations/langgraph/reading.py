@@ -6,13 +6,17 @@ A "place" is a thread and one of its namespaces. Its "head" is the row with the 
 from __future__ import annotations
 
 import asyncio
+import time
+from collections import OrderedDict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Sequence
 from copy import copy
+from dataclasses import dataclass
 from datetime import datetime
 from typing import NamedTuple
 
 import msgspec
 
+from raftstate.client.runtime import plaintext
 from raftstate.errors import DataLossError
 from raftstate.integrations.langgraph.rows import (
     CHECKPOINT,
@@ -32,7 +36,7 @@ from raftstate.integrations.langgraph.rows import (
 from raftstate.integrations.langgraph.transcript_rows import Entries
 from raftstate.integrations.langgraph.transcript_rows import read as read_transcript
 from raftstate.integrations.langgraph.values import Chunks, Tree, fill, grow, names_in
-from raftstate.models.base.chain import Link, Loaded, load
+from raftstate.models.base.chain import Link, Loaded, load, stored_bytes
 from raftstate.models.base.filters import ALL, Selection
 from raftstate.models.base.index.rows import TIME
 from raftstate.models.base.names import as_async, map_in_batches, names
@@ -43,14 +47,20 @@ from raftstate.models.base.tuples import pack
 from raftstate.models.maintenance.langgraph_expiry import KIND, ThreadExpiry, made_at, thread_index
 from raftstate.protocol.sealed import checked_owner, owner_needs_keys
 
-_RECENT_MAX = 32
-"""Number of places whose newest checkpoint is kept in memory. The next one is stored as the difference
-to it.
-"""
-_KEPT_BYTES_MAX = 64 << 10
-"""Larger chunks, such as images, are not kept in memory."""
+_RECENT_BYTES_MAX = 32 << 20
+"""The limit for all places that a saver keeps in memory."""
+_KEPT_CHUNK_BYTES_MAX = 64 << 10
+"""Larger chunks, such as images, are not kept."""
+_PLACE_BYTES = 1_000
+"""The memory that a place takes beside its names, its links and its chunks."""
+_LINK_BYTES = 600
+"""The memory that a link takes beside its payload and the name of its thread."""
+_CHUNK_BYTES = 200
+"""The memory that a chunk takes beside its content."""
 _SINGLE_READS_MAX = 100
 """At most this many chunks are read one by one. If more are missing, all of the namespace's are read."""
+_PAGE_READS_MIN = 4
+"""If so many chunks are missing, and none is in memory, a page of the namespace's is read first."""
 _READ_AHEAD = 32
 """Checkpoints that are read at once, since each is a difference to some of those just before it."""
 _ANCESTRY_READ_AHEAD = 200
@@ -66,13 +76,6 @@ class ThreadHead(NamedTuple):
     turn: int
     revision: int
     owner: str | None = None
-
-
-class Recent(NamedTuple):
-    """A checkpoint in memory, and the revision at which it became the newest of its place."""
-
-    loaded: Loaded
-    revision: int
 
 
 class ThreadSummary(NamedTuple):
@@ -94,6 +97,87 @@ class HeadRead(NamedTuple):
     known: tuple[Loaded, StoredWrites] | None = None
 
 
+@dataclass(slots=True)
+class Recent:
+    """What is kept of a place.
+
+    Attributes:
+        loaded: its newest checkpoint, as far as is known.
+        revision: at which that became the newest.
+        used_s: when the store last confirmed that, by the monotonic clock.
+        chunks: of this checkpoint and of earlier ones. The content behind a name never changes.
+        size_bytes: the memory that all this takes, at most.
+    """
+
+    loaded: Loaded
+    revision: int
+    used_s: float
+    chunks: Chunks
+    size_bytes: int
+
+
+class RecentPlaces:
+    """The places that one saver keeps in memory. Use it only on the client's event loop.
+
+    A run then reads only whether the kept checkpoint is still the newest, and stores the next one as the
+    difference to it. A place leaves when others need its room, when its thread is deleted, or when it was
+    idle for `plaintext.IDLE_S`.
+    """
+
+    def __init__(self) -> None:
+        self._places: OrderedDict[Namespace, Recent] = OrderedDict()  # by `used_s`, the oldest first
+        self._size_bytes = 0
+
+    def get(self, place: Namespace) -> Recent | None:
+        """Return what is kept of a place."""
+        return self._places.get(place)
+
+    def keep(self, place: Namespace, loaded: Loaded, revision: int, chunks: Chunks) -> None:
+        """Keep the newest checkpoint of a place, and add chunks to those that the place has."""
+        plaintext.register(self)
+        recent = Recent(loaded, revision, time.monotonic(), {}, _size_bytes(place, loaded))
+        old = self.get(place)
+        if old is not None:
+            recent.chunks = old.chunks
+            recent.size_bytes += old.size_bytes - _size_bytes(place, old.loaded)
+            self.drop(place)
+        self._places[place] = recent
+        self._size_bytes += recent.size_bytes
+        self.add_chunks(place, chunks)
+
+    def add_chunks(self, place: Namespace, chunks: Chunks) -> None:
+        """Add chunks to a place, if it is kept. Then drop places until the rest fits."""
+        recent = self.get(place)
+        if recent is None:
+            return
+        for name in chunks.keys() - recent.chunks.keys():
+            chunk = chunks[name]
+            if len(chunk) <= _KEPT_CHUNK_BYTES_MAX:
+                recent.chunks[name] = chunk
+                recent.size_bytes += len(chunk) + _CHUNK_BYTES
+                self._size_bytes += len(chunk) + _CHUNK_BYTES
+        if recent.size_bytes > _RECENT_BYTES_MAX:  # else it would push all others out first
+            self.drop(place)
+        while self._size_bytes > _RECENT_BYTES_MAX:
+            self.drop(next(iter(self._places)))
+
+    def drop(self, place: Namespace) -> None:
+        """Drop a place, if it is kept."""
+        if place in self._places:
+            self._size_bytes -= self._places.pop(place).size_bytes
+
+    def drop_thread(self, thread: str) -> None:
+        """Drop all places of a thread."""
+        for place in [each for each in self._places if each.thread == thread]:
+            self.drop(place)
+
+    def drop_idle(self, idle_s: float) -> None:
+        """See `plaintext.Cache.drop_idle`."""
+        until_s = time.monotonic() - idle_s
+        for place in [each for each, recent in self._places.items() if recent.used_s <= until_s]:
+            self.drop(place)
+
+
 class Reader:
     """Reads the threads of a store. Its calls raise what those of the store do.
 
@@ -103,8 +187,7 @@ class Reader:
 
     def __init__(self, store: Store) -> None:
         self.store = store
-        self._recent: dict[Namespace, Recent] = {}
-        self._chunks: dict[Namespace, Chunks] = {}
+        self.recent = RecentPlaces()
 
     def for_owner(self, thread: str, owner: str | None) -> Reader:
         """Return a reader that refuses another owner's thread. It shares this reader's caches."""
@@ -120,6 +203,9 @@ class Reader:
         rows = {row.key: row for row in page.kvs}
         newest, last = rows.get(place.head_key()), rows.get(place.worker_key())
         turn = 0 if last is None else last.mod_revision
+        recent = self.recent.get(place)
+        if recent is not None and (newest is None or newest.create_revision > recent.revision):
+            self.recent.drop_thread(place.thread)  # it was deleted, and a new thread may have its id
         if newest is None:
             return ThreadHead(None, turn, 0)
         return ThreadHead(newest_in(newest.value, place.thread), turn, newest.mod_revision, newest.owner)
@@ -130,7 +216,7 @@ class Reader:
         """Read the head of a place. Usually the cached checkpoint is still the newest, and is the wanted one.
         So the writes after it are read at the same time.
         """
-        recent = self._recent.get(place)
+        recent = self.recent.get(place)
         if recent is None or checkpoint_id not in (None, recent.loaded.id):
             return HeadRead(await self.head(place, through))
         loaded = recent.loaded
@@ -143,8 +229,7 @@ class Reader:
         if is_whole and (head.id, head.revision) == (loaded.id, recent.revision):
             return HeadRead(head, (loaded, _sorted_writes(page.kvs)))
         if head.id == loaded.id and head.revision != recent.revision:  # an import may have replaced it
-            self._recent.pop(place, None)
-            self._chunks.pop(place, None)
+            self.recent.drop(place)
         return HeadRead(head)
 
     async def get(
@@ -330,7 +415,7 @@ class Reader:
 
     async def fill_chunks(self, place: Namespace, trees: Sequence[Tree]) -> list[Tree]:
         """Return trees with their chunks. Raises DataLossError if one is missing."""
-        chunks = await self._read_chunks(place, {name for tree in trees for name in names_in(tree)})
+        chunks = await self._read_chunks(place, trees)
         return [fill(tree, chunks) for tree in trees]
 
     async def _entry(
@@ -357,9 +442,10 @@ class Reader:
     ) -> CheckpointEntry | None:
         """Return a checkpoint and its writes with their chunks; None: it was removed just now."""
         content = content_of(loaded)
+        needed: Chunks = {}  # a list brings the chunks of all checkpoints, which are not worth keeping
         if chunks is None:
             trees = (content.values, *(write.value for _, _, write in writes))
-            chunks = await self._read_chunks(place, {name for tree in trees for name in names_in(tree)})
+            chunks = needed = await self._read_chunks(place, trees)
         try:
             writes = [
                 (task, path, each._replace(value=fill(each.value, chunks))) for task, path, each in writes
@@ -370,7 +456,7 @@ class Reader:
                 raise
             return None
         if loaded.id == head.id:
-            self._remember(place, loaded, head.revision, {})
+            self.recent.keep(place, loaded, head.revision, needed)
         return CheckpointEntry(place, loaded.id, loaded.chain[-1].parent, content, writes, head.id, head.turn)
 
     async def _load(self, place: Namespace, checkpoint_id: str) -> Loaded | None:
@@ -378,7 +464,7 @@ class Reader:
         return self._in_memory(place, checkpoint_id) or await self.read(place, checkpoint_id, {})
 
     def _in_memory(self, place: Namespace, checkpoint_id: str) -> Loaded | None:
-        recent = self._recent.get(place)
+        recent = self.recent.get(place)
         return recent.loaded if recent is not None and recent.loaded.id == checkpoint_id else None
 
     async def read(self, place: Namespace, checkpoint_id: str, known: dict[str, Link]) -> Loaded | None:
@@ -403,35 +489,45 @@ class Reader:
         rows = await self.store.range(place.checkpoint_key(checkpoint_id), end, limit=count, skip_count=True)
         return {link.id: link for _, link in map(read_checkpoint, rows.kvs)}
 
-    async def _read_chunks(self, place: Namespace, names: set[bytes]) -> Chunks:
-        """Return at least these chunks of a place. The content behind a name never changes."""
-        known = self._chunks.get(place, {})
-        missing = names - known.keys()
+    async def _read_chunks(self, place: Namespace, trees: Iterable[Tree]) -> Chunks:
+        """Return the chunks that some trees name, except those that are not stored."""
+        recent = self.recent.get(place)
+        kept = {} if recent is None else recent.chunks
+        wanted = {name for tree in trees for name in names_in(tree)}
+        chunks = {name: kept[name] for name in wanted if name in kept}
+        missing = wanted - chunks.keys()
         if len(missing) > _SINGLE_READS_MAX:
-            found = await self._read_all_chunks(place)
+            stored = await self._read_all_chunks(place)
+            found = {name: stored[name] for name in missing if name in stored}
         else:
-            rows = await asyncio.gather(*(self.store.get(place.chunk_key(name)) for name in missing))
-            found = {chunk_name(row): grow(row.value) for row in rows if row is not None}
-        if place in self._recent:
-            self._cache_chunks(place, found)
-        return known | found
+            rows = await self._read_chunk_rows(place, missing, is_cold=not kept)
+            found = {chunk_name(row): grow(row.value) for row in rows}
+        self.recent.add_chunks(place, found)
+        return chunks | found
+
+    async def _read_chunk_rows(self, place: Namespace, names: set[bytes], *, is_cold: bool) -> list[Row]:
+        """Return the rows of some chunks. `is_cold`: these are probably most of the place's chunks."""
+        keys = {place.chunk_key(name) for name in names}
+        rows: list[Row] = []
+        if is_cold and len(keys) >= _PAGE_READS_MIN:
+            # Twice as many, because the place also has inputs, and messages that were changed or removed.
+            start, end = span(place.thread, CHUNK, place.namespace)
+            page = await self.store.range(start, end, limit=2 * len(keys), skip_count=True)
+            rows = [row for row in page.kvs if row.key in keys]
+        rest = await asyncio.gather(*map(self.store.get, keys - {row.key for row in rows}))
+        return rows + [row for row in rest if row is not None]
 
     async def _read_all_chunks(self, place: Namespace) -> Chunks:
         rows = scan(self.store, *span(place.thread, CHUNK, place.namespace))
         return {chunk_name(row): grow(row.value) async for row in rows}
 
-    def _cache_chunks(self, place: Namespace, chunks: Chunks) -> None:
-        small = {name: chunk for name, chunk in chunks.items() if len(chunk) <= _KEPT_BYTES_MAX}
-        self._chunks.setdefault(place, {}).update(small)
 
-    def _remember(self, place: Namespace, loaded: Loaded, revision: int, chunks: Chunks) -> None:
-        self._recent.pop(place, None)
-        self._recent[place] = Recent(loaded, revision)
-        self._cache_chunks(place, chunks)
-        if len(self._recent) > _RECENT_MAX:
-            oldest = next(iter(self._recent))
-            del self._recent[oldest]
-            self._chunks.pop(oldest, None)
+def _size_bytes(place: Namespace, loaded: Loaded) -> int:
+    """Return the memory that a place takes without its chunks."""
+    state_bytes = len(loaded.state) * 3 // 2  # msgspec grows its buffer by half, and does not shrink it
+    name_bytes = 4 * (len(place.thread) + len(place.namespace))  # a character takes up to four
+    chain_bytes = stored_bytes(loaded.chain) + len(loaded.chain) * (_LINK_BYTES + name_bytes)
+    return _PLACE_BYTES + name_bytes + state_bytes + chain_bytes
 
 
 def _sorted_writes(rows: Iterable[Row]) -> StoredWrites:

@@ -52,7 +52,11 @@ from raftstate.models.maintenance.langgraph_expiry import (
 
 async def delete(threads: Threads, thread: str) -> None:
     """Delete a whole thread."""
-    await delete_thread(threads.store, namespace_of(thread, "").thread)
+    thread = namespace_of(thread, "").thread
+    try:
+        await delete_thread(threads.store, thread)
+    finally:  # a delete that has failed may have had its effect
+        threads.recent.drop_thread(thread)
 
 
 async def prune(threads: Threads, names: Sequence[str], strategy: str, serde: Any) -> None:
@@ -110,6 +114,7 @@ async def _remove(threads: Threads, place: Namespace, ids: Collection[str]) -> N
         while not await _try_sweep(store, place):
             pass
         await ThreadExpiry(threads.store, place.thread).update_entry(None)
+        threads.recent.drop(place)
 
 
 async def _read_head(store: Store, place: Namespace) -> tuple[str | None, raftstate.Compare]:

@@ -205,16 +205,20 @@ class Threads(Reader):
                 return await self._entry_at(place, checkpoint_id, head_read, owner)
             expiry = self._listings.of(place.thread)
             # An entry in memory is mostly right if the checkpoint in memory is, and a wrong one is repaired.
-            is_listed = expiry.entry is not None and place in self._recent
+            is_listed = expiry.entry is not None and self.recent.get(place) is not None
             head_read, has_expired = await asyncio.gather(
                 self.read_head(place, checkpoint_id, through),
                 (expiry.clear if is_listed else expiry.prepare_write)(None),
             )
-            if is_listed and head_read.known is None:
-                await expiry.read_entry(None)
             if self._keep_ms is not None and expiry.seen is None:
                 await expiry.clear_others()
-            return None if has_expired else await self._entry_at(place, checkpoint_id, head_read, owner)
+            if has_expired:  # the delete has updated the entry, too
+                self.recent.drop_thread(place.thread)
+                return None
+            reading = self._entry_at(place, checkpoint_id, head_read, owner)
+            if is_listed and head_read.known is None:
+                return (await asyncio.gather(reading, expiry.read_entry(None)))[0]
+            return await reading
 
         return await self.unfinished.read_when_idle(place, get)
 
@@ -249,6 +253,7 @@ class Threads(Reader):
         named = self._thing_and_owner(place, draft.owner)
         with self.unfinished.storing(place), telemetry.trace_checkpoint("save", "thread", place.thread):
             if not draft.heads and draft.parent is None:  # no run, so nobody has called `begin`
+                self.recent.drop(place)  # it may be of a deleted thread with this id
                 await self._listings.of(place.thread).prepare_write(None)
                 if not draft.within:
                     self._things.keep(*named)
@@ -305,7 +310,7 @@ class Threads(Reader):
                 waiter.release(is_stored=done.succeeded and shared is not None)
                 waiter = None
             if done.succeeded:
-                self._remember(place, change.made, done.revision, change.chunks)
+                self.recent.keep(place, change.made, done.revision, change.chunks)
                 return True
             if not reads_on_refusal:
                 reads_on_refusal = True
@@ -313,7 +318,7 @@ class Threads(Reader):
             if await self._check_refusal(expected, last, done.responses):
                 return False
             await check_free(self.store, change.must_be_empty)
-            self._recent.pop(place, None)  # the checkpoint that it is a difference to may have been removed
+            self.recent.drop(place)  # the checkpoint that it is a difference to may have been removed
 
     async def _check_refusal(self, expected: Expected, last: Loaded | None, rows: Sequence[Any]) -> bool:
         """Return whether a refused checkpoint is stored already. If not, update `expected` for a retry.
