@@ -9,18 +9,23 @@
 The savers have no workflows, so `put` and `put_writes` stand in. A step does more than `put_writes`: it first
 looks for a stored result. All calls are synchronous, and every write is on disk when its call returns. The
 systems take turns, as in `compare`.
+
+Then the servers get many chats at once (`chats`): as the disk is, and with 1 ms added to each sync.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import random
 import sqlite3
 import statistics
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -30,7 +35,7 @@ from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.table import Table
 
-from bench import savers
+from bench import savers, slow_sync
 from bench.compare import SEED, in_turns, summary
 from bench.load import percentile
 from bench.options import positive, positive_int
@@ -39,7 +44,7 @@ from bench.systems import OURS, UnavailableError, parse_peers
 from raftstate import connect
 from raftstate.supervisor import LocalCluster
 
-HELP = "measure a lone checkpoint, a step and a LangGraph turn"
+HELP = "measure a lone checkpoint, a step and a LangGraph turn, and many chats at once"
 EMBEDDED = "raftstate-embedded"
 SQLITE = "raftstate-sqlite"
 PEERS = (*savers.PEERS, savers.STANDBY)
@@ -52,6 +57,9 @@ TEXT_BYTES = 256
 THREAD_TURNS = 10
 """A turn takes longer as its thread grows. So only whole threads of this length are measured: a faster system
 gets more threads, not longer ones."""
+SERVERS = (OURS, savers.POSTGRES, savers.STANDBY)
+"""The systems that get many chats at once."""
+DISKS = {"plain": "as the disk is", "slow_sync": "1 ms more for each sync"}
 
 
 class Subject(NamedTuple):
@@ -65,6 +73,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of this measurement."""
     parser.add_argument("--seconds", type=positive, default=1.0, help="duration of each operation in a run")
     parser.add_argument("--runs", type=positive_int, default=3, help="runs of each system")
+    parser.add_argument("--chats", type=positive_int, default=40, help="how many chats run at once")
     parser.add_argument("--peers", default=",".join(PEERS), help="comma-separated; '' for none")
 
 
@@ -91,8 +100,39 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
                 "settings": settings[name],
             }
             for name, its in runs.items()
-        }
+        },
+        "many_chats": measure_chats([name for name in names if name in SERVERS], args),
     }
+
+
+def measure_chats(names: list[str], args: argparse.Namespace) -> dict[str, dict[str, Any]]:
+    """Return the figures of many chats for each of `DISKS` and each system. A skipped disk is left out."""
+    with ExitStack() as stack:
+        environments: dict[str, dict[str, str] | None] = {"plain": None}
+        try:
+            environments["slow_sync"] = stack.enter_context(slow_sync.environment())
+        except UnavailableError as error:
+            progress(f"skipping many chats with {DISKS['slow_sync']}: {error}")
+        runs: dict[str, dict[str, list[dict[str, float]]]] = {disk: {} for disk in environments}
+        for number, name in in_turns(names, args.runs):
+            for disk, environment in environments.items():
+                progress(f"run {number} of {args.runs}: {name}, {args.chats} chats, {DISKS[disk]}")
+                runs[disk].setdefault(name, []).append(_run_chats(name, args, environment))
+    return {disk: {name: summary(each) for name, each in its.items()} for disk, its in runs.items()}
+
+
+def _run_chats(name: str, args: argparse.Namespace, environment: dict[str, str] | None) -> dict[str, float]:
+    command = [sys.executable, "-m", "bench.chats", name, str(args.chats), str(args.seconds)]
+    # In a session of its own, so that a Ctrl-C doesn't interrupt it again while it stops its servers.
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, start_new_session=True) as child:
+        try:
+            printed, _ = child.communicate()
+        finally:
+            child.terminate()
+            child.wait()
+    if child.returncode != 0:
+        raise UnavailableError(f"the chats on {name} have failed with exit code {child.returncode}")
+    return json.loads(printed)
 
 
 def measure_system(name: str, seconds: float) -> tuple[str, dict[str, dict[str, float]]]:
@@ -157,15 +197,15 @@ def _large_states(size: int) -> Iterator[dict[str, object]]:
         yield {"messages": messages}
 
 
-def _turns(saver: Any) -> Iterator[object]:
-    """Do a turn for each `next`: a question and its answer."""
+def _turns(saver: Any, name: str = "chat") -> Iterator[object]:
+    """Do a turn for each `next`: a question and its answer. The ids of the threads begin with `name`."""
     from langgraph.graph import START, MessagesState, StateGraph
 
     texts = _texts()
     builder = StateGraph(MessagesState).add_node("answer", lambda _: {"messages": [("ai", next(texts))]})
     graph = builder.add_edge(START, "answer").compile(checkpointer=saver)
     for thread in count():
-        config = {"configurable": {"thread_id": f"chat-{thread}"}}
+        config = {"configurable": {"thread_id": f"{name}-{thread}"}}
         for turn in range(1, THREAD_TURNS + 1):
             messages = graph.invoke({"messages": [("user", next(texts))]}, config, durability="sync")[
                 "messages"
@@ -266,3 +306,13 @@ def print_figures(console: Console, args: argparse.Namespace, figures: dict[str,
             name, *(f"{its[each]['p50_ms']:.2f} ({its[each]['p90_ms']:.2f})" for each in OPERATIONS)
         )
     console.print(table)
+    console.print(_chats_table(args.chats, figures["many_chats"]))
+
+
+def _chats_table(chat_count: int, disks: dict[str, dict[str, Any]]) -> Table:
+    caption = f"{chat_count} chats at once: turns a second, and p50 (p90) of a turn in ms"
+    table = Table("system", *DISKS.values(), box=SIMPLE_HEAD, pad_edge=False, caption=caption)
+    cell = "{turns_per_s:,.0f}/s, {p50_ms:.1f} ({p90_ms:.1f})".format_map
+    for name in disks["plain"]:
+        table.add_row(name, *(cell(disks[disk][name]) if disk in disks else "skipped" for disk in DISKS))
+    return table

@@ -153,6 +153,11 @@ CALLS = {
     "checkpoint_1mb": "a checkpoint of 1,000 messages of 1 KB, of which one has changed since the last.",
     "checkpoint_10mb": "the same with 10,000 messages. The first one is stored whole, and takes longer.",
 }
+CHATS = """
+These are the turns a second of {chats} chats at once, each on a thread of one program. They share one
+`RaftSaver`. With PostgreSQL, each has its own `PostgresSaver`, and they share a pool of connections.
+"""
+DISKS = {"plain": "as the disk is", "slow_sync": "with 1 ms added to each sync"}
 MEMORY = """
 One owner has {memories:,} memories on three nodes, with embeddings of {numbers} numbers (`memory`). These are
 medians of {searches} searches with numpy, without the time of `embed`. `add_many` stored {added_per_s:,.0f}
@@ -385,6 +390,16 @@ def _agents(figures: dict[str, Any]) -> Iterator[str]:
     yield _terms(CALLS)
     yield "The systems are set up like this:"
     yield _settings(systems)
+    if "many_chats" in figures:
+        disks = figures["many_chats"]
+        yield prose(CHATS.format(**figures))
+        yield table(
+            ("system", *(DISKS[disk] for disk in disks)),
+            [
+                (name, *(of_runs(its[name], "turns_per_s").text() for its in disks.values()))
+                for name in disks["plain"]
+            ],
+        )
 
 
 def _memory(figures: dict[str, Any]) -> Iterator[str]:

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import argparse
 import json
+import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator
+from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
 
 import pytest
+from rich.console import Console
 
-from bench import agents, savers
+from bench import agents, savers, slow_sync
 from bench.systems import UnavailableError, parse_peers
 from tests.tools.bench.test_bench import bench
 
@@ -82,7 +87,7 @@ def test_agents_returns_the_time_of_each_operation_on_each_system() -> None:
     skip_if(savers.missing_module("langgraph.graph"))
     for peer in savers.PEERS:
         skip_if(savers.missing(peer))
-    done = bench("agents", "--seconds", "0.01", "--runs", "1", "--json", "-")
+    done = bench("agents", "--seconds", "0.01", "--runs", "1", "--chats", "2", "--json", "-")
     assert done.returncode == 0, done.stderr
     systems = json.loads(done.stdout)["systems"]
     assert list(systems) == ["raftstate", "raftstate-embedded", "raftstate-sqlite", *agents.PEERS]
@@ -90,3 +95,37 @@ def test_agents_returns_the_time_of_each_operation_on_each_system() -> None:
         assert list(its) == ["checkpoint", "step", "turn", "checkpoint_1mb", "checkpoint_10mb", "settings"]
         for operation in agents.OPERATIONS:
             assert 0 < its[operation]["p50_ms"] <= its[operation]["p90_ms"]
+    disks = json.loads(done.stdout)["many_chats"]
+    assert list(disks) == (["plain"] if "skipping" in done.stderr else ["plain", "slow_sync"])
+    for its in disks.values():
+        assert list(its) == list(agents.SERVERS)
+        assert all(each["turns_per_s"] > 0 for each in its.values())
+
+
+def test_without_a_compiler_the_slow_syncs_are_skipped_visibly(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("PATH", "")
+    monkeypatch.setattr(agents, "_run_chats", lambda *_: {"turns_per_s": 9, "p50_ms": 1, "p90_ms": 2})
+    args = argparse.Namespace(chats=2, runs=1)
+    disks = agents.measure_chats(["raftstate"], args)
+    agents.print_figures(Console(), args, {"systems": {}, "many_chats": disks})
+    printed = capsys.readouterr()
+    assert "skipping many chats with 1 ms more for each sync: slow syncs need" in printed.err
+    assert "skipped" in printed.out
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("call", ["os.fsync(file)", "os.fdatasync(file)", "os.pwrite(file, b'x', 0)"])
+def test_each_kind_of_sync_takes_a_millisecond_more(call: str) -> None:
+    # /dev/null has no disk, so all the time is the library's. It refuses a sync, but only after the delay.
+    setup = "import os; file = os.open(os.devnull, os.O_WRONLY | os.O_DSYNC)"
+    timed = f"try: {call}\nexcept OSError: pass"
+    program = f"import timeit; print(min(timeit.repeat({timed!r}, {setup!r}, number=1)))"
+    with ExitStack() as stack:
+        try:
+            environment = stack.enter_context(slow_sync.environment())
+        except UnavailableError as error:
+            pytest.skip(str(error))
+        assert float(subprocess.check_output([sys.executable, "-c", program], env=environment)) >= 0.001

@@ -102,6 +102,13 @@ def test_the_page_shows_reads_beside_bulk_writers() -> None:
     assert "| `rows` | 2,500 | 50.0 % of 2 | 7.0 | 7.0 | 1 of 1 | 3 of 4 |" in measurements(results)
 
 
+def test_the_page_shows_many_chats_on_the_disks_that_were_measured() -> None:
+    results = stored()
+    measured = {"plain": {"raftstate": compare.summary([{"turns_per_s": 120.0}])}}
+    results["agents"] |= {"chats": 40, "many_chats": measured}
+    assert "| system | as the disk is |\n| --- | --- |\n| raftstate | 120 |" in measurements(results)
+
+
 def test_the_image_is_stale_if_the_plain_calls_have_changed(tmp_path: Path) -> None:
     image, results = tmp_path / "performance.png", stored()
     image.write_text(plots.digest(results))
