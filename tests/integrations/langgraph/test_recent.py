@@ -166,7 +166,7 @@ async def test_a_thread_above_the_limit_works_and_pushes_no_other_out(
     monkeypatch.setattr(reading, "_RECENT_BYTES_MAX", 30_000)
     turn = chat_of(saver)
     await turn("small")
-    assert [len(await turn("large", "x" * 100_000)) for _ in range(2)] == [2, 4]
+    assert [len(await turn("large", "x" * 40_000)) for _ in range(2)] == [2, 4]
     assert "small" in kept_threads(saver)
 
 
@@ -220,6 +220,7 @@ async def test_an_idle_saver_drops_only_the_threads_that_were_idle_for_long(
     monkeypatch.setattr(plaintext, "SWEEP_S", 0.001)
     await put(saver, "idle", SECRET)
     await put(saver, "live", 1)
+    assert has_secret(saver)
     next(iter(saver._threads.recent._places.values())).used_s -= plaintext.IDLE_S
     await until_async(lambda: not has_secret(saver))
     assert kept_threads(saver) == {"live"}

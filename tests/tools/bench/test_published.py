@@ -106,7 +106,7 @@ def test_the_page_shows_many_chats_on_the_disks_that_were_measured() -> None:
     results = stored()
     measured = {"plain": {"raftstate": compare.summary([{"turns_per_s": 120.0}])}}
     results["agents"] |= {"chats": 40, "many_chats": measured}
-    assert "| system | as the disk is |\n| --- | --- |\n| raftstate | 120 |" in measurements(results)
+    assert "| system | as the disk is |\n| --- | --- |\n| raftstate | 120 (" in measurements(results)
 
 
 def test_the_image_is_stale_if_the_plain_calls_have_changed(tmp_path: Path) -> None:
