@@ -65,7 +65,7 @@ def _refused(method: str) -> Callable[..., NoReturn]:
     return refuse
 
 
-RUN_CHANGES = ("submit_output", "load_capability", "request_compaction")
+RUN_CHANGES = ("submit_output", "load_capability", "unload_capability", "request_compaction")
 """The methods that `_ContextInStep` refuses."""
 
 
@@ -81,6 +81,7 @@ class _ContextInStep(RunContext[Any]):
 
     submit_output = _refused("submit_output")
     load_capability = _refused("load_capability")
+    unload_capability = _refused("unload_capability")
     request_compaction = _refused("request_compaction")
 
 

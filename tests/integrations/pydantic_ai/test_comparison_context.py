@@ -37,11 +37,13 @@ FEATURES = Features()
 feature = FEATURES.add
 
 
+MEMBERS = {*dir(RunContext), *(each.name for each in dataclasses.fields(RunContext))}
 READ = """active_capability_ids available_tool_names capability_active context_window_used deadline deps
 discovered_tool_names in_durable_context instrumentation_version last_attempt loaded_capability_ids
 max_retries metadata model_id model_settings output_tools partial_output prompt realtime realtime_session
 retries retry run_step tool_call_id tool_name tools trace_include_content usage_limits user_id
 validation_context""".split()  # noqa: SIM905
+READ += MEMBERS & {"attributed_capability_id", "model_request_parameters", "run_error"}  # of newer releases
 OBJECTS = "agent durability instrumentation root_capability tool_manager tracer workspace".split()  # noqa: SIM905
 OLD_NAMES = "available_capability_ids capability_loaded"
 """The framework has deprecated them for two names in `READ`."""
@@ -211,6 +213,28 @@ def loading_a_capability(model, effects):
     return with_work(model, lambda ctx: ctx.load_capability("bank"), capabilities=[bank])
 
 
+if "unload_capability" in MEMBERS:
+    LOAD = [call("load_capability", id="bank")]
+
+    @feature(LOAD, WORK, differs="requests outcomes", listed="ctx.unload_capability")
+    def unloading_a_capability(model, effects):
+        bank = Capability(id="bank", description="Pays.", tools=[payer(effects)], defer_loading=True)
+        return with_work(model, lambda ctx: ctx.unload_capability("bank"), capabilities=[bank])
+
+    @feature(LOAD, WORK, [call("pay", cents=1)])
+    def unloading_a_capability_in_an_operation(model, effects):
+        bank = Capability(id="bank", description="Pays.", tools=[payer(effects)], defer_loading=True)
+        changing = Changing(change=lambda ctx: ctx.unload_capability("bank"))
+        return with_work(model, lambda ctx: None, capabilities=[bank, changing])
+
+
+if "with_capability_state" in MEMBERS:
+
+    @feature(WORK, members="with_capability_state")
+    def asking_for_a_second_capability_state(model, effects):
+        return with_work(model, lambda ctx: ctx.with_capability_state())
+
+
 @feature(WORK, members="tool_call_approved tool_call_metadata")
 def approval_from_within_a_tool(model, effects):
     def work(ctx):
@@ -263,4 +287,4 @@ async def test_a_tool_that_a_sibling_s_cancel_has_ended_does_not_begin_again(asy
 
 
 def test_each_member_of_the_context_is_compared_or_listed():
-    FEATURES.check_members({*dir(RunContext), *(each.name for each in dataclasses.fields(RunContext))})
+    FEATURES.check_members(MEMBERS)
