@@ -50,6 +50,7 @@ from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.new_cluster import REVISION_STEP
 from raftstate.server.machine.rows.tables import Table, WriteTables
 from raftstate.server.machine.rows.user_records import Directory, Right, Role, User
+from raftstate.server.machine.types import LONG_SINCE
 from raftstate.server.storage.directory import DataDirectory
 from raftstate.server.storage.files import disk_errors, fsync_directory, is_full
 from raftstate.server.storage.state.state import StateStore
@@ -219,12 +220,14 @@ def _last_given_out(last: int) -> int:
     return clock_revision + last // _GENERATION * _GENERATION
 
 
-def _map_bytes(selection: Selection) -> int:
+def _map_bytes(selection: Selection, machine_version: int) -> int:
     """Return the state's maximum size: the default, or more if the backup needs it."""
     # A value just over half a page may take a whole page.
     needed = sum(2 * part.content_bytes + _ROWS_BYTES * part.records for part in selection.parts)
     if selection.keys is not None:
         needed += sum(2 * len(record.value) + _ROWS_BYTES for record in selection.keys.records)
+    if machine_version >= LONG_SINCE:
+        needed *= 4  # a long key may also be in the index, a milestone and a lease
     return max(_STATE_MAP_BYTES, needed)
 
 
@@ -238,7 +241,7 @@ def _make_state(
 ) -> None:
     first, *others = initial_members(config)
     learners = [msgspec.structs.replace(member, learner=True, promote=True) for member in others]
-    state = StateStore.create(data, _map_bytes(selection))
+    state = StateStore.create(data, _map_bytes(selection, machine_version))
     clean = False
     try:
         with state.write() as tables:

@@ -65,6 +65,8 @@ _NEVER_ENCRYPTED = (b"\x07keys", b"raftstate/backup/")
 """The prefixes of wrapped keys, of notes about them, and of the notes of backups, which run without keys."""
 NEW_CHANGES_BYTES_MAX = 1 << 20
 """A call of apply hands out its changes only if they take no more memory than this."""
+_DELETED_AT_ONCE = 2_000
+"""A range is deleted in parts of this many keys, because their new rows hold each key three times."""
 _ROW_OVERHEAD_BYTES = 150
 """Memory for a row's objects, and for its key."""
 
@@ -271,6 +273,12 @@ class Keyspace:
         if fault is not None or not found:
             return fault or 0
         self.revision += 1
+        for first in range(0, len(found), _DELETED_AT_ONCE):
+            self._delete_rows(found[first : first + _DELETED_AT_ONCE], first)
+        return len(found)
+
+    def _delete_rows(self, found: list[tuple[bytes, bytes]], first_sub: int) -> None:
+        """Delete a part of a range, given with its rows of the index."""
         removed, sum_changes, keys, bodies = [0] * BUCKETS, self.sum_changes, [], []
         for found_key, row in found:
             key_checksum = checksum(found_key)
@@ -284,7 +292,7 @@ class Keyspace:
                 self.leases.move(found_key, lease, 0)
         for bucket, total in enumerate(removed):
             self.sums[bucket] = (self.sums[bucket] - total) & SUM_MASK
-        subs = range(len(keys))
+        subs = range(first_sub, first_sub + len(keys))
         changes, checksums = seal_many(list(map(change_key, repeat(self.revision), subs)), bodies)
         self.checksums += checksums
         milestones, _ = seal_many(
@@ -294,7 +302,6 @@ class Keyspace:
         self.tables.delete_many(_INDEX, keys)  # `flush` has cleared `_stored`
         self._append_changes(changes)
         self.tables.put_many(Table.MILESTONES, milestones)
-        return len(found)
 
     def check_range_delete(self, found: Sequence[tuple[bytes, object]]) -> Fault | None:
         """Refuse to delete these keys, given in order, if a wrapped key is among them.

@@ -19,7 +19,7 @@ ANSWERS = f"{limits.ANSWERS_BYTES_MAX >> 20} MiB, {limits.COMMAND_PAIRS_MAX:,} p
 
 # First cell of a row -> the beginning of its second cell.
 LIMITS = {
-    "key": f"1 to {limits.KEY_BYTES_MAX} bytes",
+    "key": f"1 to {limits.KEY_BYTES_MAX:,} bytes",
     "value": f"{limits.VALUE_BYTES_MAX >> 20} MiB",
     "file with settings, master keys, a token or certificates": f"{FILE_BYTES_MAX >> 20} MiB",
     "gRPC message": f"{server.RECEIVE_BYTES_MAX >> 20} MiB",
@@ -33,7 +33,7 @@ LIMITS = {
     "keys that the range deletes of one batch look at": f"{limits.RANGE_DELETE_KEYS_MAX:,}",
     "transactions of one batch": f"{limits.BATCH_OPERATIONS_MAX:,} compares and operations;"
     f" their ranges look at {limits.TXN_READ_KEYS_MAX:,} keys",
-    "lease": f"lives {limits.LEASE_TTL_MS_MIN // 1_000} s to {limits.LEASE_TTL_MS_MAX // 3_600_000} h,"
+    "lease": f"lives {limits.LEASE_TTL_MS_MIN // 1_000} s to {limits.LEASE_TTL_MS_MAX // (365 * 86_400_000)} years,"
     f" holds {limits.LEASE_KEYS_MAX:,} keys",
     "leases": f"{limits.LEASES_MAX:,} ",
     "watches": f"{WatchLimits().watches:,} at one node",
