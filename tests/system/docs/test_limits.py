@@ -33,8 +33,8 @@ LIMITS = {
     "keys that the range deletes of one batch look at": f"{limits.RANGE_DELETE_KEYS_MAX:,}",
     "transactions of one batch": f"{limits.BATCH_OPERATIONS_MAX:,} compares and operations;"
     f" their ranges look at {limits.TXN_READ_KEYS_MAX:,} keys",
-    "lease": f"lives {limits.LEASE_TTL_MS_MIN // 1_000} s to {limits.LEASE_TTL_MS_MAX // (365 * 86_400_000)} years,"
-    f" holds {limits.LEASE_KEYS_MAX:,} keys",
+    "lease": f"lives {limits.LEASE_TTL_MS_MIN // 1_000} s"
+    f" to {limits.LEASE_TTL_MS_MAX // (365 * 86_400_000)} years, holds {limits.LEASE_KEYS_MAX:,} keys",
     "leases": f"{limits.LEASES_MAX:,} ",
     "watches": f"{WatchLimits().watches:,} at one node",
     "client session": f"ends {limits.SESSION_TTL_MS_DEFAULT // 60_000} minutes after",

@@ -36,7 +36,8 @@ def etcd_range(endpoint: str, **fields: object) -> int:
         try:
             return len(channel.unary_unary("/etcdserverpb.KV/Range")(request, timeout=PATIENT_S))
         except grpc.RpcError as error:
-            assert error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED, error
+            if error.code() is not grpc.StatusCode.RESOURCE_EXHAUSTED:
+                raise
             raise ResourceExhaustedError(error.details()) from None
 
 
