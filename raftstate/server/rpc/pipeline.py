@@ -35,6 +35,7 @@ from raftstate.server.node.eager import EagerGroup, Waiter
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.peers.messages import Basis
 from raftstate.server.node.service import TIMEOUT_S_DEFAULT
+from raftstate.server.node.versions import fit_to_version
 from raftstate.server.rpc.access import current_caller, denied_commands
 from raftstate.server.rpc.audit import CANCELLED, note_batch, note_commands, note_refused
 from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX, Reservation
@@ -49,7 +50,6 @@ from raftstate.server.rpc.refusals import (
 )
 from raftstate.server.rpc.stream import Stream
 from raftstate.server.rpc.validation import check_cluster
-from raftstate.server.rpc.versions import fit_to_version
 from raftstate.server.rpc.writing import (
     author_of_call,
     authored,

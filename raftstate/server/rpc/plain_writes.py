@@ -33,6 +33,7 @@ from raftstate.server.machine.commands.checks import BatchCheck, check_batch, pa
 from raftstate.server.machine.commands.version_gate import too_new
 from raftstate.server.machine.types import Answer, Batch, BatchResult, Fault, exhausted
 from raftstate.server.node.local_service import LocalService
+from raftstate.server.node.versions import fit_to_version
 from raftstate.server.rpc.access import current_caller
 from raftstate.server.rpc.budgets.reservations import SMALL_BYTES_MAX, Reservation
 from raftstate.server.rpc.call_groups import BUSY_CALLS_MIN, GROUP_BYTES_MAX, CallGroups
@@ -40,7 +41,6 @@ from raftstate.server.rpc.conversion import SharedHeader, write_header
 from raftstate.server.rpc.port.call_queue import FEW_CALLS_MAX
 from raftstate.server.rpc.refusals import RefusedError, raise_if_fault, refusal_of_error, refusal_of_fault
 from raftstate.server.rpc.validation import check_cluster
-from raftstate.server.rpc.versions import fit_to_version
 from raftstate.server.rpc.writing import (
     Author,
     author_of_call,

@@ -19,11 +19,11 @@ from raftstate.server.machine.rows.user_records import (
 from raftstate.server.machine.types import USERS_SINCE, ChangeUsers, Done
 from raftstate.server.machine.users import check_change
 from raftstate.server.node.local_service import LocalService
+from raftstate.server.node.versions import fit_change_to_version
 from raftstate.server.rpc.access import CONFIRM_S
 from raftstate.server.rpc.conversion import present_header, write_header
 from raftstate.server.rpc.refusals import raise_if_fault
 from raftstate.server.rpc.validation import check_cluster
-from raftstate.server.rpc.versions import fit_change_to_version
 from raftstate.server.rpc.writing import apply_item
 
 

@@ -9,7 +9,7 @@ import pytest
 from raftstate.errors import NoLeaderError
 from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
 from raftstate.server.machine.types import KEYS_SINCE, plain
-from raftstate.server.rpc import versions
+from raftstate.server.node import versions
 from tests.server.rpc.guarded import KEY, SECRET, Guarded
 
 BATCH = pipeline_pb2.CommandBatch(commands=[{"serial": 1, "put": {"key": KEY, "needs": b"needed"}}])
