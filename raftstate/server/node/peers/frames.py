@@ -111,6 +111,7 @@ _TYPES: dict[int, type] = {
     5: messages.ForwardReply,
     6: messages.TransferLeader,
     7: messages.LeaseStamp,
+    8: messages.MoveRequest,
     10: messages.SnapshotOffer,
     11: messages.SnapshotPull,
     12: messages.SnapshotChunk,

@@ -54,6 +54,7 @@ from raftstate.server.node.peers.messages import (
     Digests,
     Forward,
     LeaseStamp,
+    MoveRequest,
     PeerBody,
     RepairChunk,
     RepairOffer,
@@ -97,6 +98,7 @@ _GREETINGS = Hello, Welcome
 _BULK = frozenset({MessageType.APP, MessageType.SNAP})
 _URGENT = (
     LeaseStamp,
+    MoveRequest,
     SnapshotOffer,
     SnapshotPull,
     SnapshotFinished,
