@@ -45,6 +45,7 @@ LAYERS = {
         machine
         raft histogram""",
     "server.node": """
+        versions
         local_service
         readers repair watch
         files members
