@@ -43,6 +43,8 @@ STALL_NS = 600_000_000
 CONNECTED_NS = 100_000_000
 UPGRADED_EVERY = 5
 """Every fifth seed begins with nodes of an older release. Those that restart run the newest one."""
+OLD_RELEASES = (BIRTH_SINCE - 1, USUAL_MACHINE_VERSION)
+"""Their machine versions. Each is used for two such seeds in a row, an even and an odd one."""
 CROWDED_EVERY, CROWDED_COMMANDS = 7, 8
 """In every seventh seed, a leader proposes so few commands at once that writes often wait for their turn."""
 
@@ -220,9 +222,8 @@ class ObservedCluster(MemberCluster):
         self._empty = 0
         self.founders = self._found()
         """What the first nodes know of each other's directories."""
-        self.release = (
-            BIRTH_SINCE - 1 if seed % UPGRADED_EVERY == UPGRADED_EVERY - 1 else USUAL_MACHINE_VERSION
-        )
+        old_release = OLD_RELEASES[seed // (2 * UPGRADED_EVERY) % len(OLD_RELEASES)]
+        self.release = old_release if seed % UPGRADED_EVERY == UPGRADED_EVERY - 1 else MACHINE_VERSION
         """The machine version that nodes know when they first start."""
         # In different combinations: logs that are cut early, and appends of one or two entries.
         log_margin = (20, 2, 20)[seed % 3]
@@ -232,7 +233,7 @@ class ObservedCluster(MemberCluster):
             size,
             seed,
             retention_s=retention_s,
-            machine_version=self.release,
+            machine_version=min(self.release, USUAL_MACHINE_VERSION),
             log_margin=log_margin,
             timing=simulation.distances.timing,
         )

@@ -8,7 +8,7 @@ import asyncio
 import random
 from typing import TYPE_CHECKING
 
-from chaos.sim.run.events import BURST_PROCESS, KEYS, Event
+from chaos.sim.run.events import BURST_PROCESS, Event
 from chaos.sim.run.wire import SimWire
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.transport import Method
@@ -45,7 +45,8 @@ class PlainCaller:
             address = self._random.choice([node.addresses[1] for node in self._sim.cluster.nodes.values()])
             self.is_busy = True
             with self._wire.in_one_packet():
-                puts = [self._put(address, key) for key in self._random.sample(KEYS, 3)]
+                keys = self._random.sample(self._sim.long_keys.storable, 3)
+                puts = [self._put(address, key) for key in keys]
                 # The first gets are enough to make the later ones wait for them.
                 gets = [self._get(address, 0) for _ in range(BUSY_CALLS_MIN)]
                 gets += [self._get(address, self._random.uniform(0, 0.005)) for _ in range(2)]
@@ -54,7 +55,7 @@ class PlainCaller:
 
     async def _get(self, address: str, after_s: float) -> None:
         await asyncio.sleep(after_s)
-        sim, invoke_ns, key = self._sim, self._sim.now_ns, self._random.choice(KEYS)
+        sim, invoke_ns, key = self._sim, self._sim.now_ns, self._random.choice(self._sim.long_keys.known)
         try:
             response = await self._wire.unary(address, GET, kv_pb2.GetRequest(key=key), 2.0)
         except RpcFailure:

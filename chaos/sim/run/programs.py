@@ -39,7 +39,7 @@ CANCELLED_AFTER_S = (0.01, 1.0)
 TIMEOUT_S = (0.05, 0.5, DEADLINE_S, DEADLINE_S)
 """Timeouts of calls. Some are short."""
 ALL = b"k"
-"""The common prefix of all `KEYS`, which no other key has."""
+"""The common prefix of all `KEYS` and `LONG_KEYS`, which no other key has."""
 PAGE_SIZE = 2
 """Of scans, so that they take several pages, which may come from different nodes."""
 MAX_LAG_MS = (20, 50, 500)
@@ -217,10 +217,11 @@ class LibraryClient:
             self._open -= 1
 
     async def _call(self, process: int) -> None:
-        drawn, key = self._random.random(), self._random.choice(KEYS)
-        if drawn < 0.35:
+        drawn, key = self._random.random(), self._random.choice(self._sim.long_keys.known)
+        may_store = key in self._sim.long_keys.storable
+        if drawn < 0.35 and may_store:
             await self._write(process, key)
-        elif drawn < 0.42:
+        elif drawn < (0.42 if may_store else 0.62):
             await self._done(process, "write", {key: None}, self._delete(key))
         elif drawn < 0.50:
             await self._write_two(process, key)
@@ -242,7 +243,7 @@ class LibraryClient:
         return (await self._client.delete(key, timeout=self._random.choice(TIMEOUT_S))).revision
 
     async def _write_two(self, process: int, key: bytes) -> None:
-        other = self._random.choice([each for each in KEYS if each != key])
+        other = self._random.choice([each for each in self._sim.long_keys.storable if each != key])
         value, beside = self._sim.new_value(), self._sim.new_value()
         self.transactions.append((value, beside))
         work = self._put_two(Put(key, value), Put(other, beside))

@@ -39,9 +39,10 @@ from chaos.invariants.watches import Change, check_watch
 from chaos.sim.run.busy import BUSY_HOLDERS, is_busy, write_bulk
 from chaos.sim.run.clients import Client, LeaseHolder
 from chaos.sim.run.distances import SIDE_BY_SIDE, Distances, draw_distances
-from chaos.sim.run.events import KEYS, Event, operations, short
+from chaos.sim.run.events import Event, operations, short
 from chaos.sim.run.faults import LASTING, WHOLE_S, Fault, Injector, plan
 from chaos.sim.run.inside import Inside
+from chaos.sim.run.long_keys import LongKeys
 from chaos.sim.run.observed import ObservedCluster, ObservedNode
 from chaos.sim.run.operators import DRIFT_MAX, Operators
 from chaos.sim.run.programs import LibraryClient
@@ -184,6 +185,7 @@ class Simulation:
             Client(self, number, SLOTS, impatient=number < IMPATIENT) for number in range(CLIENTS - 1)
         ]
         self._clients.append(Client(self, CLIENTS, 1, sleepy=True))
+        self.long_keys = LongKeys(self)
         self.programs = LibraryClient(self, CLIENTS - 1, SLOTS)
         self._holders = [
             LeaseHolder(self, number) for number in range(BUSY_HOLDERS if is_busy(seed) else HOLDERS)
@@ -325,12 +327,13 @@ class Simulation:
             )
 
     def _note_serials(self, entries: Sequence[Entry], results: Sequence[EntryResult]) -> None:
-        """Check the effects on sessions of entries that no node had applied before."""
+        """Check the entries that no node had applied before, above all their effects on sessions."""
         for entry, result in zip(entries, results, strict=False):  # large answers end a transaction early
             if entry.index <= self._serials_to or entry.type is not EntryType.NORMAL or not entry.data:
                 continue
             self._serials_to = entry.index
             for item, outcome in zip(_envelope.decode(entry.data).items, result.items, strict=True):
+                self.long_keys.applied(item)
                 if isinstance(item, Batch) and isinstance(outcome, BatchResult):
                     self._note_batch(CommandBatch.FromString(item.raw), outcome, entry.index)
                 elif isinstance(item, Cancel) and isinstance(outcome, Cancelled) and outcome.answer is None:
@@ -442,6 +445,7 @@ class Simulation:
         for holder in self._holders:
             holder.start()
         self.programs.start()
+        self.long_keys.start()
         if is_busy(self.seed):
             write_bulk(self)
         self.cluster.run_for(self.run.seconds)
@@ -467,7 +471,7 @@ class Simulation:
         self.programs.try_all()
 
     def _has_converged(self) -> bool:
-        if self.programs.busy or any(client.busy for client in self._clients):
+        if self.programs.busy or self.long_keys.is_busy or any(client.busy for client in self._clients):
             return False
         if not self.operators.members.idle:
             return False
@@ -489,7 +493,7 @@ class Simulation:
         leader = self.cluster.elect()
         process = 1_000
         for node in self.operators.expected(leader):
-            for key in KEYS:
+            for key in self.long_keys.known:
                 self._last_read(node, key, process)
             process += 1
         self._states_agree(self.operators.expected(leader))

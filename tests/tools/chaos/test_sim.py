@@ -30,6 +30,7 @@ from raftstate.client.watch.stream import _Progress
 from raftstate.errors import InvariantError
 from raftstate.server.machine.sessions import Session
 from raftstate.server.node.consensus.flow.holds import Hold
+from raftstate.server.node.consensus.housekeeping import Housekeeping
 from raftstate.server.node.consensus.requests import Requests
 from raftstate.server.node.consensus.stalls import StallDetector
 
@@ -401,3 +402,9 @@ def test_repeated_writes_that_are_applied_twice_are_found(
 ) -> None:
     monkeypatch.setattr(Session, "rows_for", lambda *_: [])
     assert found(range(1, 6)).partition(":")[0] in ("exactly_once", "serials", "state_machine_safety")
+
+
+@pytest.mark.slow
+def test_a_shortened_request_that_is_applied_after_the_move_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Housekeeping, "may_have_long_keys", lambda _: False)
+    assert found(range(6, 11)).startswith("long_keys: ")
