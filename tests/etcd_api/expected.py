@@ -37,7 +37,6 @@ _HASH = "hashes of etcd's storage are refused"
 _SNAPSHOT = "snapshots in etcd's format are refused"
 _USERS = "only `raftstate user` manages users"
 _ALARM = "alarms show the real lack of space, so a client can't raise one"
-_LONG_KEY = "a key has at most 480 bytes"
 _INTERVAL = "it shortens the interval of progress reports in its own process, where no server runs"
 _GO_ON_BOTH = {
     "server.TestWatchWithProgressNotify": _INTERVAL,
@@ -71,12 +70,6 @@ ON_RAFTSTATE = {
         "endpoint hashkv": _HASH,
         "snapshot save": _SNAPSHOT,
         "user list": _USERS,
-        "a lease of a week": "a lease lasts at most a day",
-        "a key of 600 bytes": _LONG_KEY,
-    },
-    "kubernetes": {
-        "the longest name in a group of 212 characters": _LONG_KEY,
-        "a role with a name of 500 characters": _LONG_KEY,
     },
 }
 

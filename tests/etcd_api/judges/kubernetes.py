@@ -17,16 +17,20 @@ _DEFAULT = "/api/v1/namespaces/default"
 _THOUSAND = "/api/v1/namespaces/one/configmaps"
 _DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"
 _LARGE = {"large": "x" * 1_000_000}
+_LONGEST_GROUP = ".".join(["a" * 60] * 4 + ["io"])
+"""With "things." before it, it has the 253 characters that the name of a definition may have."""
+_LONGEST_NAMESPACE = "n" * 63
+_LONGEST_NAME = "t" * 253
 
 
 def run(trial: Trial) -> None:
     with trial.nodes() as nodes:
         api = ApiServer(nodes)
-        server = api.start("api-server", "--etcd-compaction-interval=15s")
+        server = api.start("api-server", "--etcd-compaction-interval=15s --event-ttl=24h")
         trial.shows("ready", lambda: api.text("/readyz"), "^ok$")
         _with_cache(trial, api, nodes)
         server.kill()
-        api.start("api-server-without-cache", "--watch-cache=false")
+        api.start("api-server-without-cache", "--watch-cache=false --event-ttl=24h")
         trial.shows("ready again, without its cache", lambda: api.text("/readyz"), "^ok$")
         _without_cache(trial, api, nodes)
 
@@ -46,7 +50,10 @@ def _with_cache(trial: Trial, api: ApiServer, nodes: Nodes) -> None:
         api.create(_DEPLOYMENTS, "web", spec=spec)
         until(lambda: len(api.items(f"{_DEFAULT}/pods")) == 20)
     with trial.test("a custom resource with the longest name"):
-        _create_custom_resource(api, "judge.test")
+        _create_custom_resource(api, "judge.test", "default")
+    with trial.test("an event that is kept for a day"):  # its lease lasts a minute longer
+        api.create(f"{_DEFAULT}/events", "kept", involvedObject={"namespace": "default"})
+        api.call("GET", f"{_DEFAULT}/events/kept")
     with trial.test("objects of 1 MB"):
         for number in range(6):
             api.create(f"{_DEFAULT}/configmaps", f"large{number}", data=_LARGE)
@@ -83,8 +90,9 @@ def _without_cache(trial: Trial, api: ApiServer, nodes: Nodes) -> None:
         assert [each["data"] for each in api.items(f"{_DEFAULT}/configmaps")].count(_LARGE) == 6
     with trial.test("a watch in the store while the leader dies"):
         _create_and_watch(api, "kill3", 600, threads=4, kill_leader_of=nodes)
-    with trial.test("the longest name in a group of 212 characters"):
-        _create_custom_resource(api, ".".join(["a" * 51] * 4 + ["test"]))
+    with trial.test("a custom resource with the longest group, namespace and name"):
+        api.create("/api/v1/namespaces", _LONGEST_NAMESPACE)
+        _create_custom_resource(api, _LONGEST_GROUP, _LONGEST_NAMESPACE)
     with trial.test("a role with a name of 500 characters"):
         api.create("/apis/rbac.authorization.k8s.io/v1/clusterroles", "r" * 500)
 
@@ -108,7 +116,7 @@ def _page(api: ApiServer) -> None:
     assert names == sorted(f"m{number}" for number in range(1_000))
 
 
-def _create_custom_resource(api: ApiServer, group: str) -> None:
+def _create_custom_resource(api: ApiServer, group: str, namespace: str) -> None:
     schema = {"openAPIV3Schema": {"type": "object"}}
     spec = {
         "group": group,
@@ -117,6 +125,7 @@ def _create_custom_resource(api: ApiServer, group: str) -> None:
         "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
     }
     api.create("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", f"things.{group}", spec=spec)
-    things = f"/apis/{group}/v1/namespaces/default/things"
+    things = f"/apis/{group}/v1/namespaces/{namespace}/things"
     until(lambda: api.status(things) == HTTPStatus.OK)
-    api.create(things, "t" * 253, apiVersion=f"{group}/v1", kind="Thing")
+    api.create(things, _LONGEST_NAME, apiVersion=f"{group}/v1", kind="Thing")
+    until(lambda: [each["metadata"]["name"] for each in api.items(things)] == [_LONGEST_NAME])
