@@ -3,6 +3,9 @@
 A program consists of segments. Each segment has its own frequency for every kind of operation, its own number
 of keys, and may or may not compact. So some segments build long histories, and others mostly use transactions
 and leases.
+
+The first segments read, compare and delete long keys, but store none and take no long lease. So a node
+answers them at machine version 6.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import random
 from collections.abc import Callable, Iterator
 from typing import get_args
 
+from raftstate.server.machine.limits import KEY_BYTES_MAX, SHORT_KEY_BYTES_MAX
 from raftstate.server.machine.types import covers
 from tests.proofs.differential.operations import (
     TO_THE_END,
@@ -52,11 +56,22 @@ _TAILS = (
     b"z" * 100,
 )
 KEYS = tuple(sorted(stem + tail for stem in _STEMS for tail in _TAILS))
+LONG_KEYS = tuple(
+    stem.ljust(length - len(tail), filler) + tail
+    for stem, filler in ((b"jobs/", b"x"), (b"\xff", b"\xff"))
+    for length in (SHORT_KEY_BYTES_MAX, SHORT_KEY_BYTES_MAX + 1, 1_000, KEY_BYTES_MAX)
+    for tail in (b"\x00", b"a", filler)
+)
+"""Many are prefixes of others. The shortest ones still fit machine version 6."""
 VALUES = (b"", b"a", b"b", b"aa", b"\x00", b"\xff", b"\x00" * 40, bytes(range(256)), b"v" * 5_000)
 LEASES = (1, 2, 3, 42, 127, 128, 1 << 31, 1 << 40, (1 << 62) + 5, (1 << 63) - 1)
 TTLS_S = (5_000, 40_000, 86_400)
 """These leases live so long that none expires during a program."""
+LONG_TTLS_S = (86_401, 365 * 86_400, 9_000_000_000)
+"""The last one is etcd's limit."""
 
+STORES_LONG_AFTER = (2_500, 300)
+"""After one of these numbers of operations, new segments also store long keys and take long leases."""
 SEGMENT_OPERATIONS = (60, 400)
 DUMP_EVERY = 2_500
 """After so many operations, the program reads the whole store."""
@@ -67,8 +82,9 @@ def program(seed: int) -> Iterator[Operation]:
     """Yield the operations of an endless program. The same seed gives the same program."""
     chance = random.Random(seed)
     yielded, dumps = 0, 0
+    stores_long_after = chance.choice(STORES_LONG_AFTER)
     while True:
-        for operation in _Segment(chance).operations():
+        for operation in _Segment(chance, stores_long=yielded >= stores_long_after).operations():
             yield operation
             yielded += 1
         if yielded >= (dumps + 1) * DUMP_EVERY:
@@ -92,11 +108,16 @@ def clearing() -> Iterator[Operation]:
 
 
 class _Segment:
-    """One segment. `chance` is its source of random numbers."""
+    """One segment. `chance` is its source of random numbers. `stores_long`: whether it may store long keys
+    and take long leases.
+    """
 
-    def __init__(self, chance: random.Random) -> None:
+    def __init__(self, chance: random.Random, *, stores_long: bool) -> None:
         self._chance = chance
         self._keys = chance.sample(KEYS, chance.choice((2, 5, 15, 30, 60)))
+        self._keys += chance.sample(LONG_KEYS, chance.choice((0, 2, 8, len(LONG_KEYS))))
+        self._stored_bytes_max = KEY_BYTES_MAX if stores_long else SHORT_KEY_BYTES_MAX
+        self._ttls_s = TTLS_S + LONG_TTLS_S if stores_long else TTLS_S
         usual: list[tuple[Callable[[], Operation], float]] = [
             (self._put, 30),
             (self._delete, 8),
@@ -129,7 +150,7 @@ class _Segment:
 
     def _put(self) -> Put:
         lease = self._lease() if self._one_in(4) else 0
-        key = b"" if self._one_in(300) else self._key()
+        key = b"" if self._one_in(300) else self._key()[: self._stored_bytes_max]
         return Put(key, self._value(), lease, prev_kv=self._one_in(3))
 
     def _delete(self) -> Delete:
@@ -203,7 +224,7 @@ class _Segment:
         )
 
     def _grant(self) -> Grant:
-        return Grant(self._lease(), self._chance.choice(TTLS_S))
+        return Grant(self._lease(), self._chance.choice(self._ttls_s))
 
     # ---- watches
 
@@ -225,6 +246,7 @@ class _Segment:
 
     def _watch(self, name: str, start: Number, *, prev_kv: bool) -> Watch:
         key, range_end = self._interval(0.3, odd=False)
+        key = key[: self._stored_bytes_max]  # `Collect` puts it
         filtered = self._chance.choice(("", "", "", "puts", "deletes"))
         return Watch(
             name, key, range_end, start, prev_kv, no_put=filtered == "puts", no_delete=filtered == "deletes"
@@ -251,11 +273,13 @@ class _Segment:
             return b"", self._chance.choice((b"", TO_THE_END))
         if self._chance.random() < single:
             return self._key(), b""
-        key, other = sorted((self._key(), self._chance.choice(KEYS)))
+        key, other = sorted((self._key(), self._chance.choice(KEYS + LONG_KEYS)))
         kinds = ["prefix", "prefix", "prefix", "between", "between", "tail", "all"]
         match self._chance.choice([*kinds, "inverted"] if odd else kinds):
             case "prefix":
                 prefix = key[: self._chance.randint(1, min(len(key), 8))]
+                if len(key) > SHORT_KEY_BYTES_MAX and self._one_in(2):
+                    prefix = key[: self._chance.choice((SHORT_KEY_BYTES_MAX, 700, len(key)))]
                 return prefix, end_of_prefix(prefix)
             case "between" if key < other:
                 return key, other

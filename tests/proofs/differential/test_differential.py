@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from raftstate.server.machine.limits import SHORT_KEY_BYTES_MAX
 from tests.proofs.differential.__main__ import main
 from tests.proofs.differential.comparison import same, same_watch
-from tests.proofs.differential.generator import KEYS, program
+from tests.proofs.differential.generator import KEYS, LONG_TTLS_S, program
 from tests.proofs.differential.operations import (
     Collect,
     Delete,
@@ -42,7 +43,7 @@ from tests.support.etcd_server import needs_etcd
 
 pytestmark = pytest.mark.gate
 
-SEED = 7
+SEED = 11
 OPERATIONS = 1_000
 
 
@@ -139,6 +140,13 @@ def test_bad_usage_is_refused(arguments: list[str]) -> None:
 
 
 # ---- programs
+
+
+def test_the_short_program_deletes_long_keys_before_it_stores_any_and_takes_long_leases() -> None:
+    operations = list(islice(program(SEED), OPERATIONS))
+    long = [type(each) for each in operations if len(getattr(each, "key", b"")) > SHORT_KEY_BYTES_MAX]
+    assert {Delete, Range} <= set(long[: long.index(Put)])
+    assert any(isinstance(each, Grant) and each.ttl_s in LONG_TTLS_S for each in operations)
 
 
 def test_the_seed_determines_the_program() -> None:
