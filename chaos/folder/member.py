@@ -29,6 +29,8 @@ TIMEOUT_S = 30.0
 THINK_S = 0.05
 WORK_S = 0.2
 """The length of a job: long enough that some kills interrupt one."""
+PADDINGS = ("",) * 9 + ("x" * 2_000,)
+"""Every tenth key is long."""
 
 
 class Note(msgspec.Struct, tag=True):
@@ -94,7 +96,9 @@ class Member:
         self._number = number
         self._append = append
         self._random = random.Random(f"{seed}/{number}")
-        self._names = (f"{number}/{count}" for count in itertools.count())
+        self._names = (
+            f"{padding}{number}/{count}" for count, padding in enumerate(itertools.cycle(PADDINGS))
+        )
         self._seen = 0
 
     def note(self, kind: type[Note], **fields: object) -> None:

@@ -32,6 +32,8 @@ KEYS = 24
 """Few keys, so that clients share them, but enough to keep the number of unknown writes per key low. Many of
 them would make judging slow.
 """
+LONG_KEY_BYTES = (481, 1_000, 2_048, 2_048)
+"""The lengths of the first keys, if the nodes take long keys. They differ only at their ends."""
 PACE_S = 1 / 70
 """Pause between two operations, for the library's clients and for the pinned clients of each node."""
 OPEN_MAX = 200
@@ -84,6 +86,10 @@ def ended_ns(operation: Operation) -> int:
     return operation.end_ns
 
 
+def _key(number: int, bytes_min: int) -> str:
+    return KEY_PREFIX + str(number).rjust(bytes_min - len(KEY_PREFIX), "x")
+
+
 class Load:
     """All clients of a run.
 
@@ -93,15 +99,25 @@ class Load:
         endpoints: name of each node, or of the balancer -> host:port; new clients read the present ones.
         seed: the seed for random operations.
         rate: share of the usual rate of operations.
+        long_keys: whether some keys are long. Older releases refuse those.
     """
 
     def __init__(
-        self, recorder: Recorder, now_ns: Callable[[], int], endpoints: dict[str, str], seed: int, rate: float
+        self,
+        recorder: Recorder,
+        now_ns: Callable[[], int],
+        endpoints: dict[str, str],
+        seed: int,
+        rate: float,
+        *,
+        long_keys: bool = False,
     ) -> None:
         self._recorder = recorder
         self._now_ns = now_ns
         self._random = random.Random(f"{seed}/load")
         self._pace_s = PACE_S / rate
+        lengths = dict(enumerate(LONG_KEY_BYTES if long_keys else ()))
+        self._keys = [_key(number, lengths.get(number, 0)) for number in range(KEYS)]
         self._values = itertools.count(1)
         self._processes = itertools.count(1)
         self._free: dict[str, list[int]] = {}
@@ -176,7 +192,7 @@ class Load:
         """Do one operation with a node's pinned client, or with the library's (None). `drawn` selects the
         operation.
         """
-        key = f"{KEY_PREFIX}{self._random.randrange(KEYS)}"
+        key = self._random.choice(self._keys)
         call: Awaitable[Answer]
         f: Function
         value: object = None

@@ -38,8 +38,16 @@ async def play(
         balancer: see `Stage`.
     """
     draw = random.Random(f"{seed}/{scenario}")
-    etcd = "etcd" in SCENARIOS[scenario].needs
-    stage = Stage(cluster, seed, tell, rate=rate * SCENARIOS[scenario].rate, balancer=balancer, etcd=etcd)
+    needs = SCENARIOS[scenario].needs
+    stage = Stage(
+        cluster,
+        seed,
+        tell,
+        rate=rate * SCENARIOS[scenario].rate,
+        balancer=balancer,
+        etcd="etcd" in needs,
+        long_keys="old" not in needs,
+    )
     return await perform(stage, scenario, lambda: play_rounds(stage, SCENARIOS[scenario], seconds, draw))
 
 

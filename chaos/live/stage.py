@@ -72,6 +72,7 @@ class Stage:
         rate: share of the usual load.
         balancer: the only address that the library's clients know; empty: they know the nodes.
         etcd: whether the pinned clients speak etcd's API, and also watch and lock with it.
+        long_keys: see `Load`.
     """
 
     def __init__(
@@ -84,6 +85,7 @@ class Stage:
         rate: float = 1.0,
         balancer: str = "",
         etcd: bool = False,
+        long_keys: bool = False,
     ) -> None:
         self.seed = seed
         self._pinned = pinned
@@ -96,7 +98,12 @@ class Stage:
         self.recorder = Recorder()
         self.balancer = balancer
         self.load = (EtcdLoad if etcd else Load)(
-            self.recorder, self.now_ns, {"balancer": balancer} if balancer else self.endpoints, seed, rate
+            self.recorder,
+            self.now_ns,
+            {"balancer": balancer} if balancer else self.endpoints,
+            seed,
+            rate,
+            long_keys=long_keys,
         )
         self.programs = Programs(self.load.client, self.now_ns, seed, rate)
         self.etcd = EtcdPrograms(self.programs.locks, self.now_ns) if etcd else None
