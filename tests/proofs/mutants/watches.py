@@ -20,8 +20,8 @@ MUTANTS = (
         "watches get an erased value from the recent changes",
         Edit(
             "raftstate/server/machine/keyspace.py",
-            "self.erased.append(key)\n        self._new_rows = None\n",
-            "self.erased.append(key)\n",
+            "        self._new_rows = None\n\n    def take_erased",
+            "\n    def take_erased",
         ),
         caught_by="test_a_value_that_is_erased_before_the_pass_reaches_no_watch",
     ),
