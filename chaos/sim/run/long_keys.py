@@ -128,4 +128,5 @@ def _is_shortened(command: Command) -> bool:
     example = Command(delete={"key": LEASED_KEY})
     shorten(example)
     shortened = example.delete.key, example.delete.range_end
-    return any((each.key, each.range_end) == shortened for each in (command.delete, *command.txn.compares))
+    compared = [(each.key, each.range_end) for each in command.txn.compares]
+    return shortened in [(command.delete.key, command.delete.range_end), *compared]
