@@ -120,7 +120,7 @@ def _is_index_row(key: bytes, row: bytes) -> bool:
     if len(row) != CHECKSUM_BYTES + layout.INDEX_BODY.size:
         return False
     revision, _, create, version, _, _ = layout.read_index(key, row)
-    return 0 < create <= revision < 1 << 56 and 0 < version <= revision
+    return 0 < create <= revision and 0 < version <= min(revision, 1 << 56)  # text would give a larger number
 
 
 def read_entries(data: Path, log: LogContent | None, *, is_sole: bool) -> dict[int, Entry]:
