@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from cluster.power import PowerCutDisk
-from raftstate import FailedPreconditionError, connect_async
+from raftstate import FailedPreconditionError, connect, connect_async
 from raftstate.supervisor import LocalCluster
+from tests.support.long_store import check_pairs, fill, raise_revision
 from tests.system.processes.load import Ledger, Load, check
 
 WRITES = 200
@@ -82,3 +83,14 @@ async def test_every_acknowledged_write_survives_power_cuts_of_all_nodes(
                 ledgers[prefix] = await load.stop()
                 for earlier, ledger in ledgers.items():
                     await check(client, ledger, earlier)
+
+
+@pytest.mark.slow
+def test_long_keys_and_a_raised_revision_survive_power_cuts(disk: PowerCutDisk) -> None:
+    cluster = LocalCluster(disk.folder / "cluster", nodes=1, port=0)
+    with cluster, connect(cluster.url, timeout=60) as store:
+        raise_revision(store)
+        for seed in range(2):
+            expected = fill(store, seed)
+            cut_power(cluster, disk)
+            check_pairs(store, expected)
