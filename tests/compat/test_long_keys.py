@@ -255,3 +255,21 @@ def test_released_backups_and_exports_have_long_keys_or_fail(
         assert run("restore", place, place.with_suffix(".node"), "--port", 0).code == 0
         with connect(f"embedded:{place.with_suffix('.node')}") as store:
             check_pairs(store, expected)
+
+
+def test_a_long_key_that_the_release_has_restored_can_leave_its_lease(
+    released: Sequence[str], tmp_path: Path
+) -> None:
+    """From its own backups, the release restores keys of up to 511 bytes, at machine version 6."""
+    with serving(tmp_path / "node") as (store, address):
+        lease = store.lease(600).grant()
+        store.put(LONG[:501], b"", lease=lease)
+        assert run_released(released, "backup", tmp_path / "backup", "--url", address).returncode == 0
+    assert (
+        run_released(released, "restore", tmp_path / "backup", tmp_path / "new", "--port", 0).returncode == 0
+    )
+    with connect(f"embedded:{tmp_path / 'new'}", timeout=60) as store:
+        store.put("short", b"", lease=lease.id)
+        assert store.delete("k/", prefix=True).deleted == 1
+        store.lease(id=lease.id).revoke()
+        assert store.get("short") is None

@@ -257,7 +257,8 @@ class Leases:
         if old:
             lease = self._by_id[old]
             lease.key_count -= 1
-            lease.extra_weight -= extra_weight
+            # 0.7.0 restores some long keys without their weight.
+            lease.extra_weight = max(0, lease.extra_weight - extra_weight)
             self._attached[attachment_key(old, key)] = False
             self._touched.add(old)
         if new:
