@@ -12,6 +12,9 @@ These commits brought new formats:
 Only a backup with --with-users has backup format 3. 445a29ab is the first release that writes it. The folder
 `backups` has an earlier one.
 
+Only a store with a long key, a long lease or a raised revision has machine version 7 and directory format 4,
+and only a backup with a long key has backup format 4. No release writes them yet.
+
 Each release has a folder here, named after its commit. So have two commits between releases:
 
     folder      released    has the formats of
