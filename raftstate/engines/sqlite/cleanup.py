@@ -56,10 +56,18 @@ _TRUNCATE_ATTEMPTS = 4
 _BOOT_ID = "/proc/sys/kernel/random/boot_id"
 _BOOT_S_APART = 5
 _NOTE_STEP_MS = 3_600_000
+_NOTE_AGE_MS_MAX = _NOTE_STEP_MS + 300_000
+"""How much older than the last write a note can be."""
 _LEFT_MS_MAX = "case when has_grace > 1 then has_grace else ttl_ms end"
 """The most time that a lease can have left; see `note_time_left`."""
-_RESTARTS_AFTER_REBOOT = f"(not has_grace or due_ms > ? + {_LEFT_MS_MAX}) and {IS_WHOLE_LEASE}"
-"""The leases that a reboot changes. The parameter is the present time."""
+_HAS_JUMPED = f"has_grace > 1 and has_grace - (due_ms - :now) > :idle + {_NOTE_AGE_MS_MAX}"
+"""A long lease seems to have lost more time than has passed, as when the file has moved to a machine that is
+up for longer. The wall clock behind `:idle` can only make a lease last longer.
+"""
+_RESTARTS_AFTER_REBOOT = (
+    f"(not has_grace or due_ms > :now + {_LEFT_MS_MAX} or {_HAS_JUMPED}) and {IS_WHOLE_LEASE}"
+)
+"""The leases that a reboot changes. For the parameters, see `_times`."""
 
 
 @cache
@@ -84,6 +92,11 @@ def _is_rebooted(state: Snapshot) -> bool:
     return abs(state.boot - _boot()) > _BOOT_S_APART
 
 
+def _times(state: Snapshot, now_ms: int) -> dict[str, int]:
+    """Return the parameters `now`, and `idle`: the time since the last revision, by the wall clock."""
+    return {"now": now_ms, "idle": max(0, time.time_ns() // 1_000_000 - state.time_ms_of(state.revision))}
+
+
 def are_leases_due(state: Snapshot) -> bool:
     """Return whether `end_leases` would change a lease.
 
@@ -92,7 +105,9 @@ def are_leases_due(state: Snapshot) -> bool:
     if state.due_ms is None:
         return False
     now_ms, restarting = clock_ms(), f"select 1 from leases where {_RESTARTS_AFTER_REBOOT} limit 1"
-    return state.due_ms <= now_ms or (_is_rebooted(state) and bool(state.one(restarting, now_ms)))
+    if state.due_ms <= now_ms:
+        return True
+    return _is_rebooted(state) and bool(state.db.execute(restarting, _times(state, now_ms)).fetchall())
 
 
 def end_leases(machine: Machine, was_stalled: bool) -> None:
@@ -106,8 +121,8 @@ def end_leases(machine: Machine, was_stalled: bool) -> None:
     db, now_ms = machine.db, clock_ms()
     if _is_rebooted(machine):
         db.execute("update meta set boot = ?", (_boot(),))
-        restart = f"update leases set due_ms = ? + {_LEFT_MS_MAX}, has_grace = max(1, has_grace)"
-        db.execute(f"{restart} where {_RESTARTS_AFTER_REBOOT}", (now_ms, now_ms))
+        restart = f"update leases set due_ms = :now + {_LEFT_MS_MAX}, has_grace = max(1, has_grace)"
+        db.execute(f"{restart} where {_RESTARTS_AFTER_REBOOT}", _times(machine, now_ms))
     if was_stalled:
         db.execute(
             "update leases set due_ms = :end, has_grace = 1"

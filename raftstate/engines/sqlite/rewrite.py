@@ -39,8 +39,8 @@ def accepting_renewals(db: sqlite3.Connection, path: str) -> Iterator[None]:
         with db:
             db.execute("begin immediate")
             [(boot,)] = db.execute("select boot from meta")
-            graced = db.execute("select id from leases where has_grace").fetchall()
-            db.executemany(set_grace, [(0, id) for (id,) in graced])  # a reboot would skip them
+            graced = db.execute("select has_grace, id from leases where has_grace").fetchall()
+            db.executemany(set_grace, [(0, id) for _, id in graced])  # a reboot would skip them
             db.execute("update meta set boot = ?", (_NO_BOOT,))
         lock.acquire(file.fileno())
         try:
@@ -50,7 +50,7 @@ def accepting_renewals(db: sqlite3.Connection, path: str) -> Iterator[None]:
             ids, now_ms = notice.read_bytes(), clock_ms()
             with db:
                 db.execute("begin immediate")
-                db.executemany(set_grace, [(1, id) for (id,) in graced])
+                db.executemany(set_grace, graced)
                 whole = ids[: len(ids) - len(ids) % _ID.size]  # a late holder may be appending
                 db.executemany(renew, {(now_ms, id) for (id,) in _ID.iter_unpack(whole)})
                 db.execute("update meta set boot = ?", (boot,))

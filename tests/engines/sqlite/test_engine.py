@@ -109,6 +109,32 @@ async def test_a_lease_of_a_month_ends_although_the_machine_reboots_weekly(store
     assert (await store.leases())[0].remaining_s == pytest.approx(30 * 86_400, abs=600)
 
 
+@pytest.mark.usefixtures("_quick_upkeep")
+@pytest.mark.parametrize(("ahead_days", "erases"), [(10, False), (100, False), (100, True)])
+def test_a_lease_of_a_month_survives_a_move_to_a_machine_that_is_up_for_longer(url, path, ahead_days, erases):
+    with raftstate.connect(url, timeout=60) as store:
+        store.put("a", b"", lease=store.lease(30 * 86_400).grant())
+        if erases:
+            erased = store.erase("b")
+            until(lambda: store.erase_progress(erased)[0].state == "done", "the files are clean")
+    sql(path, "update meta set boot = boot + 100")
+    sql(path, "update leases set due_ms = due_ms - ?", ahead_days * 86_400_000)
+    with raftstate.connect(url, timeout=60) as store:
+        assert store.get("a") is not None
+        assert store.leases()[0].remaining_s == pytest.approx(30 * 86_400, abs=600)
+
+
+def test_a_lease_of_a_month_runs_out_although_processes_disagree_about_the_boot(url, path, monkeypatch):
+    monkeypatch.setattr(writer, "NOTE_S", 0)
+    with raftstate.connect(url, timeout=60) as store:
+        with clock_shifted(-10 * 86_400):
+            store.put("a", b"", lease=store.lease(30 * 86_400).grant())
+        sql(path, "update meta set boot = boot + 100")
+        sql(path, "update leases set due_ms = due_ms - ?", 10 * 86_400_000)
+        store.put("b", b"")
+        assert store.leases()[0].remaining_s == pytest.approx(20 * 86_400, abs=600)
+
+
 async def test_a_lease_that_came_due_during_a_stall_gets_grace_once(store, path, monkeypatch):
     await store.lease(600, id=7).grant()
     monkeypatch.setattr(writer, "STALL_MS", -1)
