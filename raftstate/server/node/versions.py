@@ -23,6 +23,8 @@ MOVE_WAIT_S = 3.0
 """How long a write that is too new waits for the cluster to move to its machine version. A new cluster
 begins with an old version, and moves soon after it has elected a leader.
 """
+_CONNECT_WAIT_S = 0.3
+"""The same wait while a member is not connected. It is probably down, and the whole batch is held up."""
 _POLL_S = 0.02
 
 
@@ -79,9 +81,11 @@ async def fit_change_to_version(service: LocalService, change: UserChange, timeo
 
 async def _move(service: LocalService, timeout_s: float) -> None:
     """Ask for version 7 until the cluster is there, a member is too old for it, or the wait is over."""
-    for _ in range(_polls(timeout_s)):
-        has_old_member = any(0 < version < LONG_SINCE for version in service.member_versions().values())
-        if service.machine_version >= LONG_SINCE or has_old_member:
+    for poll in range(_polls(timeout_s)):
+        versions = service.member_versions().values()
+        if service.machine_version >= LONG_SINCE or any(0 < version < LONG_SINCE for version in versions):
+            return
+        if 0 in versions and poll >= round(_CONNECT_WAIT_S / _POLL_S):
             return
         service.ask_to_move(LONG_SINCE)
         await asyncio.sleep(_POLL_S)
