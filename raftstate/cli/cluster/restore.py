@@ -138,7 +138,7 @@ def restore(
         owner: With --into: copy what belongs to this owner.
         overwrite: With --into: also replace things and keys that exist there.
         keep_revisions_low: With --into: don't raise the store's revision. Lock tokens then start lower, but
-            nodes can still go back to 0.7.0.
+            nodes can still go back to 0.7.0, if no key has over 480 bytes.
         without_keys: Leave out the key file, if both copies are lost. Encrypted values then stay unreadable.
         if_new: For containers, before each `serve --data DIR`, with the node's environment. Only the first
             member restores, once all others are up and have no data. In any other case, this does nothing.
@@ -324,8 +324,9 @@ def _report_copy(done: RestoredKeys, revision: int, target: _Target, *, json: bo
         _print_counts(done, revision, target)
     if done.low_revisions:
         tell(
-            "revisions and lock tokens start lower than in the source, so reset those that programs remember."
-            f" The store's revision was not raised: {done.low_revisions}"
+            "revisions and lock tokens start lower than in the source. Reset those that programs remember, or"
+            " copy again into a new store whose nodes are all up. The store's revision was not raised:"
+            f" {done.low_revisions}"
         )
     for reason in done.failed:
         tell(f"left out {reason}")

@@ -111,5 +111,5 @@ def _with_cause(service: LocalService, fault: Fault) -> Fault:
     ]
     if not causes:
         return replace(fault, message=f"{fault.message}; the leader has not moved it in time; try again")
-    advice = "it can move only while all members are up and run raftstate 0.8 or newer"
-    return replace(fault, message=f"{fault.message}; {advice}, but {', and '.join(causes)}")
+    advice = "try again when all members are up and run raftstate 0.8 or newer"
+    return replace(fault, message=f"{fault.message}; {', and '.join(causes)}; {advice}")
