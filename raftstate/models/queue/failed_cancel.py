@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftstate.models.base.change import Change
+from raftstate.models.base.filters import time_of
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import has_keys
 from raftstate.models.base.store import Timeout
@@ -20,6 +21,8 @@ async def has_nothing_to_undo(rows: JobRows, job: JobRecord, timeout: Timeout) -
     has_failed = job.status == "waiting" and job.tries > 0 and job.failure is not None
     if not has_failed or job.resumes_after is not None or job.has_lost_try:
         return False
+    if not job.attempts or job.attempts[-1].started_at != time_of(job.started_ms):
+        return False  # a stopping worker has put a later try back, perhaps in the middle of a step
     return not await has_keys(rows.store, *rows.keys_of(job).steps, timeout)
 
 

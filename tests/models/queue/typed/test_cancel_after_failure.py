@@ -90,3 +90,30 @@ async def test_a_job_that_fails_between_two_steps_until_it_is_dead_names_the_fin
     job, [warning] = await ended(store, job, order)
     assert (job.status, job.tries) == ("dead", 3)
     assert warning.startswith("'charge' may not have been undone")
+
+
+@scopes
+async def test_a_try_that_a_stopping_worker_has_put_back_has_not_raised(store, scope):
+    effects = []
+
+    async def charge() -> None:
+        effects.append("charge")
+        working.cancel()
+        await asyncio.sleep(HANG_S)
+
+    @raftstate.job(wait=0, cancel_scope=scope)
+    async def order(context: AsyncJobContext) -> None:
+        if context.tries == 1:
+            raise ConnectionError
+        try:
+            await context.step("charge", int if effects else charge)
+        except JobCancelled:
+            await context.step("refund", effects.append, "refund")
+            raise
+
+    job = await store.queue(order).add()
+    working = asyncio.create_task(store.work(order, grace=0))
+    await asyncio.wait([working], timeout=HANG_S)
+    await job.cancel(tidy=True)
+    job, _ = await ended(store, job, order)
+    assert (job.status, effects) == ("cancelled", ["charge", "refund"])
