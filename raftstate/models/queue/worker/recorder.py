@@ -97,7 +97,7 @@ class Recorder:
         A job with nothing to undo is cancelled. A dead one that never got the cancel names its steps.
         """
         rows, keys, text = self._rows, self._rows.keys_of(claimed), ""
-        if after.warning or await rows.store.get(keys.tidy) is None:
+        if (after.warning and not after.round_warned_ms) or await rows.store.get(keys.tidy) is None:
             return after
         if await failed_cancel.has_nothing_to_undo(rows, after, None):
             text = failed_cancel.MAY_HAVE_WORKED if failed_cancel.has_timed_out(after) else ""

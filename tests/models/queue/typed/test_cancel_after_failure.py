@@ -3,9 +3,11 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 import raftstate
 from raftstate import AsyncJobContext, JobCancelled
+from raftstate.models.base.records import now_ms
 from tests.models.queue.typed.cancelling import ended
 from tests.support.waiting import HANG_S, until_async
 
@@ -117,3 +119,21 @@ async def test_a_try_that_a_stopping_worker_has_put_back_has_not_raised(store, s
     await job.cancel(tidy=True)
     job, _ = await ended(store, job, order)
     assert (job.status, effects) == ("cancelled", ["charge", "refund"])
+
+
+@pytest.mark.parametrize("has_step", [False, True])
+async def test_the_warning_of_an_earlier_round_changes_nothing(store, has_step):
+    @raftstate.job(wait=0, retries=2, cancel_scope="job")
+    async def order(context: AsyncJobContext) -> None:
+        if has_step:
+            await context.step("charge", int)
+        await job.cancel(tidy=True)
+        raise ConnectionError
+
+    job = await store.queue(order).add()
+    await job.refresh()
+    warned = replace(job._record, warning="of the last round", round_warned_ms=now_ms())
+    assert await job._rows.move(job._record, warned)
+    job, warnings = await ended(store, job, order)
+    assert (job.status, job.tries) == (("dead", 3) if has_step else ("cancelled", 1))
+    assert any("'charge'" in each for each in warnings) == has_step
