@@ -71,7 +71,7 @@ _TABLES = (
     id integer primary key,
     ttl_ms integer not null,
     due_ms integer not null, -- on the monotonic clock
-    has_grace integer not null default 0, -- 1: extended since its last renewal; above 1: the most ms left
+    has_grace integer not null default 0, -- whether it was extended since its last renewal
     attached integer not null default 0, -- at least the number of its keys
     sum integer
 )""",

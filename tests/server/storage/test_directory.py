@@ -70,10 +70,10 @@ def test_another_nodes_directory_is_refused(tmp_path: Path, change: dict[str, in
 @pytest.mark.case(60)
 def test_a_newer_format_is_refused_even_if_the_rest_can_t_be_read(tmp_path: Path) -> None:
     DataDirectory.create(tmp_path, MINE).close()
-    body = msgspec.json.encode({"format_version": 4, "node": {"id": 7}})
+    body = msgspec.json.encode({"format_version": 5, "node": {"id": 7}})
     sealed = {"identity": msgspec.Raw(body), "checksum": xxhash.xxh3_64_hexdigest(body)}
     durable_write(tmp_path / "identity", msgspec.json.encode(sealed))
-    with pytest.raises(FailedPreconditionError, match=r"newer raftstate \(format 4, this one knows 3\)"):
+    with pytest.raises(FailedPreconditionError, match=r"newer raftstate \(format 5, this one knows 4\)"):
         DataDirectory.open(tmp_path, MINE)
 
 
