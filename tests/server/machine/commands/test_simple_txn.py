@@ -15,8 +15,9 @@ from raftstate.server.machine import leases
 from raftstate.server.machine.commands import batch as batch_module
 from raftstate.server.machine.commands import checked, checks
 from raftstate.server.machine.commands.simple_txn import SimpleTxn, as_simple, run_simple
+from raftstate.server.machine.commands.version_gate import is_long
 from raftstate.server.machine.keyspace import Keyspace
-from raftstate.server.machine.limits import KEY_BYTES_MAX, TXN_OPERATIONS_MAX, VALUE_BYTES_MAX
+from raftstate.server.machine.limits import SHORT_KEY_BYTES_MAX, TXN_OPERATIONS_MAX, VALUE_BYTES_MAX
 from raftstate.server.machine.types import Batch, Envelope, Register, SessionId, TxnDone
 from raftstate.server.raft.types import Entry
 from tests.server.machine.rig import (
@@ -34,13 +35,13 @@ from tests.server.machine.rig import (
     txn,
 )
 
-KEYS = [*(b"k%d" % number for number in range(9)), PREFIX + b"owner", b"x" * KEY_BYTES_MAX]
+KEYS = [*(b"k%d" % number for number in range(9)), PREFIX + b"owner", b"x" * SHORT_KEY_BYTES_MAX]
 LEASE_KEYS_MAX = 3
 """So that leases get full."""
 
 
 def _key(random: Random) -> bytes:
-    return random.choice((b"", b"x" * (KEY_BYTES_MAX + 1)) if random.random() < 0.01 else KEYS)
+    return random.choice((b"", b"x" * (SHORT_KEY_BYTES_MAX + 1)) if random.random() < 0.01 else KEYS)
 
 
 def _compare(random: Random) -> Compare:
@@ -146,14 +147,14 @@ def test_a_node_that_has_checked_the_batches_before_ends_like_any_other(
 def test_the_limits_of_a_simple_transaction_are_those_of_any_other() -> None:
     def is_simple(command: Command) -> bool:
         found = as_simple(command.txn) is not None
-        assert found == (checks.check(command) is None)
+        assert found == (checks.check(command) is None and not is_long(command))
         return found
 
     for more in (0, 1):
         sized = (
             txn(1, [compare(b"k", version=0)] * (TXN_OPERATIONS_MAX - 1 + more), [], [op_put(b"k")]),
             txn(1, then=[op_put(b"k", bytes(VALUE_BYTES_MAX + more))]),
-            txn(1, then=[op_put(b"k", needs=bytes(KEY_BYTES_MAX + more))]),
+            txn(1, then=[op_put(b"k", needs=bytes(SHORT_KEY_BYTES_MAX + more))]),
         )
         assert [is_simple(command) for command in sized] == [not more] * 3
 
