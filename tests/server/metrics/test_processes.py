@@ -57,7 +57,7 @@ def test_logs_never_contain_keys_or_values(cluster: LocalCluster) -> None:
         with store.lock(secret):
             pass
         for bad in (
-            lambda: store.put(secret * 100, b""),
+            lambda: store.put(secret * 200, b""),
             lambda: store.get(secret, revision=1_000_000),
             lambda: store.put(secret, b"x", lease=99),
         ):
@@ -72,7 +72,7 @@ def test_logs_never_contain_keys_or_values(cluster: LocalCluster) -> None:
             with pytest.raises(grpc.RpcError):
                 list(channel.stream_stream(f"/{method}")(iter([secret.encode()]), timeout=5))
         for request in (
-            kv_pb2.PutRequest(key=secret.encode() * 60),
+            kv_pb2.PutRequest(key=secret.encode() * 200),
             kv_pb2.PutRequest(key=secret.encode(), lease=99),
         ):
             with pytest.raises(grpc.RpcError):
