@@ -26,6 +26,17 @@ pytest_plugins = [
     "tests.support.skips",
     "tests.support.stores",
 ]
+# pytest explains a failed `assert` only in test modules, in plugins, and in these.
+pytest.register_assert_rewrite(
+    "tests.server.node.consensus.distances",
+    "tests.server.node.consensus.leases",
+    "tests.server.node.consensus.load",
+    "tests.server.node.consensus.rig",
+    "tests.server.node.files.rig",
+    "tests.server.node.members.fake_peer",
+    "tests.server.node.rig",
+    "tests.server.storage.log_damage",
+)
 collect_ignore = [] if os.name == "nt" else ["windows"]
 
 # A deadline and that health check would fail a test because the machine is slow at the moment. CI draws the

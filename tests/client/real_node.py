@@ -21,7 +21,7 @@ from raftstate.server.rpc.conversion import write_header
 from raftstate.server.rpc.pipeline import serve_pipeline
 from raftstate.supervisor import free_ports
 from tests.client.fake_cluster import changes_in
-from tests.server.app.test_first_start import settings_in
+from tests.server.app.settings import settings_in
 from tests.support.waiting import HANG_S, until_async
 
 

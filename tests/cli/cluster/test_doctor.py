@@ -24,7 +24,7 @@ from raftstate.protocol.types import MemberStatus, PeerProgress
 from raftstate.server.node.files.disk_space import DiskSettings, Limits
 from raftstate.server.storage.space import FileSystem
 from raftstate.supervisor import LocalCluster
-from tests.server.app.test_first_start import settings_in
+from tests.server.app.settings import settings_in
 from tests.support.commands import Run
 
 OK, NOTE, WARNING, FAILED = Verdict.OK, Verdict.NOTE, Verdict.WARNING, Verdict.FAILED

@@ -4,51 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
-from raftstate.config.settings import ClusterConfig, MemberConfig, NodeSettings
+from raftstate.config.settings import NodeSettings
 from raftstate.server.app.startup import get_place
-from raftstate.server.app.stores import Stores, is_waiting, make_data, open_directory
+from raftstate.server.app.stores import Stores, is_waiting, make_data
 from raftstate.server.node.members.founding import begin, read_founding
 from raftstate.server.node.startup import LogLostError
 from raftstate.server.storage import replacement
 from raftstate.server.storage.directory import DataDirectory
 from raftstate.server.storage.files import durable_write
 from raftstate.supervisor import free_ports
+from tests.server.app.settings import opened, settings_in
 from tests.support.waiting import until_async
-
-
-def settings_in(folder: Path, members: int, *, join: bool = False, name: str = "n1") -> NodeSettings:
-    """Return the settings of a node, which stay the same for all its starts."""
-    return NodeSettings(
-        name=name,
-        cluster=ClusterConfig(
-            cluster_id=5,
-            members=tuple(
-                MemberConfig(id=n, name=f"n{n}", peer_address=f"h{n}:7101", client_address=f"h{n}:7001")
-                for n in range(1, members + 1)
-            ),
-        ),
-        data_dir=folder / "data",
-        bootstrap=True,
-        join=join,
-        insecure=True,
-        log_map_bytes=16 << 20,
-        state_map_bytes=64 << 20,
-    )
-
-
-@contextmanager
-def opened(settings: NodeSettings) -> Iterator[DataDirectory]:
-    directory = open_directory(settings)
-    try:
-        yield directory
-    finally:
-        directory.close()
 
 
 def let_in(settings: NodeSettings, directory: DataDirectory) -> None:

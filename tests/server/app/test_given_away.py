@@ -19,8 +19,8 @@ from raftstate.server.node.peers.messages import Founding, PeerBody, ReplaceRepl
 from raftstate.server.storage import replacement
 from raftstate.server.storage.directory import DataDirectory
 from raftstate.supervisor import free_ports
-from tests.server.app.test_first_start import opened, settings_in
-from tests.server.node.members.test_wiped_peers import HOST, Peer
+from tests.server.app.settings import opened, settings_in
+from tests.server.node.members.fake_peer import HOST, Peer
 from tests.support.waiting import until_async
 
 

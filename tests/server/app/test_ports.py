@@ -19,9 +19,9 @@ from raftstate.server.rpc.access import Gate, hash_of
 from raftstate.server.rpc.meter import Meter
 from raftstate.server.rpc.tcp_streams import StreamServer
 from raftstate.supervisor import free_ports
-from tests.server.app.test_first_start import settings_in
+from tests.server.app.settings import settings_in
 from tests.server.rpc.fake_node import FakeNode
-from tests.server.rpc.test_server import resolve_to
+from tests.server.rpc.resolver import resolve_to
 from tests.support.waiting import until_async
 
 

@@ -11,7 +11,7 @@ from raftstate.server.app.security import warn_if_open
 from raftstate.server.machine.rows.user_records import PutUser
 from raftstate.server.machine.types import ByUser, ChangeUsers
 from raftstate.server.machine.users import OWNER
-from tests.server.app.test_first_start import settings_in
+from tests.server.app.settings import settings_in
 from tests.server.rpc.fake_node import FakeNode
 
 LOCAL, ALL = "127.0.0.1:7001", "0.0.0.0:7001"

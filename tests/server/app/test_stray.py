@@ -11,7 +11,7 @@ from raftstate.server.app.stores import Stores
 from raftstate.server.machine.types import MACHINE_VERSION
 from raftstate.server.node.peers.frames import Channel, Hello, Reason
 from raftstate.supervisor import free_ports
-from tests.server.app.test_first_start import settings_in
+from tests.server.app.settings import settings_in
 
 
 @asynccontextmanager

@@ -234,3 +234,25 @@ def changes_from(tables, revision: int, sub: int = 0):
     """Yield (revision, sub, change) of all changes from (revision, sub) on."""
     for row_key, row in change_rows(tables, revision, sub):
         yield (*read_change_key(row_key), read_change(row_key, row))
+
+
+class Scanned:
+    """Tables that note how many rows were scanned."""
+
+    def __init__(self, tables: MemoryTables) -> None:
+        self.get, self.count, self.count_between = tables.get, tables.count, tables.count_between
+        self.limit_values = tables.limit_values
+        self._tables = tables
+        self.rows = 0
+
+    def scan(
+        self, table: Table, start: bytes = b"", end: bytes | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        for row in self._tables.scan(table, start, end):
+            self.rows += 1
+            yield row
+
+    def scan_back(self, table: Table, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        for row in self._tables.scan_back(table, start, end):
+            self.rows += 1
+            yield row

@@ -14,6 +14,7 @@ from raftstate.server.machine.rows.layout import ChangeKind, change_key, change_
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import Answer, Cancel, Code, LongApply, SessionId
 from raftstate.server.machine.verify import check_state
+from tests.server.machine.erasing import MARK, rows_with, sweep_all
 from tests.server.machine.rig import (
     CLUSTER,
     MEMBERS,
@@ -33,26 +34,9 @@ from tests.server.machine.rig import (
     txn,
 )
 
-MARK = b"7Yq-secret-"
 KEY = MARK + b"key"
 LONG_KEY = MARK * 10
 """Longer than three of the 32-byte groups into which the key of a milestone is split."""
-
-
-def sweep_all(rig: Rig) -> None:
-    while rig.machine.sweep_pending:
-        with rig.tables.write() as tables:
-            rig.machine.sweep(tables, 100)
-
-
-def rows_with(tables: MemoryTables, wanted: bytes = MARK) -> list[tuple[str, bytes]]:
-    """Return the rows that have these bytes in their key or their value."""
-    return [
-        (table.name, key)
-        for table in Table
-        for key, row in tables.scan(table)
-        if wanted in key or wanted in row
-    ]
 
 
 def test_after_the_sweep_no_row_holds_the_erased_key_or_its_values() -> None:

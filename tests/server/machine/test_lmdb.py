@@ -10,8 +10,8 @@ from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.rows.hot_rows import read_sums
 from raftstate.server.machine.rows.tables import ReadTables, Table
 from raftstate.server.storage.state.state import StateStore
+from tests.server.machine.program import CONF_STATES, PROGRAM
 from tests.server.machine.rig import CLUSTER, MEMBERS, recount
-from tests.server.machine.test_apply import CONF_STATES, PROGRAM
 
 
 def rows(tables: ReadTables) -> dict[str, dict[bytes, bytes]]:

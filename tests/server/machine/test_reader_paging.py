@@ -19,8 +19,7 @@ from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import KeyValue
 from raftstate.server.storage.state.state import StateStore
 from tests.server.machine.chronicle import AWKWARD_KEYS
-from tests.server.machine.rig import CLUSTER, MEMBERS, Rig, batch, compact, delete, entry, erase, put
-from tests.server.machine.test_reader_past import Scanned
+from tests.server.machine.rig import CLUSTER, MEMBERS, Rig, Scanned, batch, compact, delete, entry, erase, put
 
 KEYS = sorted({*AWKWARD_KEYS, *(b"k%02d" % number for number in range(30))})
 BOUNDS = [b"", *KEYS, *(key.ljust(600, b"a") for key in AWKWARD_KEYS)]

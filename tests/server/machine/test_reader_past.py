@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chaos.sim.world.memory_tables import MemoryTables
 from raftstate.errors import OutOfRangeError, ResourceExhaustedError
 from raftstate.server.machine import counts
 from raftstate.server.machine import reader as reader_module
@@ -19,7 +17,7 @@ from raftstate.server.machine.rows.layout import change_key
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import KeyValue
 from tests.server.machine.chronicle import AWKWARD_KEYS, Chronicle
-from tests.server.machine.rig import Rig, batch, delete, put
+from tests.server.machine.rig import Rig, Scanned, batch, delete, put
 
 
 def history() -> Chronicle:
@@ -220,28 +218,6 @@ def test_a_page_without_a_count_has_its_keys_and_whether_there_are_more(
     rig.run(batch(*(put(number, b"k%d" % number) for number in range(5))))
     page = Reader(rig.tables).range(b"k", b"l", limit=limit, skip_count=True)
     assert (len(page.kvs), page.more, page.count) == (keys, more, 0)
-
-
-class Scanned:
-    """Tables that note how many rows were scanned."""
-
-    def __init__(self, tables: MemoryTables) -> None:
-        self.get, self.count, self.count_between = tables.get, tables.count, tables.count_between
-        self.limit_values = tables.limit_values
-        self._tables = tables
-        self.rows = 0
-
-    def scan(
-        self, table: Table, start: bytes = b"", end: bytes | None = None
-    ) -> Iterator[tuple[bytes, bytes]]:
-        for row in self._tables.scan(table, start, end):
-            self.rows += 1
-            yield row
-
-    def scan_back(self, table: Table, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        for row in self._tables.scan_back(table, start, end):
-            self.rows += 1
-            yield row
 
 
 @pytest.mark.parametrize("is_past", [False, True])

@@ -38,8 +38,8 @@ from raftstate.server.machine.rows.layout import (
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import CompactTo
 from raftstate.server.machine.verify import check_in_slices, check_state
+from tests.server.machine.program import CONF_STATES, PROGRAM
 from tests.server.machine.rig import CLUSTER, MEMBERS, Rig, delete, grant, put, recount
-from tests.server.machine.test_apply import CONF_STATES, PROGRAM
 
 COMPACTED = 30
 

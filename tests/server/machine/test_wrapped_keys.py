@@ -11,6 +11,7 @@ from raftstate.server.machine.rows.layout import change_key
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import KEYS_SINCE, Code, LongApply, MoveTo
 from raftstate.server.machine.verify import check_state
+from tests.server.machine.erasing import MARK, rows_with, sweep_all
 from tests.server.machine.rig import (
     Rig,
     batch,
@@ -25,7 +26,6 @@ from tests.server.machine.rig import (
     put,
     txn,
 )
-from tests.server.machine.test_erase import MARK, rows_with, sweep_all
 
 KEY, PLAIN = PREFIX + b"ann", b"ann"
 MISSING, REFUSED = Code.NEEDED_KEY_MISSING, Code.FAILED_PRECONDITION

@@ -26,11 +26,10 @@ from raftstate.server.storage.log import log as log_module
 from raftstate.server.storage.state import transactions
 from raftstate.server.storage.state.state import StateStore
 from raftstate.server.storage.waits import ColdError, WaitBudget, major_faults
+from tests.server.node.files.rig import HeldThread
 from tests.server.node.files.rig import Rig as ApplierRig
-from tests.server.node.files.test_checkpoints import HeldThread
-from tests.server.node.test_local_service import Rig, puts, reader
-from tests.server.node.watch.rig import create, spec
-from tests.server.node.watch.test_store import read_until
+from tests.server.node.rig import Rig, puts, reader
+from tests.server.node.watch.rig import create, read_until, spec
 from tests.server.storage.log_helpers import NO_LIMIT, new_log, put, run
 from tests.support.waiting import until_async
 

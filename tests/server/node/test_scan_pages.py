@@ -17,8 +17,7 @@ from raftstate.server.node import reader as reader_module
 from raftstate.server.node.clock import LoopClock
 from raftstate.server.node.reader import LocalReader, ShortRanges
 from raftstate.server.storage.waits import WaitBudget
-from tests.server.machine.rig import Rig, batch, delete, put
-from tests.server.machine.test_reader_past import Scanned
+from tests.server.machine.rig import Rig, Scanned, batch, delete, put
 
 PAGE: Any = {"keys_only": False, "count_only": False, "skip_count": True}
 both_ways = pytest.mark.parametrize("sort", [None, BY_KEY_DESCENDING], ids=["ascending", "descending"])

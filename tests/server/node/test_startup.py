@@ -13,7 +13,7 @@ from raftstate.server.node.startup import reset_to_finish
 from raftstate.server.raft.types import HardState
 from raftstate.server.storage.log.format import encode_record
 from raftstate.server.storage.log.log import LogStore
-from tests.server.storage.log.test_damage import damage
+from tests.server.storage.log_damage import damage
 from tests.server.storage.log_helpers import content, entry, new_log, put, reopen, run
 
 

@@ -108,3 +108,19 @@ def leading(storage: MemoryStorage | None = None, **settings: object) -> EtcdNod
 def acknowledge(node: EtcdNode, peer: int, index: int) -> None:
     """Let `peer` tell the leader that its log matches up to `index`."""
     node.step(Message(MessageType.APP_RESP, to=node.raft.id, from_=peer, term=node.raft.term, index=index))
+
+
+def lagging() -> tuple[EtcdNode, MemoryStorage]:
+    """A leader whose log begins at 4, and node 2, which has just said that its log is empty."""
+    storage = stored((1, 1, 1))
+    node = leading(storage)
+    storage.create_snapshot(3, None, b"state")
+    storage.compact(3)
+    progress = node.raft.tracker.progress[2]
+    progress.become_probe()
+    progress.match, progress.next = 0, 4
+    return node, storage
+
+
+def rejection() -> Message:
+    return Message(MessageType.APP_RESP, to=1, from_=2, term=2, index=3, reject=True, reject_hint=0)

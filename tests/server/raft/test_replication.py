@@ -21,7 +21,18 @@ from raftstate.server.raft.types import (
     Snapshot,
 )
 from tests.server.raft.cluster import Cluster
-from tests.server.raft.nodes import ELECTION_TICKS, acknowledge, build, elected, entry, leading, stored, work
+from tests.server.raft.nodes import (
+    ELECTION_TICKS,
+    acknowledge,
+    build,
+    elected,
+    entry,
+    lagging,
+    leading,
+    rejection,
+    stored,
+    work,
+)
 
 
 def append(
@@ -503,22 +514,6 @@ def test_an_unreachable_peer_is_probed_again() -> None:
 
 
 # -- snapshots
-
-
-def lagging() -> tuple[EtcdNode, MemoryStorage]:
-    """A leader whose log begins at 4, and node 2, which has just said that its log is empty."""
-    storage = stored((1, 1, 1))
-    node = leading(storage)
-    storage.create_snapshot(3, None, b"state")
-    storage.compact(3)
-    progress = node.raft.tracker.progress[2]
-    progress.become_probe()
-    progress.match, progress.next = 0, 4
-    return node, storage
-
-
-def rejection() -> Message:
-    return Message(MessageType.APP_RESP, to=1, from_=2, term=2, index=3, reject=True, reject_hint=0)
 
 
 def test_a_peer_behind_the_log_gets_a_snapshot_and_then_the_rest() -> None:

@@ -8,8 +8,7 @@ from raftstate.errors import InvariantError
 from raftstate.server.raft import reconfigure
 from raftstate.server.raft.progress import ProgressState
 from raftstate.server.raft.types import ConfState, Message, MessageType, Snapshot, SnapshotMetadata
-from tests.server.raft.nodes import acknowledge, build, leading, stored, work
-from tests.server.raft.test_replication import lagging, rejection
+from tests.server.raft.nodes import acknowledge, build, lagging, leading, rejection, stored, work
 
 
 def snapshot(index: int, term: int) -> Snapshot:

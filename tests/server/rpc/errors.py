@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable
 from typing import Any, NamedTuple
 
@@ -9,6 +10,7 @@ import grpc
 import pytest
 
 from raftstate.pb.v1 import common_pb2
+from raftstate.server.rpc.refusals import RefusedError
 
 
 class CallError(NamedTuple):
@@ -27,3 +29,8 @@ async def refusal(call: Awaitable[Any]) -> CallError:
 def error_of(failure: grpc.aio.AioRpcError) -> CallError:
     error = common_pb2.Error.FromString(failure.trailing_metadata()["raftstate-error-bin"])
     return CallError(failure.code(), failure.details() or "", error)
+
+
+async def statuses(*calls):
+    outcomes = await asyncio.gather(*calls, return_exceptions=True)
+    return [each.refusal.status.name if isinstance(each, RefusedError) else "OK" for each in outcomes]

@@ -14,6 +14,7 @@ from raftstate.server.machine.types import plain
 from raftstate.server.rpc import access, call_groups
 from raftstate.server.rpc.methods import call, methods_of
 from raftstate.server.rpc.refusals import RefusedError
+from tests.server.rpc.errors import statuses
 from tests.server.rpc.fake_node import FakeNode, Gate, take
 from tests.server.rpc.guarded import token_of
 
@@ -31,11 +32,6 @@ def putter(node):
 def batches(items):
     parsed = [pipeline_pb2.CommandBatch.FromString(plain(item).raw) for item in items]
     return sorted([command.put.key for command in batch.commands] for batch in parsed)
-
-
-async def statuses(*calls):
-    outcomes = await asyncio.gather(*calls, return_exceptions=True)
-    return [each.refusal.status.name if isinstance(each, RefusedError) else "OK" for each in outcomes]
 
 
 async def test_puts_that_arrive_together_share_a_batch_and_get_their_own_revisions():

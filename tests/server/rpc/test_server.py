@@ -6,7 +6,6 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import grpc
 import pytest
@@ -26,6 +25,7 @@ from raftstate.server.rpc.stream import Stream
 from raftstate.server.rpc.watch import WatchHandlers
 from tests.server.rpc.conftest import Served
 from tests.server.rpc.fake_node import FakeNode, Gate, take
+from tests.server.rpc.resolver import resolve_to
 from tests.support.line import Line
 from tests.support.meters import under_way
 from tests.support.waiting import until_async
@@ -126,17 +126,6 @@ async def test_clients_may_ping_as_often_as_the_server_allows(monkeypatch: pytes
 def taken_port(host: str) -> tuple[socket.socket, int]:
     listener = socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     return listener, listener.getsockname()[1]
-
-
-def resolve_to(monkeypatch: pytest.MonkeyPatch, *addresses: str) -> None:
-    families = [socket.AF_INET6 if ":" in address else socket.AF_INET for address in addresses]
-    found = [(family, 1, 6, "", (to, 0)) for family, to in zip(families, addresses, strict=True)]
-    resolve = socket.getaddrinfo
-
-    def answer(host: str, *args: Any, **options: Any) -> list[Any]:
-        return found if host in ("localhost", "h1") else resolve(host, *args, **options)
-
-    monkeypatch.setattr(socket, "getaddrinfo", answer)
 
 
 async def test_a_name_is_refused_if_the_port_is_in_use_at_any_of_its_addresses(

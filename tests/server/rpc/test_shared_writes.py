@@ -23,9 +23,9 @@ from raftstate.server.rpc import access, call_groups, plain_writes
 from raftstate.server.rpc.methods import call, methods_of
 from raftstate.server.rpc.port.call_queue import FEW_CALLS_MAX
 from tests.server.node.members.rig import follower_of
+from tests.server.rpc.errors import statuses
 from tests.server.rpc.fake_node import FakeNode, Gate, take
 from tests.server.rpc.guarded import token_of
-from tests.server.rpc.test_plain_calls import statuses
 
 
 def put_if(key):

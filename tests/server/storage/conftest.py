@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from raftstate.server.storage.state.state import StateStore
-from tests.server.machine.test_apply import PROGRAM
+from tests.server.machine.program import PROGRAM
 from tests.server.storage.log_loop import HeldCommits, Loop
 from tests.server.storage.snapshot_helpers import new_state
 

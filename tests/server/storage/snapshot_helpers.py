@@ -13,8 +13,8 @@ from raftstate.server.storage.state.snapshot import PreparedGeneration, write_sn
 from raftstate.server.storage.state.snapshot_format import SnapshotMeta
 from raftstate.server.storage.state.state import StateStore
 from raftstate.server.storage.state.whole_state import Work, content_of
+from tests.server.machine.program import CONF_STATES, PROGRAM
 from tests.server.machine.rig import CLUSTER, MEMBERS
-from tests.server.machine.test_apply import CONF_STATES, PROGRAM
 
 MAP_BYTES = 1 << 28
 

@@ -1,12 +1,15 @@
-"""Finds the parts of a state's data file, as seen by its last checkpoint."""
+"""Finds the parts of a state's data file, as seen by its last checkpoint, and damages its files."""
 
 from __future__ import annotations
 
 import struct
+import subprocess
+import sys
 from pathlib import Path
 
 from raftstate.server.storage.state.checkpoint import CheckpointRecord
 from raftstate.server.storage.state.generation import current_generation
+from raftstate.server.storage.state.state import StateStore
 
 _EMPTY = (1 << 64) - 1
 _BRANCH, _BIG_DATA, _SUB_DATA = 0x01, 0x01, 0x02
@@ -63,3 +66,11 @@ def flip(path: Path, offsets: list[int]) -> None:
             (byte,) = file.read(1)
             file.seek(offset)
             file.write(bytes([byte ^ 0x04]))
+
+
+def wipe_reader_table(store: StateStore) -> None:
+    """Do what a careless program does: open and close lock.mdb, which drops LMDB's lock; the next process
+    then clears the table."""
+    open(store.path / "lock.mdb", "rb").close()
+    program = f"import lmdb; e = lmdb.open({str(store.path)!r}); e.begin().abort()"
+    subprocess.run([sys.executable, "-c", program], check=True)

@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftstate.server.node.peers.messages import Executed
-from tests.server.node.consensus.test_admission import MS, PUT, Bulk
-from tests.server.node.consensus.test_backlog import puts, submit
+from tests.server.node.consensus.load import MS, PUT, Bulk, puts, submit
 
 
 class Idle(Bulk):

@@ -10,37 +10,7 @@ from raftstate.server.machine.types import Batch, Code
 from raftstate.server.node.consensus import requests
 from raftstate.server.node.consensus.flow import backlog
 from raftstate.server.node.peers.messages import Executed
-
-
-def puts(count):
-    batch = pipeline_pb2.CommandBatch()
-    for serial in range(1, count + 1):
-        batch.commands.add(serial=serial).put.key = b"k"
-    return batch
-
-
-def renewal(lease=7):
-    batch = pipeline_pb2.CommandBatch()
-    batch.commands.add(serial=1).lease_renew.id = lease
-    return batch
-
-
-def submit(node, client, batch, timeout_s=5.0):
-    outcomes = []
-    item = Batch(batch.SerializeToString())
-    node.driver.submit(item, len(batch.commands), int(timeout_s * 1e9), outcomes.append, client)
-    return outcomes
-
-
-def crowded(role):
-    """Return a cluster that has 10 commands on their way at most, and its leader or a follower."""
-    cluster = SimCluster(3, 19)
-    leader = cluster.elect()
-    cluster.run_for(0.2)
-    for node in cluster.nodes.values():
-        node.driver.requests.proposed_commands_max = 10
-    follower = next(node for node in cluster.nodes.values() if node is not leader)
-    return cluster, leader if role == "leader" else follower
+from tests.server.node.consensus.load import crowded, puts, renewal, submit
 
 
 @pytest.mark.case(126)

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import random
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
 
-from chaos.sim.run.distances import Distances
 from chaos.sim.run.simulation import Simulation
-from chaos.sim.run.wire import SimWire
 from chaos.sim.world.clock import MS
 from chaos.sim.world.cluster import NotWithinError, SimCluster, SimNode
 from raftstate.admin.doctor.cluster import check_reads
@@ -23,42 +19,9 @@ from raftstate.server.node.environment import Timing
 from raftstate.server.node.peers.messages import PeerBody
 from raftstate.server.node.service import ReadConsistency
 from raftstate.server.raft.types import Message, MessageType
-from tests.server.node.consensus.test_housekeeping import LEASE, done, ended_ms, has_lease
-
-DEFAULT, FAR = Timing(80, 400), Timing(80, 1_000)
-
-
-def spread(*to_middle_ms: float, timing: Timing = DEFAULT) -> tuple[SimCluster, SimNode]:
-    """Return a cluster that node 1 has led for a while, and that node."""
-    cluster = SimCluster(len(to_middle_ms), 1, timing=timing)
-    cluster.distance_s = Distances(to_middle_ms).one_way_s
-    leader = cluster.nodes[1]
-    leader.driver.raw.campaign()
-    leader.driver.turn()
-    assert cluster.elect() is leader
-    cluster.run_for(3)
-    return cluster, leader
-
-
-def connect(sim: Simulation, endpoints: tuple[str, ...]) -> AsyncClient:
-    return AsyncClient(endpoints, transport=lambda: SimWire(sim, random.Random(1)))
-
-
-def play(one_way_ms: float, act: Callable[[Simulation, AsyncClient], Awaitable[None]]) -> None:
-    """Run a program with the client library against three equally distant nodes."""
-    sim = Simulation(1, 0, [], Distances((one_way_ms / 2,)))
-    endpoints = tuple(node.addresses[1] for node in sim.cluster.nodes.values())
-
-    async def program() -> None:
-        async with connect(sim, endpoints) as client:
-            await client.put("k", b"v")
-            await asyncio.sleep(1)
-            await act(sim, client)
-
-    with sim.programs.in_this_world(), sim.cluster.loop.running():
-        task = sim.cluster.loop.create_task(program())
-        sim.cluster.run_until(task.done, 60)
-        task.result()
+from tests.server.node.consensus.distances import DEFAULT, FAR, connect, play, spread
+from tests.server.node.consensus.leases import LEASE, ended_ms, has_lease
+from tests.server.node.consensus.rig import done
 
 
 @pytest.mark.parametrize(("one_way_ms", "timing"), [(30, DEFAULT), (80, DEFAULT), (150, FAR), (400, FAR)])

@@ -7,7 +7,6 @@ import pytest
 from chaos.sim.world.clock import MS
 from chaos.sim.world.cluster import TIMING, SimCluster, SimNode, was_applied
 from raftstate.errors import InvariantError, StorageError
-from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.rows.user_records import PutUser
 from raftstate.server.machine.types import ChangeUsers, Code, Register
 from raftstate.server.metrics import probes
@@ -18,12 +17,8 @@ from raftstate.server.node.peers.frames import FrameError
 from raftstate.server.node.peers.messages import Announce, Executed, Outcome, Rejected, TransferLeader
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import Entry, Message, MessageType
+from tests.server.node.consensus.rig import value_at
 from tests.support.seeds import seeds
-
-
-def value_at(node: SimNode, key: str) -> bytes | None:
-    pair = Reader(node.tables).get(key.encode())
-    return None if pair is None else pair.value
 
 
 @pytest.mark.parametrize("seed", seeds(2, 5))

@@ -6,7 +6,8 @@ import pytest
 
 from chaos.sim.world.clock import MS
 from chaos.sim.world.cluster import SimCluster
-from tests.server.node.consensus.test_housekeeping import done, granted
+from tests.server.node.consensus.leases import granted
+from tests.server.node.consensus.rig import done
 
 LEASES, COST_NS = 4_000, 50_000
 

@@ -8,9 +8,8 @@ import pytest
 
 from chaos.sim.world.cluster import SimCluster
 from raftstate.server.metrics import metrics
-from tests.server.node.consensus.test_admission import Bulk
-from tests.server.node.consensus.test_backlog import crowded, puts, submit
-from tests.server.node.consensus.test_renewals import Fleet
+from tests.server.node.consensus.leases import Fleet
+from tests.server.node.consensus.load import Bulk, crowded, puts, submit
 
 
 def read(metric, node):

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import msgspec
 import pytest
 
 from chaos.sim.world.clock import MS
-from chaos.sim.world.cluster import SimCluster, SimNode, was_applied
+from chaos.sim.world.cluster import SimCluster, SimNode
 from raftstate.server.machine.limits import BATCH_COMMANDS_MAX
 from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.types import (
-    BatchResult,
     Envelope,
     ExpireLease,
     Item,
@@ -23,38 +20,15 @@ from raftstate.server.node.consensus.housekeeping import (
     GRACE_MS_MAX,
     GRACE_NS,
 )
-from raftstate.server.node.peers.messages import Executed, LeaseStamp, Outcome
-from raftstate.server.raft.types import EntryType
+from raftstate.server.node.peers.messages import LeaseStamp
+from tests.server.node.consensus.leases import LEASE, TTL_MS, ended_ms, granted, has_lease
+from tests.server.node.consensus.rig import done, proposed
 from tests.support.seeds import seeds
 
-TTL_MS = 5_000
 LATE_MS_MAX = 3_000
 """While one node leads, a lease ends at most this long after its time to live."""
 LOST_S_MAX = 0.35
 """The time after the last tick of the lease clock, which a restart of young nodes loses."""
-LEASE = 77
-
-
-def has_lease(node: SimNode, lease: int = LEASE) -> bool:
-    return Reader(node.tables).lease(lease, 0) is not None
-
-
-def granted(cluster: SimCluster, node_id: int, ttl_ms: int = TTL_MS, ids: Sequence[int] = (LEASE,)) -> int:
-    """Grant leases, and wait until all nodes have them. Return the time (ms) before the request, when the
-    leases can have begun at the earliest."""
-    asked_ms = cluster.time.now_ns // MS
-    for at in range(0, len(ids), BATCH_COMMANDS_MAX):
-        done(cluster, cluster.grant(node_id, ids[at : at + BATCH_COMMANDS_MAX], ttl_ms))
-    cluster.run_until(lambda: all(has_lease(node, ids[-1]) for node in cluster.nodes.values()))
-    return asked_ms
-
-
-def done(cluster: SimCluster, outcomes: list[Outcome]) -> None:
-    cluster.run_until(lambda: outcomes)
-    assert was_applied(outcomes)
-    assert isinstance(outcomes[0], Executed)
-    assert isinstance(outcomes[0].result, BatchResult)
-    assert [answer.fault for answer in outcomes[0].result.answers if answer.fault] == []
 
 
 def being_written(node: SimNode) -> list[Item]:
@@ -65,24 +39,6 @@ def being_written(node: SimNode) -> list[Item]:
         for entry in entries
         if entry.data
         for item in msgspec.msgpack.decode(entry.data, type=Envelope).items
-    ]
-
-
-def ended_ms(cluster: SimCluster, lease: int = LEASE, seconds: float = 30) -> int:
-    """Run until a live node no longer has the lease, and return the time (ms)."""
-    cluster.run_until(
-        lambda: any(not has_lease(node, lease) for node in cluster.nodes.values() if node.alive), seconds
-    )
-    return cluster.time.now_ns // MS
-
-
-def proposed(node: SimNode) -> list[list[Item]]:
-    """The items of all entries in a node's log, entry by entry."""
-    entries = node.storage.entries(node.storage.first_index(), node.storage.last_index() + 1, 1 << 40)
-    return [
-        msgspec.msgpack.decode(entry.data, type=Envelope).items
-        for entry in entries
-        if entry.type is EntryType.NORMAL and entry.data
     ]
 
 

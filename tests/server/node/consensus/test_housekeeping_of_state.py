@@ -17,7 +17,7 @@ from raftstate.server.node.ages import (
     SAMPLES_MAX,
     RevisionAges,
 )
-from tests.server.node.consensus.test_housekeeping import done, proposed
+from tests.server.node.consensus.rig import done, proposed, versions
 
 # -- compaction by age
 
@@ -146,10 +146,6 @@ def test_a_follower_forgets_old_ages_although_it_never_compacts() -> None:
 
 
 # -- the machine version
-
-
-def versions(cluster: SimCluster) -> list[int]:
-    return [node.machine.machine_version for node in cluster.nodes.values()]
 
 
 def test_a_cluster_moves_to_a_new_machine_version_once_all_members_know_it() -> None:

@@ -12,8 +12,7 @@ from raftstate.server.node.consensus.flow.lag_limit import LARGE_WORK, RECENT_NS
 from raftstate.server.node.consensus.heartbeat_codec import HeartbeatAnswer
 from raftstate.server.node.peers.messages import Executed
 from raftstate.server.raft.types import Message, MessageType
-from tests.server.node.consensus.test_admission import MS, Bulk
-from tests.server.node.consensus.test_backlog import puts, renewal, submit
+from tests.server.node.consensus.load import MS, Bulk, puts, renewal, submit
 
 BATCH_MS = 9
 FULL_SHARE = 0.8

@@ -6,23 +6,11 @@ from collections.abc import Callable
 
 import pytest
 
-from chaos.sim.world.clock import MS
-from chaos.sim.world.cluster import SimCluster, SimNode
+from chaos.sim.world.cluster import SimCluster
 from raftstate.server.node.consensus.lag import PEAK_S, RECENT_S
 from raftstate.server.node.peers.messages import PeerBody
 from raftstate.server.raft.types import Message, MessageType
-from tests.server.node.consensus.test_distance import spread
-
-
-def lag_ms(leader: SimNode, peer: int = 3, seconds: int = RECENT_S) -> float | None:
-    lag_ns = leader.driver.lag.highest_ns(peer, seconds)
-    return None if lag_ns is None else lag_ns / MS
-
-
-def write(cluster: SimCluster) -> None:
-    """Write at node 1, and wait for the acknowledgement."""
-    outcomes = cluster.put(1, "k")
-    cluster.run_until(lambda: outcomes)
+from tests.server.node.consensus.distances import lag_ms, spread, write
 
 
 @pytest.mark.parametrize("pause_s", [0.003, 0.037, 0.31])

@@ -7,8 +7,7 @@ import pytest
 from chaos.sim.world.clock import MS
 from chaos.sim.world.cluster import SimCluster, SimNode
 from raftstate.server.node.consensus.stalls import STUCK_NS
-from tests.server.node.consensus.test_distance import spread
-from tests.server.node.consensus.test_lag_meter import lag_ms, write
+from tests.server.node.consensus.distances import lag_ms, spread, write
 
 
 def keep_reading(leader: SimNode) -> None:

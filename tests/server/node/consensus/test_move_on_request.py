@@ -10,8 +10,7 @@ from raftstate.pb.v1.pipeline_pb2 import Command, CommandBatch
 from raftstate.server.machine.commands.version_gate import shorten
 from raftstate.server.machine.types import LONG_SINCE, USUAL_MACHINE_VERSION, Batch, MoveTo
 from raftstate.server.node.peers.messages import MoveRequest, Outcome, PeerBody, Rejected
-from tests.server.node.consensus.test_housekeeping import proposed
-from tests.server.node.consensus.test_housekeeping_of_state import versions
+from tests.server.node.consensus.rig import proposed, versions
 
 STAYED = [USUAL_MACHINE_VERSION] * 3
 MOVED = [LONG_SINCE] * 3

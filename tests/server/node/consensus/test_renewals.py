@@ -5,41 +5,13 @@ from __future__ import annotations
 import pytest
 
 from chaos.sim.world.clock import MS
-from chaos.sim.world.cluster import SimCluster
 from raftstate.server.node.consensus.flow.renewals import GATHERED_MAX
-from tests.server.node.consensus.test_backlog import puts, renewal, submit
-from tests.server.node.consensus.test_housekeeping import done, granted, has_lease
+from tests.server.node.consensus.leases import Fleet, granted, has_lease
+from tests.server.node.consensus.load import puts, submit
+from tests.server.node.consensus.rig import done
 
 AT_ONCE_MS = 12
 """A write that is not held takes less."""
-
-
-class Fleet:
-    """A cluster with 200 leases, of whose TTL a third has passed."""
-
-    def __init__(self, ttl_ms=10_000):
-        self.cluster = SimCluster(3, 19)
-        self.leader = self.cluster.elect()
-        self.follower = self.cluster.nodes[self.leader.id % 3 + 1]
-        done(self.cluster, self.cluster.grant(self.leader.id, range(1, 201), ttl_ms))
-        self.cluster.run_for(ttl_ms / 3_000)
-
-    def renew(self, lease, client=None, node=None, timeout_s=5.0):
-        return submit(node or self.leader, client or lease, renewal(lease), timeout_s)
-
-    def gather(self, node=None):
-        """Let two renewals overlap, and return the outcomes of a third, which waits."""
-        for outcomes in [self.renew(198), self.renew(199)]:
-            done(self.cluster, outcomes)
-        waiting = self.renew(200, node=node)
-        self.cluster.run_for(0.003)
-        assert len(self.leader.driver.requests.held) == 1
-        return waiting
-
-    def took_ms(self, outcomes):
-        began_ns = self.cluster.time.now_ns
-        done(self.cluster, outcomes)
-        return (self.cluster.time.now_ns - began_ns) / MS
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])

@@ -19,7 +19,7 @@ from raftstate.server.node.consensus.requests import (
 from raftstate.server.node.environment import Timing
 from raftstate.server.node.peers.messages import Executed, ForwardReply, Outcome, Rejected
 from raftstate.server.raft.roles import Role
-from tests.server.node.consensus.test_driver import value_at
+from tests.server.node.consensus.rig import value_at
 
 
 def test_an_isolated_leader_refuses_new_writes_and_reports_old_ones_as_unknown() -> None:

@@ -18,7 +18,7 @@ from raftstate.server.node.files.applier import StateApplier
 from raftstate.server.node.peers.messages import PeerBody, Rejected
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import Message, MessageType
-from tests.server.node.consensus.test_distance import connect, play
+from tests.server.node.consensus.distances import connect, play
 
 
 def started(size: int = 3, log_margin: int | None = None) -> tuple[SimCluster, SimNode, list[SimNode]]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -17,22 +16,7 @@ from raftstate.server.node.files.checkpoints import (
     Checkpoints,
 )
 from raftstate.server.node.files.state_queue import StateQueue
-
-
-class HeldThread:
-    """Does its work when `finish` is called."""
-
-    def __init__(self) -> None:
-        self.held: list[Callable[[], None]] = []
-
-    def run(self, work: Callable[[], Any], done: Callable[[Any], None]) -> None:
-        self.held.append(lambda: done(work()))
-
-    async def end(self) -> None:
-        raise NotImplementedError
-
-    def finish(self) -> None:
-        self.held.pop(0)()
+from tests.server.node.files.rig import HeldThread
 
 
 class CheckpointRig:

@@ -19,7 +19,7 @@ from raftstate.server.node.files.disk_space import DiskSettings, DiskWatch
 from raftstate.server.node.service import ReadConsistency
 from raftstate.server.storage.reserve import Reserve
 from raftstate.server.storage.space import FileSystem
-from tests.server.node.test_local_service import Rig, reader
+from tests.server.node.rig import Rig, reader
 from tests.support.waiting import until_async
 
 MB = 1 << 20

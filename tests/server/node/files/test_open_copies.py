@@ -31,8 +31,7 @@ from raftstate.server.raft.conf_change import encode_conf_change
 from raftstate.server.raft.types import ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState
 from raftstate.server.storage.state.whole_state import Work
 from tests.server.machine.rig import batch, delete, erase, grant, put
-from tests.server.node.files.rig import Rig
-from tests.server.node.files.test_state_swap import RebuildRig
+from tests.server.node.files.rig import RebuildRig, Rig
 from tests.support.waiting import until_async
 
 SECRET = b"7Yq-secret"

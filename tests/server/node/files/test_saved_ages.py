@@ -10,7 +10,7 @@ from chaos.sim.world.cluster import SimCluster
 from raftstate.server.machine.types import Birth
 from raftstate.server.node.files import saved_ages
 from raftstate.server.node.files.saved_ages import SavedAges
-from tests.server.node.consensus.test_housekeeping import done
+from tests.server.node.consensus.rig import done
 
 RETENTION_S = 20
 

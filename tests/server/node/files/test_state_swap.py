@@ -16,87 +16,17 @@ from raftstate.errors import DataLossError, FailedPreconditionError, RaftstateEr
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.rows.hot_rows import read_meta
-from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import EntryResult
 from raftstate.server.machine.verify import check_state
-from raftstate.server.node.files.state_swap import Replay, StateRebuilder
+from raftstate.server.node.files.state_swap import Replay
 from raftstate.server.node.startup import reset_to_finish
 from raftstate.server.storage.log.log import LogStore
 from raftstate.server.storage.state.snapshot import PreparedGeneration, write_snapshot
 from raftstate.server.storage.state.snapshot_format import SnapshotMeta
 from raftstate.server.storage.state.state import StateStore
 from raftstate.server.storage.state.whole_state import Work, content_of
-from tests.server.node.files.rig import Rig
+from tests.server.node.files.rig import RebuildRig
 from tests.support.waiting import until_async
-
-
-class RebuildRig(Rig):
-    """A rig with a state that can be replaced. It also plays the driver of the node."""
-
-    def __init__(self, path: Path, *, create: bool = True) -> None:
-        super().__init__(path, create=create)
-        self.path = path
-        self.applied_index = self.machine.applied_index
-        self.committed_index = self.applied_index
-        self.running = True
-        self.rebuilt_from: list[int] = []
-        self.rebuilder = StateRebuilder(self.state, self.log, self.applier, self, self.halts.append)
-        self.events.log_needed_from = self.rebuilder.log_needed_from
-
-    def state_rebuilt(self, index: int) -> None:
-        self.rebuilt_from.append(index)
-
-    async def put(self, *keys: str, value: bytes = b"v") -> list[EntryResult]:
-        results = await self.apply(self.entry(self.puts(list(keys), value)))
-        self.applied_index = self.committed_index = self.index
-        return results
-
-    def copy(self, into: Rig | None = None) -> PreparedGeneration:
-        """Return a generation that is built from a snapshot of the current state, here or in another rig."""
-        path = self.path / "snapshot-1"
-        with self.state.read() as tables:
-            meta = read_meta(tables)
-            rows, raw_bytes = content_of(tables)
-            write_snapshot(
-                tables,
-                SnapshotMeta(
-                    meta.cluster_id,
-                    meta.applied_index,
-                    meta.applied_term,
-                    meta.conf_state,
-                    meta.machine_version,
-                    rows,
-                    raw_bytes,
-                ),
-                path,
-                Work(),
-            )
-        builder = (into or self).state.build(7)
-        builder.feed(path.read_bytes())
-        path.unlink()
-        return builder.finish(Work())
-
-    def value(self, key: str) -> bytes | None:
-        with self.state.read() as tables:
-            pair = Reader(tables).get(key.encode())
-        return None if pair is None else pair.value
-
-    def lose(self, key: str) -> None:
-        """Let a key vanish, as with a damaged page."""
-        with self.state.write() as tables:
-            assert tables.delete(Table.INDEX, key.encode())
-
-    def flip(self, key: str) -> None:
-        """Damage the index row of a key."""
-        with self.state.write() as tables:
-            row = tables.get(Table.INDEX, key.encode())
-            assert row is not None
-            tables.put(Table.INDEX, key.encode(), row[:-1] + bytes([row[-1] ^ 1]))
-
-    async def close(self) -> bool:
-        self.rebuilder.close()
-        self.rebuilder.join()
-        return await super().close()
 
 
 @pytest.fixture

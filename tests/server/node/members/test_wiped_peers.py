@@ -25,7 +25,7 @@ from raftstate.server.node.members.founding import begin, hear
 from raftstate.server.node.members.peer_access import OwnMember, PeerAccess
 from raftstate.server.node.members.wiped_peers import AWAY_NS, SILENT_NS, WipedPeers
 from raftstate.server.node.peers.frames import Channel, Hello, Reason, Welcome
-from raftstate.server.node.peers.links import LinkEvents, LocalPeer, PeerLinks
+from raftstate.server.node.peers.links import LocalPeer
 from raftstate.server.node.peers.messages import (
     Announce,
     Founding,
@@ -41,8 +41,8 @@ from raftstate.server.node.snapshots.build import StateBuild
 from raftstate.server.raft.types import NONE
 from raftstate.server.storage.state.snapshot import SnapshotBuilder
 from raftstate.supervisor import free_ports
+from tests.server.node.members.fake_peer import HOST, Peer
 
-HOST = "127.0.0.1"
 SECOND_NS = 1_000_000_000
 
 
@@ -361,41 +361,6 @@ def test_a_node_that_is_no_member_is_not_replaced(cluster: SimCluster) -> None:
     asked = AnsweringNode(cluster.elect())
     asked.ask(9, 1)
     assert "is no member" in asked.answers.take()[1].refusal
-
-
-class Peer:
-    """A node whose links answer each ReplaceRequest as the test says."""
-
-    def __init__(
-        self, node_id: int, wiped_address: str, answer: Callable[[int], ReplaceReply | None]
-    ) -> None:
-        self.hellos: list[Hello] = []
-        self.requests: list[ReplaceRequest] = []
-        self.refuse = Welcome()
-        events = LinkEvents(
-            body=lambda sender, body: self._asked(sender, body, answer),
-            turn=lambda: None,
-            met=lambda _peer, _version: None,
-            lost=lambda _peer: None,
-            refused=lambda _peer, _welcome: None,
-            admit=self._admit,
-            takes=lambda _peer, _incarnation, _body: True,
-        )
-        self.links = PeerLinks(
-            LocalPeer(77, node_id, 1, MACHINE_VERSION), {1: (wiped_address,)}, events, seed=node_id
-        )
-
-    def _admit(self, hello: Hello) -> Welcome:
-        self.hellos.append(hello)
-        return self.refuse
-
-    def _asked(self, sender: int, body: PeerBody, answer: Callable[[int], ReplaceReply | None]) -> None:
-        assert isinstance(body, ReplaceRequest)
-        self.requests.append(body)
-        self.links.set_peers({sender: (body.peer_address,)})
-        reply = answer(body.incarnation)
-        if reply is not None:
-            self.links.send(sender, reply)
 
 
 def where(members: Sequence[Member], _announced: object) -> dict[int, tuple[str, ...]]:

@@ -20,8 +20,7 @@ from raftstate.server.storage.log import unverified
 from raftstate.server.storage.log.log import LogStore
 from tests.server.machine.rig import Rig, batch
 from tests.server.machine.rig import put as put_command
-from tests.server.storage.log.test_damage import closed_log, damage
-from tests.server.storage.log.test_unverified import large, spoil_head
+from tests.server.storage.log_damage import closed_log, damage, large, spoil_head
 from tests.server.storage.log_helpers import MAP_BYTES, entry, put
 from tests.support.waiting import until_async
 

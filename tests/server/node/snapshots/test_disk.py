@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftstate.server.node.environment import SnapshotFile
-from tests.server.node.files.test_state_swap import RebuildRig
+from tests.server.node.files.rig import RebuildRig
 from tests.support.waiting import until_async
 
 

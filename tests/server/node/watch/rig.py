@@ -303,3 +303,11 @@ def drain(rig: WatchRig, stream: Watches) -> dict[int, list[tuple[int, bytes, by
             return got
         for watch_id, events in events_of(news).items():
             got.setdefault(watch_id, []).extend(events)
+
+
+async def read_until(stream: Watches, watch_id: int, revision: int) -> list[int]:
+    """Return the revisions that a watch receives, up to `revision`."""
+    revisions: list[int] = []
+    while not revisions or revisions[-1] < revision:
+        revisions += [each for each, _, _ in events_of(await stream.next()).get(watch_id, [])]
+    return revisions

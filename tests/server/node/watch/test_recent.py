@@ -17,8 +17,7 @@ from raftstate.server.node.files import applier
 from raftstate.server.node.watch.hub import WatchHub
 from raftstate.server.node.watch.stream import Watches
 from tests.server.machine.rig import delete, erase, grant, op_delete, op_put, put, revoke, txn
-from tests.server.node.files.rig import Rig
-from tests.server.node.files.test_state_swap import RebuildRig
+from tests.server.node.files.rig import RebuildRig, Rig
 from tests.server.node.watch.rig import (
     SMALL,
     ManualClock,

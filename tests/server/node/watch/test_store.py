@@ -12,15 +12,7 @@ from raftstate.server.node.watch.hub import WatchHub
 from raftstate.server.node.watch.stream import Watches
 from raftstate.server.storage.state.state import StateStore
 from tests.server.machine.rig import CLUSTER, MEMBERS, batch, entry, put
-from tests.server.node.watch.rig import create, events_of, spec
-
-
-async def read_until(stream: Watches, watch_id: int, revision: int) -> list[int]:
-    """Return the revisions that a watch receives, up to `revision`."""
-    revisions: list[int] = []
-    while not revisions or revisions[-1] < revision:
-        revisions += [each for each, _, _ in events_of(await stream.next()).get(watch_id, [])]
-    return revisions
+from tests.server.node.watch.rig import create, read_until, spec
 
 
 async def test_watches_of_a_state_on_disk_miss_nothing_while_it_is_written_to(tmp_path: Path) -> None:

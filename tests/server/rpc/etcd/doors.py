@@ -16,7 +16,7 @@ from raftstate.server.machine.rows.user_records import PutRole, PutUser, Right
 from raftstate.server.machine.types import USUAL_MACHINE_VERSION
 from raftstate.server.rpc.access import hash_of
 from raftstate.supervisor import free_ports
-from tests.server.app.test_first_start import settings_in
+from tests.server.app.settings import settings_in
 from tests.server.rpc.guarded import changing
 from tests.support.waiting import until_async
 

@@ -20,23 +20,10 @@ from raftstate.server.storage.log.format import MetaRow, page_checksum
 from raftstate.server.storage.log.log import LogStore
 from raftstate.server.storage.pages.check import check_pages
 from raftstate.server.storage.pages.meta_page import META_BYTES, read_meta_pages
+from tests.server.storage.log_damage import closed_log, damage
 from tests.server.storage.log_helpers import MAP_BYTES, NO_LIMIT, content, entry, new_log, put, reopen, run
 
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-
-
-def damage(path: Path, old: bytes, new: bytes) -> None:
-    """Replace `old` by `new` everywhere in the log's file, which must contain it."""
-    file = path / "data.mdb"
-    held = file.read_bytes()
-    assert old in held
-    file.write_bytes(held.replace(old, new))
-
-
-def closed_log(path: Path, entries: list[Entry], hard_state: HardState) -> None:
-    log = new_log(path)
-    put(log, entries, hard_state)
-    log.close()
 
 
 def test_records_before_the_window_are_verified_at_an_opening_and_not_kept(tmp_path: Path) -> None:

@@ -10,21 +10,12 @@ import pytest
 
 from raftstate.errors import ClosedError, DataLossError, StorageError
 from raftstate.server.raft.errors import Damaged
-from raftstate.server.raft.types import Entry, HardState
+from raftstate.server.raft.types import HardState
 from raftstate.server.storage.directory import read_eio
 from raftstate.server.storage.log import unverified
 from raftstate.server.storage.log.log import LogStore
-from tests.server.storage.log.test_damage import closed_log, damage
-from tests.server.storage.log_helpers import MAP_BYTES, NO_LIMIT, content, entry, put, reopen, run
-from tests.server.storage.log_regions import regions
-
-PAGE_BYTES = 4096
-LARGE = 10_000
-
-
-def large(index: int) -> Entry:
-    """Return an entry that is so large that LMDB stores it on overflow pages."""
-    return entry(index, data=b"<%03d>" % index + b"x" * LARGE)
+from tests.server.storage.log_damage import closed_log, damage, large, spoil_head
+from tests.server.storage.log_helpers import MAP_BYTES, NO_LIMIT, content, put, reopen, run
 
 
 def opened(path: Path, verify_after: int) -> LogStore:
@@ -36,17 +27,6 @@ def path(tmp_path: Path) -> Path:
     """The path of a closed log with entries 1 to 40, all of them committed."""
     closed_log(tmp_path / "log", [large(index) for index in range(1, 41)], HardState(1, 1, 40))
     return tmp_path / "log"
-
-
-def spoil_head(path: Path, index: int) -> None:
-    """Damage the header of a record's first overflow page. LMDB reads it when it frees the record."""
-    file = path / "data.mdb"
-    end_of_record = regions(file)["record"][index - 1]
-    image = bytearray(file.read_bytes())
-    head = image.rindex(b"<%03d>" % index, 0, end_of_record) // PAGE_BYTES * PAGE_BYTES
-    assert image[head + 10] == 4  # the flag of such a page
-    image[head + 12] += 3  # the number of its pages
-    file.write_bytes(image)
 
 
 def test_an_opening_verifies_the_records_after_an_index_and_leaves_the_rest_for_later(path: Path) -> None:

@@ -34,8 +34,8 @@ from raftstate.server.storage.state.generation import Generation, current_genera
 from raftstate.server.storage.state.open_generation import OpenGeneration
 from raftstate.server.storage.state.snapshot import PreparedGeneration
 from raftstate.server.storage.state.state import StateStore
+from tests.server.machine.program import PROGRAM
 from tests.server.machine.rig import batch, entry, put
-from tests.server.machine.test_apply import PROGRAM
 from tests.server.storage.page_walk import pages_seen
 from tests.server.storage.snapshot_helpers import (
     MAP_BYTES,

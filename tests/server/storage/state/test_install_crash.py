@@ -21,8 +21,8 @@ from raftstate.server.storage.log.writer import LogWriter
 from raftstate.server.storage.state import generation
 from raftstate.server.storage.state.state import StateStore
 from raftstate.server.storage.state.whole_state import Work
+from tests.server.machine.program import PROGRAM
 from tests.server.machine.rig import CLUSTER, batch, entry, put
-from tests.server.machine.test_apply import PROGRAM
 from tests.server.storage.install_images import Image, RecordedDisk
 from tests.server.storage.log_helpers import content, new_log, reopen, run
 from tests.server.storage.log_helpers import put as append

@@ -25,8 +25,8 @@ from raftstate.server.storage.state.snapshot import write_snapshot
 from raftstate.server.storage.state.snapshot_format import SnapshotMeta
 from raftstate.server.storage.state.state import StateStore
 from raftstate.server.storage.state.whole_state import Work, content_of
+from tests.server.machine.program import PROGRAM
 from tests.server.machine.rig import CLUSTER, batch, entry, put
-from tests.server.machine.test_apply import PROGRAM
 from tests.server.storage.snapshot_helpers import (
     apply_all,
     meta_of,

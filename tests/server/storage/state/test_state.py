@@ -19,6 +19,7 @@ from raftstate.server.storage.state.start import MAX_READERS
 from raftstate.server.storage.state.state import StateStore
 from raftstate.server.storage.state.transactions import lmdb_failure
 from tests.server.storage.state_model import Workload, empty_model, lmdb_error, rows_in
+from tests.server.storage.state_regions import wipe_reader_table
 
 LETTERS = [(letter, letter.upper()) for letter in (b"a", b"b", b"c", b"d")]
 
@@ -252,14 +253,6 @@ def test_full_disk_fails_the_commit_and_not_the_state(
         tables.put(Table.HOT, b"a", b"1")
 
 
-def wipe_reader_table(store: StateStore) -> None:
-    """Do what a careless program does: open and close lock.mdb, which drops LMDB's lock; the next process
-    then clears the table."""
-    open(store.path / "lock.mdb", "rb").close()
-    program = f"import lmdb; e = lmdb.open({str(store.path)!r}); e.begin().abort()"
-    subprocess.run([sys.executable, "-c", program], check=True)
-
-
 @pytest.mark.case(77)
 def test_a_wiped_reader_table_stops_the_state_before_the_checkpoint_is_overwritten(
     state: StateStore, tmp_path: Path
@@ -287,7 +280,7 @@ from pathlib import Path
 from raftstate.errors import StorageError
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.storage.state.state import StateStore
-from tests.server.storage.state.test_state import wipe_reader_table
+from tests.server.storage.state_regions import wipe_reader_table
 
 store = StateStore.create(Path(sys.argv[1]), 1 << 28)
 data_file = store.path / "data.mdb"
