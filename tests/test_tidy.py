@@ -52,7 +52,7 @@ LAYERS = {
         consensus
         snapshots
         startup reader service applied
-        ages clock health throttle
+        ages clock health pacer
         environment
         peers""",
     "models": """

@@ -11,7 +11,7 @@ from chaos.sim.run.clients import write_burst
 from chaos.sim.run.faults import Fault
 from raftstate.pb.v1.pipeline_pb2 import CommandBatch
 from raftstate.server.machine.types import Batch, Close, Item, Register, Registered, SessionId
-from raftstate.server.node.consensus.write_gate import UNLIMITED, Writes
+from raftstate.server.node.consensus.writes.gate import UNLIMITED, Writes
 from raftstate.server.node.peers.messages import Executed, Outcome
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ class ClientFaults:
 
     def heal(self, node: ObservedNode) -> None:
         """Give a node all the space that it needs."""
-        node.driver.requests.gate.set(Writes.ALL, "", UNLIMITED)
+        node.driver.gate.set(Writes.ALL, "", UNLIMITED)
 
     def _little_room(self, fault: Fault) -> str | None:
         """Let the leader, or all nodes, refuse writes that need space. These include retries of the client
@@ -63,7 +63,7 @@ class ClientFaults:
 
         def close() -> None:
             for node in nodes:
-                gate = node.driver.requests.gate
+                gate = node.driver.gate
                 gate.set(Writes.FREEING, "there is little room", UNLIMITED)
                 self._sim.later(fault.for_s, lambda gate=gate: gate.set(Writes.ALL, "", UNLIMITED))  # type: ignore[misc]
 

@@ -25,7 +25,7 @@ from raftstate.server.machine.types import (
     Registered,
     SessionId,
 )
-from raftstate.server.node.consensus.flow.lag_limit import LARGE_WORK
+from raftstate.server.node.consensus.flow.request import BULK_WORK
 from raftstate.server.node.peers.messages import Executed, Outcome, Rejected
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ def write_burst(sim: Simulation, node: ObservedNode, count: int, every_s: float,
             sim.ended(Event(BURST_PROCESS, "write", command.put.key, value, invoke_ns, end_ns, ended))
 
         if node.running:
-            others = range(2, LARGE_WORK + 1 if operations else 0)
+            others = range(2, BULK_WORK + 1 if operations else 0)
             more = [
                 Command(serial=serial, put={"key": b"bulk", "value": sim.new_value()}) for serial in others
             ]

@@ -228,7 +228,7 @@ class ObservedCluster(MemberCluster):
         # In different combinations: logs that are cut early, and appends of one or two entries.
         log_margin = (20, 2, 20)[seed % 3]
         if seed % CROWDED_EVERY == CROWDED_EVERY - 1:
-            self.proposed_commands_max = CROWDED_COMMANDS
+            self.window_commands_max = CROWDED_COMMANDS
         super().__init__(
             size,
             seed,

@@ -29,7 +29,7 @@ from raftstate.server.machine.rows.hot_rows import META_KEY, meta_row, read_meta
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import MACHINE_VERSION, USUAL_MACHINE_VERSION, Batch, Member
 from raftstate.server.node.consensus.driver import Driver
-from raftstate.server.node.consensus.requests import PROPOSED_COMMANDS_MAX
+from raftstate.server.node.consensus.flow.limits import WINDOW_COMMANDS_MAX
 from raftstate.server.node.environment import ApplyTime, Timing, World
 from raftstate.server.node.files.applier import ANSWERS_BYTES_MAX, ApplierEvents, StateApplier
 from raftstate.server.node.peers.messages import Executed, Outcome, PeerBody, Rejected
@@ -171,7 +171,7 @@ class SimNode:
             self.cluster.timing,
             history_retention_ns=self.cluster.retention_s * 1_000 * MS,
         )
-        self.driver.requests.proposed_commands_max = self.cluster.proposed_commands_max
+        self.driver.requests.window_commands_max = self.cluster.window_commands_max
         Refill(
             self.driver,
             durable_index=lambda: read_meta(self.checkpoint).applied_index,
@@ -307,7 +307,7 @@ class SimCluster:
     takes them, and the log is not cut.
     """
 
-    proposed_commands_max = PROPOSED_COMMANDS_MAX
+    window_commands_max = WINDOW_COMMANDS_MAX
     """Limit for the commands that a leader has on their way through the log."""
 
     def __init__(

@@ -20,7 +20,7 @@ from raftstate._util.logs import get_logger
 from raftstate.errors import RaftstateError
 from raftstate.server.app.stores import Stores
 from raftstate.server.node.consensus.driver import Driver
-from raftstate.server.node.consensus.write_gate import Writes
+from raftstate.server.node.consensus.writes.gate import Writes
 from raftstate.server.node.files.applier import StateApplier
 from raftstate.server.node.files.defragment import Defragmenter
 from raftstate.server.node.files.erase import Eraser
@@ -78,7 +78,7 @@ class CatchUp:
         while True:
             if not self.driver.running or self.applier.is_stalled:
                 raise _InterruptedError("the node has halted")
-            if self.applier.full or self.driver.requests.gate.writes is Writes.NONE:
+            if self.applier.full or self.driver.gate.writes is Writes.NONE:
                 raise _InterruptedError("the disk is full")
             if not self.applier.is_busy and is_done():
                 return

@@ -90,7 +90,7 @@ async def _end_streams(service: LocalService, rpc: RpcServer, callers: list[Call
         caller = callers.pop()
         if caller in rpc.gate.streaming:
             caller.end_stream(stopping_error())
-            pause_s = max(PAUSE_S_MIN, PAUSE_FRACTION * service.driver.requests.took_ns / 1e9)
+            pause_s = max(PAUSE_S_MIN, PAUSE_FRACTION * service.driver.feedback.took_ns / 1e9)
             due_s += min(pause_s, (end_s - due_s) / (len(callers) + 1))
             await asyncio.sleep(due_s - loop.time())
 
@@ -134,7 +134,7 @@ def _awaits_commits(service: LocalService) -> bool:
     """Return whether this node has writes under way, also those of other nodes, and they can be committed."""
     driver = service.driver
     reached = [service.node_id, *driver.housekeeping.connected()]
-    has_writes = driver.requests.pending or driver.requests.held
+    has_writes = driver.requests.pending or driver.backlog
     return bool(has_writes) and is_majority(driver.applied.conf_state, reached)
 
 

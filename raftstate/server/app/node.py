@@ -45,6 +45,7 @@ from raftstate.server.node.members.member_cache import MemberCache
 from raftstate.server.node.members.membership import Membership
 from raftstate.server.node.members.peer_access import OwnMember
 from raftstate.server.node.members.wiped_peers import WipedPeers
+from raftstate.server.node.pacer import Pacer
 from raftstate.server.node.peers.links import LinkEvents, LocalPeer, PeerLinks
 from raftstate.server.node.repair.copied_state import NodeRepair
 from raftstate.server.node.repair.integrity import Integrity
@@ -52,7 +53,6 @@ from raftstate.server.node.repair.log_repair import LOST, Refill
 from raftstate.server.node.repair.scrub import Scrubber
 from raftstate.server.node.snapshots.disk import StateSnapshots
 from raftstate.server.node.startup import StartStorage, core_config
-from raftstate.server.node.throttle import Throttle
 from raftstate.server.node.watch.pending import WatchLimits
 from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.replication import maybe_send_append
@@ -158,7 +158,8 @@ class Node(DriverPart):
 
     def _make_writers(self, loop: asyncio.AbstractEventLoop) -> None:
         """Create the writers of the log and the state."""
-        settings, stores = self._settings, self._stores
+        settings = self._settings
+        stores = self._stores
         self._log_writer = LogWriter(
             stores.log,
             loop.call_soon_threadsafe,
@@ -166,9 +167,9 @@ class Node(DriverPart):
             release=stores.reserve.release,
         )
         floors = (SOFT_FLOOR_BYTES_MAX, settings.disk_soft_floor_bytes, settings.disk_hard_floor_bytes)
-        self._throttle = Throttle(max(floor or 0 for floor in floors))
+        self._pacer = Pacer(self._clock.monotonic_ns, max(floor or 0 for floor in floors))
         self._snapshot_disk = StateSnapshots(
-            stores.state, stores.directory.path, stores.machine.cluster_id, self._throttle
+            stores.state, stores.directory.path, stores.machine.cluster_id, self._pacer
         )
         self._applier = StateApplier(
             stores.machine,
@@ -187,7 +188,7 @@ class Node(DriverPart):
                 log_needed_from=self._log_needed_from,
                 is_logged=lambda index: index <= stores.log.last_index(),
                 may_cut=lambda is_overdue: self._scrubber.may_cut_log(is_overdue=is_overdue),
-                sleep_s=self._throttle.sleep_s,
+                sleep_s=self._pacer.sleep_s,
                 has_room=self._has_room_for_answers,
             ),
         )
@@ -197,7 +198,8 @@ class Node(DriverPart):
 
     def _make_driver(self, rng: random.Random) -> None:
         """Create the core on the node's stored data, and its driver."""
-        settings, machine = self._settings, self._stores.machine
+        settings = self._settings
+        machine = self._stores.machine
         self._links = self._make_links(seed=rng.getrandbits(64))
         world = World(
             self._clock, self._links, self._log_writer, self._applier, rng, self._halt, self._snapshot_disk
@@ -222,7 +224,7 @@ class Node(DriverPart):
             )
             self.driver.add(self._saved_ages)
         LeaderLogging(self.driver)
-        self.driver.lag.on_peak = self._throttle.note_lag
+        self.driver.lag.on_peak = self._pacer.note_lag
         self._stores.log.budget = WaitBudget()
         self._log_reads = Workers("raftstate-log-read")
         old = OldEntries(self._stores.log, self._log_reads, raw.raft.max_message_bytes, self._send_entries)
@@ -230,7 +232,8 @@ class Node(DriverPart):
 
     def _make_links(self, *, seed: int) -> PeerLinks:
         """Return the links to the peers. Their messages go to parts that are created later."""
-        settings, stores = self._settings, self._stores
+        settings = self._settings
+        stores = self._stores
         return PeerLinks(
             LocalPeer(
                 settings.cluster.cluster_id,
@@ -314,7 +317,7 @@ class Node(DriverPart):
             self._rebuilder,
             self._clock,
             stores.directory.path,
-            throttle=self._throttle,
+            pacer=self._pacer,
             why_not=self._why_not_copied,
             on_halt=self._halt,
             bytes_min=self._settings.defragment_bytes_min,
@@ -344,7 +347,7 @@ class Node(DriverPart):
             defragmenter=self._defragmenter,
             eraser=self._eraser,
             snapshot_disk=self._snapshot_disk,
-            sleep_s=self._throttle.sleep_s,
+            sleep_s=self._pacer.sleep_s,
             begins_alone=self._settings.begins_alone,
             watch_limits=WatchLimits.within(self._settings.client_memory_bytes),
             name=self._settings.name,
@@ -353,7 +356,8 @@ class Node(DriverPart):
 
     def _watch_disk(self) -> None:
         """Monitor the disk's free space and write latency."""
-        settings, stores = self._settings, self._stores
+        settings = self._settings
+        stores = self._stores
         self.disk_watch = DiskWatch(
             self.driver,
             stores.log,

@@ -80,7 +80,7 @@ class LocalReader:
         short_ranges: shared by all readers of the node.
         require_may_read: raises if the node may not serve its data (any more).
         on_damage: called with damage found by a read.
-        sleep_s: see `Throttle.sleep_s`. It paces the slices of a page.
+        sleep_s: see `Pacer.sleep_s`. It paces the slices of a page.
     """
 
     reader: Reader

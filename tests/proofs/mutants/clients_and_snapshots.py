@@ -24,13 +24,15 @@ MUTANTS: tuple[Mutant, ...] = (
             "            write.batch = None\n",
         ),
         Edit(
-            "raftstate/server/node/consensus/requests.py",
+            "raftstate/server/node/consensus/writes/forwards.py",
             """\
             self._forwarded.pop(forward_id).answer(
                 unknown("the connection to the leader was lost after the write was sent")
             )
 """,
             """\
+            from raftstate.server.machine.types import Code, Fault
+
             message = "the connection to the leader was lost after the write was sent"
             fault = Fault(Code.NO_LEADER, message)
             self._forwarded.pop(forward_id).answer(Rejected(fault, applied_never=True))

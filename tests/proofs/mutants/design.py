@@ -235,16 +235,21 @@ MUTANTS: tuple[Mutant, ...] = (
         80,
         "a node forwards a write again when the connection to the leader breaks",
         Edit(
-            "raftstate/server/node/consensus/requests.py",
-            "        self._note_sent(request, leader, self._now_ns())\n",
+            "raftstate/server/node/consensus/writes/forwards.py",
+            "        request.note_sent(leader, self._now_ns())\n",
             "        request.sent_to = leader\n",
         ),
         Edit(
-            "raftstate/server/node/consensus/requests.py",
+            "raftstate/server/node/consensus/writes/forwards.py",
             "            self._forwarded.pop(forward_id).answer(\n"
             '                unknown("the connection to the leader was lost after the write was sent")\n'
             "            )\n",
-            "            self.held.append(self._forwarded.pop(forward_id))\n",
+            "            self.backlog.append(self._forwarded.pop(forward_id))\n",
+        ),
+        Edit(
+            "raftstate/server/node/consensus/writes/requests.py",
+            "        self._forwards = forwards\n",
+            "        self._forwards = forwards\n        forwards.backlog = backlog\n",
         ),
         caught_by="test_a_forwarded_write_whose_link_breaks_is_unknown_and_is_not_sent_again",
     ),

@@ -143,7 +143,7 @@ MUTANTS: tuple[Mutant, ...] = (
         12,
         "a request is answered with the result of another leader's entry at the same index",
         Edit(
-            "raftstate/server/node/consensus/requests.py",
+            "raftstate/server/node/consensus/writes/proposals.py",
             "            elif term == entry.term:\n"
             "                for request, result in zip(requests, entry.items, strict=False):\n",
             "            elif entry.items:\n"

@@ -36,8 +36,8 @@ MUTANTS = (
         "writes wait in the order of their arrival",
         Edit(
             "raftstate/server/node/consensus/flow/backlog.py",
-            "(queue.last_tag, next(self._sequence), request)",
-            "(0, next(self._sequence), request)",
+            "next(self._numbers), queue.last_tag, ",
+            "next(self._numbers), 0, ",
         ),
         caught_by="test_a_small_write_and_a_renewal_pass_the_bulk",
     ),

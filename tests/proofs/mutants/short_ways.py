@@ -61,7 +61,7 @@ MUTANTS = (
         106,
         "a leader counts only the commands that it proposes in one turn",
         Edit(
-            "raftstate/server/node/consensus/requests.py",
+            "raftstate/server/node/consensus/writes/proposals.py",
             "if term == term_now and index > applied_index",
             "if False",
         ),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
@@ -20,12 +21,12 @@ from raftstate.server.node.files.applier import ApplierEvents, StateApplier
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.members.membership import Membership
 from raftstate.server.node.members.peer_access import OwnMember
+from raftstate.server.node.pacer import Pacer
 from raftstate.server.node.peers.messages import PeerBody
 from raftstate.server.node.reader import LocalReader
 from raftstate.server.node.service import ReadConsistency
 from raftstate.server.node.snapshots.disk import StateSnapshots
 from raftstate.server.node.startup import StartStorage
-from raftstate.server.node.throttle import Throttle
 from raftstate.server.raft.config import Config
 from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.types import Entry, HardState
@@ -59,7 +60,7 @@ class Rig:
         with self.state.read() as tables:
             self.machine = machine = Machine(tables)
         self.writer = LogWriter(self.log, loop.call_soon_threadsafe, clock_ns=clock.monotonic_ns)
-        self.snapshot_disk = StateSnapshots(self.state, path, 7, Throttle())
+        self.snapshot_disk = StateSnapshots(self.state, path, 7, Pacer(time.monotonic_ns))
         self.applier = StateApplier(
             machine,
             self.state,

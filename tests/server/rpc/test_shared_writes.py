@@ -18,7 +18,7 @@ from raftstate.server.machine.commands import batch, budget
 from raftstate.server.machine.limits import BATCH_OPERATIONS_MAX
 from raftstate.server.machine.types import plain
 from raftstate.server.node.consensus.flow.renewals import renewed_leases
-from raftstate.server.node.consensus.write_gate import UNLIMITED, Writes
+from raftstate.server.node.consensus.writes.gate import UNLIMITED, Writes
 from raftstate.server.rpc import access, call_groups, plain_writes
 from raftstate.server.rpc.methods import call, methods_of
 from raftstate.server.rpc.port.call_queue import FEW_CALLS_MAX
@@ -246,7 +246,7 @@ def test_a_full_disk_refuses_only_the_calls_of_a_batch_that_need_space():
     cluster = MemberCluster(3, 1)
     follower, loop = follower_of(cluster), SimLoop(cluster.time)
     cluster.run_for(1)
-    cluster.leader().driver.requests.gate.set(Writes.FREEING, "the disk is full", UNLIMITED)
+    cluster.leader().driver.gate.set(Writes.FREEING, "the disk is full", UNLIMITED)
     with loop.running():
         calls = Calls(Serving(follower, follower.driver.world.clock, loop).service)
         put, delete, txn, grant = made = [calls(kind) for kind in ("Put", "Delete", "Txn", "Grant")]

@@ -31,8 +31,8 @@ from raftstate.errors import InvariantError
 from raftstate.server.machine.sessions import Session
 from raftstate.server.node.consensus.flow.holds import Hold
 from raftstate.server.node.consensus.housekeeping import Housekeeping
-from raftstate.server.node.consensus.requests import Requests
 from raftstate.server.node.consensus.stalls import StallDetector
+from raftstate.server.node.consensus.writes.proposals import Proposals
 
 ROOT = Path(__file__).parents[3]
 
@@ -120,7 +120,7 @@ def test_a_busy_run_gathers_renewals_and_waits_for_followers(pauses: bool) -> No
         node.driver.lag_limit.is_on = pauses
     assert simulation.go().violation == ""
     held_s = simulation.cluster.elect().driver.requests.holds.totals_s()
-    assert (held_s[Hold.GATHERING] > 0, held_s[Hold.CONTENTION] > 0) == (True, pauses)
+    assert (held_s[Hold.GATHERING] > 0, held_s[Hold.FOLLOWER_LAG] > 0) == (True, pauses)
 
 
 def test_every_kind_of_fault_has_a_handler_and_is_documented() -> None:
@@ -348,17 +348,17 @@ def test_a_plan_can_be_given_and_wrong_options_are_refused(tmp_path: Path) -> No
 def test_an_error_during_a_node_s_work_fails_the_run(
     monkeypatch: pytest.MonkeyPatch, error: BaseException
 ) -> None:
-    propose = Requests._propose
+    propose = Proposals.propose
     calls = 0
 
-    def broken(self: Requests, requests: Any) -> None:
+    def broken(self: Proposals, requests: Any) -> None:
         nonlocal calls
         calls += 1
         if calls == 40:
             raise error
         propose(self, requests)
 
-    monkeypatch.setattr(Requests, "_propose", broken)
+    monkeypatch.setattr(Proposals, "propose", broken)
     assert "planted" in Simulation(2, 8.0, []).go().violation
 
 

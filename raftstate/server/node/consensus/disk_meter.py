@@ -8,13 +8,11 @@ from __future__ import annotations
 
 from collections import deque
 from statistics import median_low
-from typing import TYPE_CHECKING
 
 from raftstate._util.logs import get_logger
-from raftstate.server.node.consensus.write_gate import Writes
-
-if TYPE_CHECKING:
-    from raftstate.server.node.consensus.driver import Driver
+from raftstate.server.node.consensus.writes.gate import Gate, Writes
+from raftstate.server.node.environment import Timing, World
+from raftstate.server.node.health import Health
 
 log = get_logger("raftstate.node.consensus.disk_meter")
 
@@ -22,13 +20,17 @@ HUNG = "hung disk"
 """The kind of the alarm."""
 WRITE_NS_PER_BYTE = 120
 """The additional time that a write may take for each byte. A disk that writes 8 MB a second is not ill."""
-LOG_SLOW_NS, LOG_HUNG_NS = 100_000_000, 5_000_000_000
-STATE_SLOW_NS, STATE_HUNG_NS = 3_000_000_000, 10_000_000_000
+LOG_SLOW_NS = 100_000_000
+LOG_HUNG_NS = 5_000_000_000
+STATE_SLOW_NS = 3_000_000_000
 """A checkpoint has more syncs than a log write, and its pages are scattered."""
+STATE_HUNG_NS = 10_000_000_000
 HUNG_FACTOR = 3
 """A write hangs only if it also takes this many times as long as usual. A steadily slow disk still works."""
-WRITES_KEPT, KEPT_NS = 5, 60_000_000_000
-"""How many of the last writes count, and for how long."""
+WRITES_KEPT = 5
+"""How many of the last writes count."""
+KEPT_NS = 60_000_000_000
+"""How long a write counts."""
 LATE_NS_MAX = 500_000_000
 """A late tick adds at most this much to a wait, because the whole process may have stood still."""
 
@@ -47,7 +49,8 @@ class _WriteTimes:
         self._durable_index = 0
         self._ended: deque[tuple[int, int]] = deque([(0, 0)] * WRITES_KEPT, maxlen=WRITES_KEPT)
         """(when a write ended, how long it took)."""
-        self.usual_ns = self.longest_ns = 0
+        self.usual_ns = 0
+        self.longest_ns = 0
 
     def look(self, now_ns: int, step_ns: int, since_ns: int | None, size_bytes: int, durable: int) -> None:
         """Sample the running write.
@@ -59,7 +62,8 @@ class _WriteTimes:
         has_ended = durable != self._durable_index if self._since_ns is None else since_ns != self._since_ns
         if has_ended:
             self._ended.append((now_ns, self.waiting_ns))
-        self._since_ns, self._durable_index = since_ns, durable
+        self._since_ns = since_ns
+        self._durable_index = durable
         self._watched_ns = 0 if since_ns is None else min(self._watched_ns + step_ns, now_ns - since_ns)
         self.waiting_ns = max(0, self._watched_ns - size_bytes * WRITE_NS_PER_BYTE)
         if not self.waiting_ns and not self.longest_ns:
@@ -72,22 +76,23 @@ class _WriteTimes:
 class DiskMeter:
     """The verdict on one node's disk."""
 
-    def __init__(self, driver: Driver) -> None:
-        self._driver = driver
+    def __init__(self, world: World, timing: Timing, health: Health, gate: Gate) -> None:
+        self._world = world
+        self._health = health
+        self._gate = gate
         self.log = _WriteTimes()
         self._state = _WriteTimes()
         self.verdict = "ok"
         """One of "ok", "slow" and "hung"."""
         self.wait_ns = 0
         """How long the hung write has taken, or a slow one usually takes; 0: the disk is well."""
-        self._step_ns_max = driver.timing.heartbeat_ms * 1_000_000 + LATE_NS_MAX
+        self._step_ns_max = timing.heartbeat_ms * 1_000_000 + LATE_NS_MAX
 
-    def tick(self) -> None:
-        """Look at the running writes, and raise or withdraw the alarm."""
-        driver, now_ns, step_ns = self._driver, self._driver.ticked_ns, self._step_ns_max
-        disk, durable = driver.world.log_disk, driver.raw.raft.raft_log.unstable.offset - 1
-        self.log.look(now_ns, step_ns, disk.outstanding_since_ns, disk.writing_bytes, durable)
-        self._state.look(now_ns, step_ns, *driver.world.applier.state_sync)
+    def tick(self, now_ns: int, durable_index: int) -> None:
+        """Look at the running writes, and raise or withdraw the alarm. `durable_index`: of the log."""
+        disk = self._world.log_disk
+        self.log.look(now_ns, self._step_ns_max, disk.outstanding_since_ns, disk.writing_bytes, durable_index)
+        self._state.look(now_ns, self._step_ns_max, *self._world.applier.state_sync)
         before = self.verdict
         if before == "ok" and self.log.longest_ns <= LOG_SLOW_NS and self._state.longest_ns <= STATE_SLOW_NS:
             return
@@ -97,9 +102,9 @@ class DiskMeter:
                 f"the disk hangs: a write of the {file} does not end; "
                 "check the disk and the kernel's log, or replace this node"
             )
-            driver.health.limit(HUNG, reason, is_ready=False)
+            self._health.limit(HUNG, reason, is_ready=False)
         else:
-            driver.health.lift(HUNG)
+            self._health.lift(HUNG)
         if self.verdict == before:
             return
         if self.verdict == "ok":
@@ -109,9 +114,10 @@ class DiskMeter:
 
     def _judge(self) -> tuple[str, str, int]:
         """Return the verdict, the file that it is about, and the time of its write."""
-        if self._driver.requests.gate.writes is Writes.NONE:
+        if self._gate.writes is Writes.NONE:
             return "ok", "", 0  # writes wait for room, which has an alarm of its own
-        log_times, state = self.log, self._state
+        log_times = self.log
+        state = self._state
         usual_ns = max(log_times.usual_ns, state.usual_ns)
         if log_times.waiting_ns > max(LOG_HUNG_NS, HUNG_FACTOR * log_times.usual_ns):
             return "hung", "log", log_times.waiting_ns

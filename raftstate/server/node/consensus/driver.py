@@ -15,7 +15,6 @@ The driver only uses the clock, disk, network and random source that it is given
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
-from dataclasses import KW_ONLY, dataclass
 from typing import Any, TypeVarTuple
 
 from raftstate._util.logs import get_logger
@@ -26,7 +25,11 @@ from raftstate.server.node.applied import AppliedState
 from raftstate.server.node.clock import LeaseClock
 from raftstate.server.node.consensus.disk_meter import DiskMeter
 from raftstate.server.node.consensus.driver_part import DriverPart, Parts
+from raftstate.server.node.consensus.flow.admission import Admission
+from raftstate.server.node.consensus.flow.backlog import Backlog
 from raftstate.server.node.consensus.flow.lag_limit import LagLimit
+from raftstate.server.node.consensus.flow.renewals import Gathering
+from raftstate.server.node.consensus.flow.request import Feedback, Request
 from raftstate.server.node.consensus.housekeeping import Housekeeping
 from raftstate.server.node.consensus.inbox import Inbox
 from raftstate.server.node.consensus.lag import LagMeter
@@ -35,12 +38,15 @@ from raftstate.server.node.consensus.meters import Meters
 from raftstate.server.node.consensus.read_index import ROUND_NS_MAX, ReadDone, Reads
 from raftstate.server.node.consensus.ready import ReadyWork
 from raftstate.server.node.consensus.replication import LogAges
-from raftstate.server.node.consensus.request import Request
-from raftstate.server.node.consensus.requests import Requests
 from raftstate.server.node.consensus.round_trips import RoundTrips
 from raftstate.server.node.consensus.stalls import StallDetector
 from raftstate.server.node.consensus.ticker import Ticker
 from raftstate.server.node.consensus.votes import PendingVote
+from raftstate.server.node.consensus.writes.entries import last_stamp
+from raftstate.server.node.consensus.writes.forwards import Forwards
+from raftstate.server.node.consensus.writes.gate import Gate
+from raftstate.server.node.consensus.writes.proposals import Proposals
+from raftstate.server.node.consensus.writes.requests import DriverCalls, Requests
 from raftstate.server.node.environment import Timing, World
 from raftstate.server.node.health import Health
 from raftstate.server.node.peers.frames import FrameError
@@ -71,45 +77,41 @@ before their deadline, so they get no timer unless a tick finds them.
 """
 
 
-@dataclass(eq=False, repr=False)
 class Driver:
-    """Runs `raw` in `world`. All methods are called on one thread, and none blocks."""
+    """Runs `raw` in `world`. All methods are called on one thread, and none blocks.
 
-    raw: RawNode
-    machine: Machine
-    world: World
-    timing: Timing
-    _: KW_ONLY
-    history_retention_ns: int = 0
-    """The age from which a revision's history may be deleted; 0: never."""
+    `history_retention_ns`: the age from which a revision's history may be deleted; 0: never.
+    """
 
-    def __post_init__(self) -> None:
-        raw, machine, world = self.raw, self.machine, self.world
-        self._tick_ns = self.timing.heartbeat_ms * 1_000_000
+    def __init__(
+        self, raw: RawNode, machine: Machine, world: World, timing: Timing, *, history_retention_ns: int = 0
+    ) -> None:
+        self.raw = raw
+        self.machine = machine
+        self.world = world
+        self.timing = timing
+        self.history_retention_ns = history_retention_ns
+        self._tick_ns = timing.heartbeat_ms * 1_000_000
         self._clock = world.clock
         now_ns = world.clock.monotonic_ns()
-        self.lease_clock = LeaseClock(now_ns, machine.lease_clock_ms)
-        self.lag = LagMeter(self)
-        self.meters = Meters(self)
-        self.parts = Parts()
-        self.parts.add(self.lag)
-        self.parts.add(self.meters)
-        self.lag_limit = LagLimit(self)
-        self.parts.add(self.lag_limit)
-        self.health = Health(self._health_changed)
-        """The problems that keep this node from leading or from serving its data."""
-        self.disk = DiskMeter(self)
-        self.stalls = StallDetector(self)
-        self.pending_vote = PendingVote(raw.raft)
-        self.leadership = Leadership(self)
-        self.requests = Requests(self)
-        self.housekeeping = Housekeeping(self)
-        self.round_trips = RoundTrips(raw, world.clock.monotonic_ns, self.housekeeping.connected)
-        nonce = world.random.getrandbits(64).to_bytes(8, "big")
-        self.reads = Reads(raw, world.clock.boot_ns, nonce, self.leadership.describe_leader)
         self.applied_index = raw.raft.raft_log.applied
         self.applied = AppliedState.of(machine)
         """The machine's state at `applied_index`."""
+        self.lease_clock = LeaseClock(now_ns, machine.lease_clock_ms)
+        self.health = Health(self._health_changed)
+        """The problems that keep this node from leading or from serving its data."""
+        self.gate = Gate(self.check_disk_space)
+        """Decides which writes are proposed here when disk space is low."""
+        self.backlog = Backlog()
+        """The requests that wait for a leader or for their turn."""
+        self.parts = Parts()
+        self.pending_vote = PendingVote(raw.raft)
+        self.housekeeping = Housekeeping(self)
+        self._make_meters()
+        self.leadership = Leadership(self)
+        self._make_write_path()
+        nonce = world.random.getrandbits(64).to_bytes(8, "big")
+        self.reads = Reads(raw, world.clock.boot_ns, nonce, self.leadership.describe_leader)
         self._turn_scheduled = False
         self._taking_turn = False
         self._deadline_check_scheduled = False
@@ -140,11 +142,63 @@ class Driver:
         self._ready = ReadyWork(self)
         self._handlers: dict[type, Callable[[int, Any], None]] = {
             Forward: self.requests.receive,
-            ForwardReply: self.requests.replied,
+            ForwardReply: self.forwards.replied,
             MoveRequest: self.housekeeping.receive_move_request,
             **Inbox(self, self._ready.appends).handlers,
             **self.snapshots.handlers,
         }
+
+    def _make_meters(self) -> None:
+        """Create the parts that measure this node and its peers."""
+        raft = self.raw.raft
+        now_ns = self._clock.monotonic_ns
+        self.round_trips = RoundTrips(self.raw, now_ns, self.housekeeping.connected)
+        self.lag = LagMeter(raft, now_ns, self.timing, self, self.health, self.round_trips)
+        self.disk = DiskMeter(self.world, self.timing, self.health, self.gate)
+        self.stalls = StallDetector(self)
+        self.meters = Meters(self)
+        self.parts.add(self.lag)
+        self.parts.add(self.meters)
+
+    def _make_write_path(self) -> None:
+        """Create the parts that bring requests into the log: see `writes.requests`."""
+        self.feedback = Feedback()
+        self.admission = Admission(has_followers=lambda: len(self.applied.members) > 1)
+        self.lag_limit = LagLimit(self.raw.raft, self._clock.monotonic_ns, self.lag, self.round_trips)
+        self.parts.add(self.lag_limit)
+        self.proposals = Proposals(
+            self.raw,
+            self.world,
+            self.gate,
+            self.admission,
+            self.feedback,
+            stamps=self.stamps,
+            may_have_long_keys=self.housekeeping.may_have_long_keys,
+        )
+        self.forwards = Forwards(self.raw, self.world, self.feedback)
+        gathering = Gathering(
+            self._clock,
+            self.machine,
+            self.lease_clock,
+            self.feedback,
+            note_renewal=self.housekeeping.note_renewal,
+            release=self.turn,
+        )
+        self.requests = Requests(
+            self.raw.raft,
+            self._clock,
+            self.timing,
+            health=self.health,
+            progress=self,
+            backlog=self.backlog,
+            gathering=gathering,
+            admission=self.admission,
+            lag_limit=self.lag_limit,
+            proposals=self.proposals,
+            forwards=self.forwards,
+            feedback=self.feedback,
+            calls=DriverCalls(self.turn, self.watch_deadlines, self.leadership.describe_leader),
+        )
 
     def add(self, part: DriverPart) -> None:
         """Register a part of the node. It is notified of events, and gets the messages that it has handlers
@@ -280,7 +334,7 @@ class Driver:
         if index is not None and index <= self.applied_index:
             done(self._clock.boot_ns())
             return
-        self.requests.admission.has_readers = True
+        self.admission.has_readers = True
         self.reads.submit(timeout_ns, done)
         self.watch_deadlines(min(timeout_ns, ROUND_NS_MAX))
         self.schedule_turn()
@@ -300,7 +354,8 @@ class Driver:
         """Return whether an entry is applied, or only waits for a reader while the disk seems fine."""
         if index <= self.applied_index:
             return True
-        return self._ready.deferral.holds(index) and self.world.applier.is_ready and not self.stalls.why_stuck
+        is_deferred = self._ready.deferral.holds(index, self.applied_index)
+        return is_deferred and self.world.applier.is_ready and not self.stalls.why_stuck
 
     def apply_now(self) -> None:
         """Begin to apply the committed entries that wait on a follower."""
@@ -373,7 +428,7 @@ class Driver:
         self.applied = AppliedState.of(self.machine)
         for part in self.parts:
             self.guard(part.state_exchanged)
-        self.requests.skipped_to(index, "this node's state was rebuilt, and the write may be in it")
+        self.proposals.skipped_to(index, "this node's state was rebuilt, and the write may be in it")
         self.schedule_turn()
 
     def link_made(self, peer: int, machine_version: int) -> None:
@@ -388,7 +443,7 @@ class Driver:
         """
         if not self.running:
             return
-        self.requests.link_lost(peer)
+        self.forwards.link_lost(peer)
         self.housekeeping.forget_version(peer)
         self.guard(self.raw.report_unreachable, peer)
         for part in self.parts:
@@ -426,7 +481,7 @@ class Driver:
             self.reads.expire(self.applied_index)
             if self.requests.needs_flush or self.reads.needs_round:
                 self.schedule_turn()
-            if self.requests.held or self.reads.is_waiting:
+            if self.backlog or self.reads.is_waiting:
                 self.watch_deadlines()
             elif self.requests.has_deadlines:
                 self.watch_deadlines(self.requests.until_deadline_ns())
@@ -479,12 +534,13 @@ class Driver:
             self._taking_turn = False
 
     def _take_turn(self) -> None:
-        raw, raft = self.raw, self.raw.raft
+        raw = self.raw
+        raft = self.raw.raft
         if raft.state is not self._role or raft.lead != self._lead:
             self._note_leader()  # first: a new leader must set its lease clock before it stamps entries
         if self.requests.needs_flush:
             self.guard(self.requests.flush)
-            if self.requests.held:
+            if self.backlog:
                 self.watch_deadlines()  # each check tries again
         if self.reads.needs_round:
             self.guard(self.reads.flush)
@@ -541,10 +597,27 @@ class Driver:
     def _become_leader(self) -> None:
         now_ns = self._clock.monotonic_ns()
         self.leadership.began_to_lead()
-        self.lease_clock.raise_to(max(self.applied.lease_clock_ms, self.requests.last_log_stamp_ms()))
+        self.lease_clock.raise_to(max(self.applied.lease_clock_ms, self._last_log_stamp_ms()))
         self.housekeeping.began_to_lead(now_ns)
         self.log_ages.clear()
         self.log_ages.note(now_ns, self.raw.raft.raft_log.last_index())
+
+    def _last_log_stamp_ms(self) -> int:
+        """Return the last lease clock stamp in the log after the applied entries; 0: there is none. The
+        search is short, because entries without a stamp (new leaders' first ones and membership changes) come
+        singly.
+        """
+        raft_log = self.raw.raft.raft_log
+        for index in range(raft_log.last_index(), self.applied_index, -1):
+            try:
+                stamp_ms = last_stamp(raft_log.slice(index, index + 1, 0))
+            except Damaged as error:
+                # This node hands over at once. Until then its clock may be late, which ends no lease early.
+                self.handle_damage(error)
+                continue
+            if stamp_ms is not None:
+                return stamp_ms
+        return 0
 
     def guard(self, action: Callable[[*Ts], object], *args: *Ts) -> None:
         """Run an action of the core or the store.

@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 from raftstate.server.machine.types import EntryResult
 from raftstate.server.node.applied import AppliedState
 from raftstate.server.raft.types import ConfChange, ConfChangeV2
+
+
+class Progress(Protocol):
+    """How far a node has applied its log. A part that needs no more of the `Driver` takes it as this."""
+
+    applied_index: int
+    applied: AppliedState
 
 
 class DriverPart:
@@ -63,7 +70,7 @@ class DriverPart:
         """A follower found damage in this node's snapshot. The cause may be damage in this node's state."""
 
     def check_disk_space(self) -> None:
-        """Measure the free disk space and set `Requests.gate`, because the gate's allowance is used up."""
+        """Measure the free disk space and set `Driver.gate`, because the gate's allowance is used up."""
 
     def link_lost(self, peer: int) -> None:
         """A connection to or from a peer was closed or reset."""

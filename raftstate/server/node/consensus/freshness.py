@@ -241,7 +241,8 @@ class Freshness:
 
     def _wall_ahead_ns(self) -> int:
         for _ in range(CLOCK_READS_MAX):
-            boot_ns, wall_ns = self.clock.boot_ns(), self.clock.wall_ns()
+            boot_ns = self.clock.boot_ns()
+            wall_ns = self.clock.wall_ns()
             if self.clock.boot_ns() - boot_ns <= READING_NS:
                 break
         return wall_ns - boot_ns
@@ -285,7 +286,8 @@ class Freshness:
         """Take note of a bounded read. If such reads come often, begin to renew the confirmation for the next
         ones.
         """
-        now_ns, before_ns = self.clock.boot_ns(), self._last_read_ns
+        now_ns = self.clock.boot_ns()
+        before_ns = self._last_read_ns
         self._last_read_ns = now_ns
         if not self.is_renewing and before_ns is not None and now_ns - before_ns <= KEPT_NS:
             self._renew()
@@ -298,7 +300,8 @@ class Freshness:
         if self._unused_ns() > KEPT_NS:
             self._next_renewal = None
             return
-        timer = self._next_renewal = self.clock.call_later(CALM_NS * self.stretch / 1e9, self._renew)
+        timer = self.clock.call_later(CALM_NS * self.stretch / 1e9, self._renew)
+        self._next_renewal = timer
 
         def renewed(outcome: Confirmed | Rejected) -> None:
             if self._next_renewal is not timer:

@@ -73,7 +73,8 @@ class Handover(DriverPart):
         """Return why nobody can take over from this node; empty: somebody can, or this node does not lead.
         `target_id`: see `transfer`.
         """
-        raft, applied = self._driver.raw.raft, self._driver.applied
+        raft = self._driver.raw.raft
+        applied = self._driver.applied
         candidates = {target_id} if target_id else {*applied.conf_state.voters} - {raft.id}
         if raft.state is not Role.LEADER or candidates & self._driver.housekeeping.connected():
             return ""

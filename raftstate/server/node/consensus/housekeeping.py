@@ -27,7 +27,7 @@ from raftstate.server.machine.types import (
 )
 from raftstate.server.node.ages import RevisionAges, ages_by_wall_clock
 from raftstate.server.node.consensus.flow.expiry import Expiry
-from raftstate.server.node.consensus.write_gate import Writes
+from raftstate.server.node.consensus.writes.gate import Writes
 from raftstate.server.node.peers.messages import MoveRequest
 from raftstate.server.raft.types import NONE
 
@@ -42,10 +42,14 @@ GRACE_MS_MAX = 4_000
 """All the grace that one lease gets, so that repeated stalls or elections don't keep it for ever. Only ticks
 with a leader count, because nobody can renew during a stall or an outage.
 """
-LATE_FRACTION, LATE_RENEWALS, TROUBLE_NS = 0.6, 8, 30_000_000_000
-"""Clients renew after a third of the TTL. If so many renewals come after this fraction, within half of
-`GRACE_MS_MAX`, others are still on their way. Then leases get that grace. Holders that die together send
-nothing, and get none. This holds only so long after an election or a stall: some programs always renew late.
+LATE_FRACTION = 0.6
+"""A renewal is late after this fraction of the TTL. Clients renew after a third."""
+LATE_RENEWALS = 8
+"""If so many late renewals come within half of `GRACE_MS_MAX`, others are still on their way. Then leases get
+that grace. Holders that die together send nothing, and get none.
+"""
+TROUBLE_NS = 30_000_000_000
+"""Late renewals count only for this long after an election or a stall: some programs always renew late.
 
 A raised `Housekeeping.late_grace_ms` holds for all that time. It is for nodes that are too busy to accept the
 clients that have moved, so it can't wait for their renewals.
@@ -75,7 +79,7 @@ class Housekeeping:
         """Whether a thread was applying at the last tick. On a cold disk, that may be so at every tick."""
         self._lease_clock = driver.lease_clock
         self._driver = driver
-        self._longest_wait_ns = driver.requests.held.longest_wait_ns
+        self._longest_wait_ns = driver.backlog.longest_wait_ns
         self._draw_number = partial(driver.world.random.getrandbits, 64)
         retention_ns = driver.history_retention_ns
         clock = driver.world.clock
@@ -136,7 +140,8 @@ class Housekeeping:
 
     def ask_to_move(self, machine_version: int) -> None:
         """Ask the leader to move the cluster to a version. It forgets the request if it can't do so now."""
-        raft, request = self._raw.raft, MoveRequest(machine_version)
+        raft = self._raw.raft
+        request = MoveRequest(machine_version)
         if raft.lead == raft.id:
             self.receive_move_request(raft.id, request)
         elif self.version_of(raft.lead) >= machine_version:
@@ -149,16 +154,20 @@ class Housekeeping:
         self._leads_since_ns = now_ns
         self._expiry = Expiry(self._machine, self._propose)
         self._late_ns: deque[int] = deque(maxlen=LATE_RENEWALS)
-        self._check_due_ns = self._tick_due_ns = 0
+        self._check_due_ns = 0
+        self._tick_due_ns = 0
         # The index of the last proposal of each kind. Until it is applied, there is no other of its kind.
-        self._tick_index = self._compaction_index = self._move_index = 0
+        self._tick_index = 0
+        self._compaction_index = 0
+        self._move_index = 0
         self._wanted_version = USUAL_MACHINE_VERSION
         self._long_move_index = self._raw.raft.raft_log.last_index()
         """The last entry that may move to version 7. At first, that is any entry of an earlier leader."""
 
     def receive_move_request(self, _sender: int, request: MoveRequest) -> None:
         """Let the next heartbeat try the move. A node that doesn't lead has no heartbeats."""
-        self._wanted_version, self._check_due_ns = request.machine_version, 0
+        self._wanted_version = request.machine_version
+        self._check_due_ns = 0
 
     def may_have_long_keys(self) -> bool:
         """Return whether the store may be at version 7 when the next proposal is applied."""
@@ -198,7 +207,8 @@ class Housekeeping:
 
     def check_now(self, now_ns: int, applied_index: int) -> None:
         """Propose what is due without regard to the intervals, because this node is about to stop."""
-        self._check_due_ns = self._tick_due_ns = 0
+        self._check_due_ns = 0
+        self._tick_due_ns = 0
         self.check(now_ns, applied_index)
 
     @property
@@ -245,7 +255,7 @@ class Housekeeping:
 
     def _propose(self, items: Sequence[Item]) -> int | None:
         driver = self._driver
-        return None if driver.leadership.pauses_upkeep else driver.requests.propose_own(items)
+        return None if driver.leadership.pauses_upkeep else driver.proposals.propose_own(items)
 
     def _propose_tick(self, now_ns: int) -> None:
         # The last tick must be applied before this. Otherwise the same sessions would expire again.
@@ -269,7 +279,7 @@ class Housekeeping:
         """
         known = min(MACHINE_VERSION, self._wanted_version, *map(self.version_of, self._other_members()))
         machine = self._machine
-        if self._driver.requests.gate.writes is Writes.NONE:
+        if self._driver.gate.writes is Writes.NONE:
             # Applying a new version rewrites a file (`raise_format`), and reads would wait for that.
             known = machine.machine_version
         if known > machine.machine_version:

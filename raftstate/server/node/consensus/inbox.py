@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from raftstate._util.logs import get_logger
-from raftstate.server.node.consensus.entries import last_stamp
 from raftstate.server.node.consensus.replication import Appends
+from raftstate.server.node.consensus.writes.entries import last_stamp
 from raftstate.server.node.peers.messages import LeaseStamp, TransferLeader
 from raftstate.server.raft.errors import StepLocalMessage, StepPeerNotFound
 from raftstate.server.raft.roles import Role
@@ -61,7 +61,8 @@ class Inbox:
                 term=message.term,
             )
             return
-        driver, kind = self._driver, message.type
+        driver = self._driver
+        kind = message.type
         if driver.applied.is_blank and self._must_ignore_while_blank(message):
             return
         if kind in _PRE_VOTES and driver.pending_vote.ignores(message):
@@ -71,7 +72,7 @@ class Inbox:
             self._raw.raft.may_campaign = driver.leadership.may_campaign
         elif kind is MessageType.READ_INDEX:
             self._appends.asked(sender)
-            driver.requests.admission.has_readers = True
+            driver.admission.has_readers = True
         try:
             self._raw.step(message)
         except (StepLocalMessage, StepPeerNotFound) as error:

@@ -9,10 +9,10 @@ from raftstate.server.raft.types import NONE
 
 log = get_logger("raftstate.node.consensus.leader_news")
 
-REPORT_FIRST_S, REPORT_S_MAX = 5, 640
-"""The time without a leader before the first warning; an election takes a second or two. The next warnings
-come after twice that time, and so on, at most `REPORT_S_MAX` apart.
-"""
+REPORT_FIRST_S = 5
+"""The time without a leader before the first warning; an election takes a second or two."""
+REPORT_S_MAX = 640
+"""The next warnings come after twice that time, and so on, but at most this far apart."""
 
 
 class LeaderLogging(DriverPart):

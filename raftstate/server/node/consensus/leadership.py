@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from raftstate._util.logs import get_logger
 from raftstate.server.node.consensus.disk_meter import WRITE_NS_PER_BYTE
 from raftstate.server.node.consensus.round_trips import NEAR_NS
-from raftstate.server.node.consensus.write_gate import Writes
+from raftstate.server.node.consensus.writes.gate import Writes
 from raftstate.server.node.peers.messages import TransferLeader
 from raftstate.server.raft.progress import ProgressState
 from raftstate.server.raft.quorum import VoteResult
@@ -166,7 +166,8 @@ class Leadership:
         if len(self._driver.applied.conf_state.voters) <= 1 or self._stays_for_reads():
             self._outrun_since_ns = None
             return True
-        faster, now_ns = self._faster_voters(), self._clock.monotonic_ns()
+        faster = self._faster_voters()
+        now_ns = self._clock.monotonic_ns()
         if not faster:
             self._outrun_since_ns = None
         elif self._outrun_since_ns is None:
@@ -225,8 +226,9 @@ class Leadership:
         behind entries that don't fit. A majority has none if the log is all committed, or if it keeps
         reporting that it has room.
         """
-        driver, raft_log = self._driver, self._raw.raft.raft_log
-        if driver.requests.gate.writes is not Writes.NONE or not driver.health.may_lead_as_last_resort:
+        driver = self._driver
+        raft_log = self._raw.raft.raft_log
+        if driver.gate.writes is not Writes.NONE or not driver.health.may_lead_as_last_resort:
             return False
         if driver.stalls.apply_hangs:
             return False  # it answers no reads either
@@ -247,7 +249,7 @@ class Leadership:
     def _successors_with_room(self) -> set[int]:
         """Return the voters that would lead, if this leader has no room."""
         driver = self._driver
-        if driver.requests.gate.writes is not Writes.NONE:
+        if driver.gate.writes is not Writes.NONE:
             return set()
         voters = driver.stalls.answering().intersection(driver.applied.conf_state.voters)
         return set(filter(driver.stalls.may_lead, voters))
@@ -275,7 +277,8 @@ class Leadership:
 
     def _faster_voters(self) -> set[int]:
         """Return the voters that would lead better than this node, if it is stalled."""
-        stalls, stalled_ns = self._driver.stalls, self._log_stalled_ns()
+        stalls = self._driver.stalls
+        stalled_ns = self._log_stalled_ns()
         if not stalled_ns and not stalls.is_apply_stalled:
             return set()
         answering = stalls.answering()
@@ -301,7 +304,8 @@ class Leadership:
         # A node that does not answer can't take over, however much of the log it had when it was last heard.
         # A near one keeps the leader where the clients and the majority are likely to be.
         def rank(peer: int) -> tuple[bool, bool, bool, int, int, int]:
-            progress, round_trip_ns = tracker.progress[peer], self._driver.round_trips.to_ns(peer)
+            progress = tracker.progress[peer]
+            round_trip_ns = self._driver.round_trips.to_ns(peer)
             is_up_to_date = (
                 progress.state is ProgressState.REPLICATE
                 and self._driver.follower_lag_ns(progress.match) <= round_trip_ns + UP_TO_DATE_NS

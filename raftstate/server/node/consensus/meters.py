@@ -2,16 +2,20 @@
 
 A linearizable read at the leader takes a round of heartbeats, which have a context. Measuring each of those
 would cost more than the read. So the leader measures the first heartbeat after each tick, and those without a
-context. A follower reports if its leader has measured, or if its lag has news.
+context. A follower reports if its leader has measured, or if its lag has news. A follower with readers also
+reports each bulk entry that it has applied, because its leader may be waiting for that (`flow.lag_limit`).
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from raftstate.server.machine.types import EntryResult
 from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.consensus.flow.request import last_bulk_index
 from raftstate.server.node.consensus.heartbeat_codec import Heartbeat, HeartbeatAnswer
-from raftstate.server.raft.types import Message, MessageType
+from raftstate.server.raft.types import NONE, Message, MessageType
 
 if TYPE_CHECKING:
     from raftstate.server.node.consensus.driver import Driver
@@ -33,9 +37,23 @@ class Meters(DriverPart):
         """Forget a peer's release, because it may come back with another one."""
         self._reporting.discard(peer)
 
+    def applied(self, results: Sequence[EntryResult]) -> None:
+        """On a follower with readers: report a bulk entry."""
+        driver = self._driver
+        raft = driver.raw.raft
+        if raft.lead in (NONE, raft.id) or not last_bulk_index(results) or not driver.is_followed():
+            return
+        answer = HeartbeatAnswer(is_unasked=True)
+        driver.lag.report(answer)
+        driver.stalls.report(answer)
+        message = Message(MessageType.HEARTBEAT_RESP, to=raft.lead, from_=raft.id, term=raft.term)
+        answer.write(message)
+        driver.world.network.send(message.to, message)
+
     def sending(self, message: Message) -> None:
         """Add the measurements to a message, if it is a heartbeat or the answer to one."""
-        driver, peer = self._driver, message.to
+        driver = self._driver
+        peer = message.to
         if message.type is MessageType.HEARTBEAT:
             heartbeat = Heartbeat(applied_index=driver.applied_index)
             driver.round_trips.time(peer, heartbeat)
@@ -52,7 +70,8 @@ class Meters(DriverPart):
 
     def received(self, message: Message) -> None:
         """Learn from a heartbeat or the answer to one, after the core has handled it."""
-        driver, peer = self._driver, message.from_
+        driver = self._driver
+        peer = message.from_
         is_current = message.term == driver.raw.raft.term
         if message.type is MessageType.HEARTBEAT:
             heartbeat = Heartbeat.read(message)

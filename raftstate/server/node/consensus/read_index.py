@@ -148,7 +148,8 @@ class Reads:
 
     def _set_round_aside(self) -> None:
         """Make room for the next round, and keep the overdue ones whose answers would confirm a read."""
-        self._overdue, self._round = self._unanswered(), None
+        self._overdue = self._unanswered()
+        self._round = None
         if len(self._overdue) > OVERDUE_ROUNDS_MAX:
             oldest = self._overdue.pop(0)
             self._overdue[0].reads[:0] = oldest.reads
@@ -234,4 +235,8 @@ class Reads:
         rejected = refused(Code.NO_LEADER, reason)
         for read in self._all():
             read.finish(rejected)
-        self.unasked, self._indexed, self._round, self._overdue, self._confirmed = [], [], None, [], []
+        self.unasked = []
+        self._indexed = []
+        self._round = None
+        self._overdue = []
+        self._confirmed = []

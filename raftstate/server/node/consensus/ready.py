@@ -48,7 +48,15 @@ class ReadyWork:
         self._raw = driver.raw
         self._world = driver.world
         self.appends = Appends(driver.raw, driver.world, driver.timing.heartbeat_ms * 1_000_000)
-        self.deferral = Deferral(driver, self._apply)
+        self.deferral = Deferral(
+            driver.raw,
+            driver.world.clock,
+            driver.lag,
+            apply=self._apply,
+            is_needed=self._needs_entries,
+            guard=driver.guard,
+            handle_damage=driver.handle_damage,
+        )
         self._held_back: list[tuple[list[Message], WriteReport | None]] | None = None
         """Responses to the log writes since an install began; None: no install is in progress."""
         self._unapplied: dict[int, list[Entry]] = {}
@@ -83,12 +91,10 @@ class ReadyWork:
     # -- the log
 
     def _write(self, ready: Ready) -> None:
-        driver, hard_state, responses, report = (
-            self._driver,
-            ready.hard_state,
-            ready.after_write,
-            ready.report,
-        )
+        driver = self._driver
+        hard_state = ready.hard_state
+        responses = ready.after_write
+        report = ready.report
 
         def done(error: BaseException | None) -> None:
             if error is not None:
@@ -152,7 +158,9 @@ class ReadyWork:
             raise InvariantError("the core wants a snapshot installed, and the commit index did not move")
         if self._held_back is not None:
             raise InvariantError("a snapshot is to be installed while another one is")
-        driver, world, metadata = self._driver, self._world, snapshot.metadata
+        driver = self._driver
+        world = self._world
+        metadata = snapshot.metadata
         self.deferral.end()  # the entries that wait belong to the old state
         prepared = driver.snapshots.receiver.take(metadata)
         self._held_back = []
@@ -186,8 +194,9 @@ class ReadyWork:
         driver.lease_clock.raise_to(driver.applied.lease_clock_ms)
         for part in driver.parts:
             part.state_installed()
-        driver.requests.installed()
-        held_back, self._held_back = self._held_back or [], None
+        driver.proposals.installed()
+        held_back = self._held_back or []
+        self._held_back = None
         for responses, report in held_back:
             self._respond(responses, report)
         # The new state includes the entries that the applier had not applied yet. The core still waits
@@ -196,7 +205,8 @@ class ReadyWork:
         for entries in unapplied.values():
             self._report_applied(entries)
         driver.snapshots.installed()
-        before, now = self._at_last_member_change, driver.applied
+        before = self._at_last_member_change
+        now = driver.applied
         if (before.conf_state, before.members) != (now.conf_state, now.members):
             self._membership_changed()
         driver.reads.applied(index)
@@ -205,8 +215,14 @@ class ReadyWork:
 
     # -- the state
 
+    def _needs_entries(self) -> bool:
+        driver = self._driver
+        has_just_led = driver.proposals.wait_for_apply
+        return driver.reads.wait_for_apply or has_just_led or driver.is_followed()
+
     def _apply(self, entries: list[Entry]) -> None:
-        driver, last = self._driver, entries[-1].index
+        driver = self._driver
+        last = entries[-1].index
         conf_states: dict[int, ConfState] = {}
         for entry in entries:
             if entry.type is not EntryType.NORMAL:
@@ -249,7 +265,7 @@ class ReadyWork:
         for part in driver.parts.applying:
             part.applied(results)
         # If the state can't be trusted, neither can its results.
-        driver.requests.applied(
+        driver.proposals.applied(
             results, withheld="" if driver.health.may_read else driver.health.why_not_read()
         )
         driver.reads.applied(driver.applied_index)

@@ -24,13 +24,15 @@ READ_HEARTBEATS = 3
 """For so many heartbeats after it asked for a read index, a follower gets each commit index at once. While
 reads or watches need new entries, it asks at least once per heartbeat.
 """
-FINE_NS, FINE_MAX = 1_000_000, 2_000
-"""The minimum time between two samples of the log's length, and how many are kept. They cover at least the
-last two seconds, with a precision of a millisecond.
-"""
-COARSE_NS, COARSE_MAX = 100_000_000, 6_000
-"""The same for at least the last ten minutes, with a precision of a tenth of a second. If a follower is
-further behind, the age of the oldest sample is reported.
+FINE_NS = 1_000_000
+"""The minimum time between two fine samples of the log's length."""
+FINE_MAX = 2_000
+"""How many of them are kept. They cover at least the last two seconds."""
+COARSE_NS = 100_000_000
+"""The minimum time between two coarse samples."""
+COARSE_MAX = 6_000
+"""They cover at least the last ten minutes. If a follower is further behind, the age of the oldest sample is
+reported.
 """
 _NEVER_NS = -1 << 63
 _INDEX = itemgetter(0)
@@ -58,7 +60,8 @@ class Appends:
 
         A sole voter sends no heartbeat with its answer, and older releases take no commit index from that.
         """
-        self._asked_ns[peer] = self._last_asked_ns = self._clock.monotonic_ns()
+        self._last_asked_ns = self._clock.monotonic_ns()
+        self._asked_ns[peer] = self._last_asked_ns
         self._raw.announce_commits()
         withheld = self._withheld.pop(peer, None)
         if withheld is not None:
@@ -87,7 +90,8 @@ class Appends:
 
     def _needs_answer(self, message: Message) -> bool:
         """Return whether an append without entries does more than announce a commit."""
-        raft, peer = self._raw.raft, message.to
+        raft = self._raw.raft
+        peer = message.to
         progress = raft.tracker.progress.get(peer)
         if raft.state is not Role.LEADER or progress is None or progress.state is not ProgressState.REPLICATE:
             return True  # it asks where the peer's log matches
@@ -121,7 +125,8 @@ class LogAges:
 
     def clear(self) -> None:
         """Forget everything, because the leader has changed."""
-        self._fine, self._coarse = _Samples(FINE_NS, FINE_MAX), _Samples(COARSE_NS, COARSE_MAX)
+        self._fine = _Samples(FINE_NS, FINE_MAX)
+        self._coarse = _Samples(COARSE_NS, COARSE_MAX)
 
     def note(self, now_ns: int, last_index: int) -> None:
         """Note that the log has grown to `last_index`."""

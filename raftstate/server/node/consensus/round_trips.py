@@ -14,13 +14,15 @@ from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.reads import is_quorum_with
 from raftstate.server.raft.roles import Role
 
-SAMPLE_NS, SAMPLES = 150_000_000, 5
-"""The minimum time between two samples, and how many are kept. The shortest counts, because a busy node
-delays some answers, and distance delays all.
-"""
+SAMPLE_NS = 150_000_000
+"""The minimum time between two samples."""
+SAMPLES = 5
+"""How many are kept. The shortest counts: a busy node delays some answers, and distance delays all."""
 NEAR_NS = 10_000_000
 """Shorter times say more about the nodes' load than about their distance."""
-LATE_TICKS, LATE_FACTOR = 10, 4
+LATE_TICKS = 10
+"""How many of a node's last ticks show its load."""
+LATE_FACTOR = 4
 """A node that is busy for long delays all answers, too. But unlike distance, it also delays its own ticks. So
 a round trip is put down to load if it is at most `LATE_FACTOR` times the sum of both ends' longest delays in
 their last ticks. The factor is needed because a tick waits for only a part of one turn of the event loop.

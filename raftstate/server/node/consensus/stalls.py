@@ -56,11 +56,13 @@ class _Peak:
     """
 
     def __init__(self) -> None:
-        self.took_ns = self._until_ns = 0
+        self.took_ns = 0
+        self._until_ns = 0
 
     def note(self, now_ns: int, took_ns: int) -> None:
         if took_ns >= self.took_ns or now_ns >= self._until_ns:
-            self.took_ns, self._until_ns = took_ns, now_ns + min(took_ns, STUCK_NS)
+            self.took_ns = took_ns
+            self._until_ns = now_ns + min(took_ns, STUCK_NS)
 
 
 class _Delay:
@@ -124,7 +126,8 @@ class StallDetector:
 
     def take_answer(self, peer: int, answer: HeartbeatAnswer) -> None:
         """Learn from the answer to a heartbeat."""
-        applied, now_ns = answer.applied_index, self._driver.ticked_ns
+        applied = answer.applied_index
+        now_ns = self._driver.ticked_ns
         if not answer.log_write_ns and self._driver.disk.verdict != "ok":
             applied = self._driver.committed_index  # an older release gets the benefit of the doubt
         self._reports[peer] = _Report(applied, answer.log_write_ns, answer.may_lead, now_ns)
@@ -144,7 +147,8 @@ class StallDetector:
 
     def doubts_leader(self) -> bool:
         """Return whether this node has no leader, or has missed two heartbeats or a majority's answers."""
-        driver, raft = self._driver, self._driver.raw.raft
+        driver = self._driver
+        raft = self._driver.raw.raft
         since_ns = driver.world.clock.monotonic_ns() - 3 * driver.timing.heartbeat_ms * 1_000_000
         if raft.lead != raft.id:
             return not raft.lead or driver.leadership.leader_heard_ns < since_ns
@@ -173,8 +177,10 @@ class StallDetector:
 
     def judge(self) -> None:
         """Compare this node with the others: at each tick, and after a snapshot."""
-        driver, raft_log = self._driver, self._raft.raft_log
-        now_ns, applied = driver.ticked_ns, driver.applied_index
+        driver = self._driver
+        raft_log = self._raft.raft_log
+        now_ns = driver.ticked_ns
+        applied = driver.applied_index
 
         # Is applying stalled? Only entries count that another node has applied, and that this one could.
         available = max(raft_log.unstable.offset - 1, raft_log.applying)
@@ -213,7 +219,7 @@ class StallDetector:
         driver.health.limit(STUCK, reason, is_ready=False)
         driver.guard(driver.reads.stop, reason)
         # A former leader would learn the outcome of its last writes only by applying them.
-        driver.guard(driver.requests.skipped_to, self._raft.raft_log.last_index(), reason)
+        driver.guard(driver.proposals.skipped_to, self._raft.raft_log.last_index(), reason)
 
     def _cause(self) -> str:
         driver = self._driver

@@ -33,7 +33,7 @@ def consensus_status(driver: Driver) -> cluster_pb2.StatusResponse:
         progress=peer_progress(driver),
         alarms=[reason for reason, _ in alarms],
         alarm_kinds=[kind for _, kind in alarms],
-        short_of_space=driver.requests.gate.is_short_of_space,
+        short_of_space=driver.gate.is_short_of_space,
         disk=driver.disk.verdict,
         disk_wait_ms=driver.disk.wait_ns // 1_000_000,
         incarnation=member.incarnation if member is not None else 0,
@@ -48,7 +48,8 @@ def peer_progress(driver: Driver) -> list[cluster_pb2.PeerProgress]:
     raft = driver.raw.raft
     if raft.state is not Role.LEADER:
         return []
-    last, heard = raft.raft_log.last_index(), driver.stalls.answering()
+    last = raft.raft_log.last_index()
+    heard = driver.stalls.answering()
     return [
         cluster_pb2.PeerProgress(
             id=peer,

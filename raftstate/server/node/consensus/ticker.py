@@ -28,7 +28,8 @@ class Ticker:
         self._raw = driver.raw
         self._clock = driver.world.clock
         self._tick_ns = driver.timing.heartbeat_ms * 1_000_000
-        self._tick_due_ns = self._stamp_due_ns = driver.ticked_ns
+        self._tick_due_ns = driver.ticked_ns
+        self._stamp_due_ns = driver.ticked_ns
         self._is_check_queued = False
 
     def start(self) -> None:
@@ -64,7 +65,7 @@ class Ticker:
         driver.check_log_damage()
         if not driver.world.applier.is_busy:
             driver.housekeeping.note_revision(driver.ticked_ns)
-        driver.disk.tick()
+        driver.disk.tick(driver.ticked_ns, self._raw.raft.raft_log.unstable.offset - 1)
         driver.stalls.judge()
         driver.pending_vote.hold_timer()
         self._raw.raft.may_campaign = driver.leadership.may_campaign

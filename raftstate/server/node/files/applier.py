@@ -86,7 +86,7 @@ class ApplierEvents:
     """Called with whether a cut is overdue. Returns whether the log may be cut now. Not asked while disk
     space is short."""
     sleep_s: Callable[[float], float] = lambda _: 0.0
-    """See `Throttle.sleep_s`."""
+    """See `Pacer.sleep_s`."""
     has_room: Callable[[], bool] = lambda: True
     """Returns whether the node has memory for more large answers, to its clients and to its peers."""
 

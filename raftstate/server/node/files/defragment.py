@@ -10,7 +10,7 @@ CURRENT names either the old generation or the new one. The next start uses that
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 
 from raftstate._util.logs import get_logger
@@ -22,8 +22,8 @@ from raftstate.server.machine.rows.hot_rows import read_meta
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.node.environment import Clock
 from raftstate.server.node.files.state_swap import StateRebuilder
+from raftstate.server.node.pacer import Pacer
 from raftstate.server.node.snapshots.build import why_no_room
-from raftstate.server.node.throttle import Throttle
 from raftstate.server.storage.state.erased import read_erased, write_erased
 from raftstate.server.storage.state.snapshot import PreparedGeneration, describe
 from raftstate.server.storage.state.state import StateStore
@@ -49,7 +49,6 @@ class Rewritten:
 Done = Callable[[Rewritten | RaftstateError], None]
 
 
-@dataclass(eq=False, repr=False)
 class Defragmenter:
     """Rewrites the state of one node. All methods and callbacks run on the node's event loop.
 
@@ -61,50 +60,61 @@ class Defragmenter:
         bytes_min: a state file larger than this is rewritten automatically when half of it is free. 0: never.
     """
 
-    state: StateStore
-    rebuilder: StateRebuilder
-    clock: Clock
-    data_directory: Path
-    _: KW_ONLY
-    throttle: Throttle
-    why_not: Callable[[], str]
-    on_halt: Callable[[BaseException], None]
-    bytes_min: int
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        state: StateStore,
+        rebuilder: StateRebuilder,
+        clock: Clock,
+        data_directory: Path,
+        *,
+        pacer: Pacer,
+        why_not: Callable[[], str],
+        on_halt: Callable[[BaseException], None],
+        bytes_min: int,
+    ) -> None:
+        self._state = state
+        self._rebuilder = rebuilder
+        self._clock = clock
+        self._data_directory = data_directory
+        self._pacer = pacer
+        self._why_not = why_not
+        self._on_halt = on_halt
+        self._bytes_min = bytes_min
         self._thread = Workers("raftstate-defragment")
         self._tasks = Tasks()
         self._closing = False
         self._auto_after_ns = 0
         self.why = ""
         """Why a rewrite is in progress. Empty: there is none."""
-        self.done_bytes = self.total_bytes = 0
-        """Progress of the rewrite: the size of the rows copied so far, and roughly of all rows."""
+        self.done_bytes = 0
+        """The size of the rows that the rewrite has copied so far."""
+        self.total_bytes = 0
+        """Roughly the size of all rows."""
 
     def start(self) -> None:
         """Begin to check regularly whether half of a large file is free."""
-        if self.bytes_min:
-            self.clock.call_later(AUTO_CHECK_S, self._poll)
+        if self._bytes_min:
+            self._clock.call_later(AUTO_CHECK_S, self._poll)
 
     def free_bytes(self) -> int:
         """Return how many bytes of the state's file nothing uses. Raises `StorageError`."""
-        with self.state.read() as tables:
+        with self._state.read() as tables:
             used_bytes = sum(map(tables.stored_bytes, Table))
-        return max(0, self.state.size_bytes() - used_bytes)
+        return max(0, self._state.size_bytes() - used_bytes)
 
     def _poll(self) -> None:
         if self._closing:
             return
-        self.clock.call_later(AUTO_CHECK_S, self._poll)
+        self._clock.call_later(AUTO_CHECK_S, self._poll)
         self.begin_if_due()
 
     def is_due(self) -> bool:
         """Return whether an automatic rewrite should begin. Raises `StorageError`."""
-        size_bytes = self.state.size_bytes()
+        size_bytes = self._state.size_bytes()
         return (
-            0 < self.bytes_min < size_bytes
+            0 < self._bytes_min < size_bytes
             and not self.why
-            and self.clock.monotonic_ns() >= self._auto_after_ns
+            and self._clock.monotonic_ns() >= self._auto_after_ns
             and self.free_bytes() > size_bytes // 2
         )
 
@@ -120,7 +130,7 @@ class Defragmenter:
     def _auto_rewrite_ended(self, result: Rewritten | RaftstateError) -> None:
         if isinstance(result, RaftstateError):
             log.warning("not defragmented", reason=str(result))
-            self._auto_after_ns = self.clock.monotonic_ns() + int(AUTO_RETRY_S * 1e9)
+            self._auto_after_ns = self._clock.monotonic_ns() + int(AUTO_RETRY_S * 1e9)
 
     # -- one rewrite
 
@@ -138,36 +148,37 @@ class Defragmenter:
             ClosedError: the node is stopping.
         """
         self._require_open()
-        why_not = self.why_not()
+        why_not = self._why_not()
         if why_not:
             raise FailedPreconditionError(f"this node's files are not rewritten now: {why_not}")
-        if self.why or self.rebuilder.is_under_way:
+        if self.why or self._rebuilder.is_under_way:
             what = self.why or "from another node's state"
             raise FailedPreconditionError(
                 f"the files of this node's state are being rewritten already ({what}); wait for that"
             )
         self._check_room()
         self.why = why
-        self.done_bytes = self.total_bytes = 0
-        bytes_before = self.state.size_bytes()
+        self.done_bytes = 0
+        self.total_bytes = 0
+        bytes_before = self._state.size_bytes()
         log.info("state rewrite begun", why=why, bytes=bytes_before)
-        self.rebuilder.hold_log(self.state.durable_applied_index)
+        self._rebuilder.hold_log(self._state.durable_applied_index)
         self._tasks.start(self._rewrite(bytes_before, done))
         return bytes_before
 
     def _check_room(self) -> None:
-        with self.state.read() as tables:
-            no_room = why_no_room(self.data_directory, content_of(tables)[1])
+        with self._state.read() as tables:
+            no_room = why_no_room(self._data_directory, content_of(tables)[1])
         if no_room:
             raise ResourceExhaustedError(no_room)
 
     async def _rewrite(self, bytes_before: int, done: Done) -> None:
-        began_ns = self.clock.monotonic_ns()
-        source = self.state.path
+        began_ns = self._clock.monotonic_ns()
+        source = self._state.path
 
         def check(_index: int, _digest: int) -> None:
             # If the state was replaced because it was wrong, its copy must not replace the new one.
-            if self.state.path != source:
+            if self._state.path != source:
                 raise FailedPreconditionError("another state took the place of the one that was copied")
 
         result: Rewritten | RaftstateError
@@ -175,20 +186,20 @@ class Defragmenter:
             try:
                 prepared, clean_index = await self._thread.call(self._copy, source)
             except BaseException:
-                self.rebuilder.release_log()
+                self._rebuilder.release_log()
                 raise
-            await self.rebuilder.rebuild_from(prepared, check)
-            result = Rewritten(clean_index, bytes_before, self.state.size_bytes())
+            await self._rebuilder.rebuild_from(prepared, check)
+            result = Rewritten(clean_index, bytes_before, self._state.size_bytes())
         except RaftstateError as error:
             result = error
             log.warning("state not rewritten", why=self.why, error=str(error))
         except Exception as error:  # noqa: BLE001 - not swallowed: it halts the node
-            self.on_halt(error)
+            self._on_halt(error)
             return
         finally:
             why, self.why = self.why, ""
         if isinstance(result, Rewritten):
-            took_s = (self.clock.monotonic_ns() - began_ns) / 1e9
+            took_s = (self._clock.monotonic_ns() - began_ns) / 1e9
             log.info(
                 "state rewritten",
                 why=why,
@@ -202,16 +213,16 @@ class Defragmenter:
     def _copy(self, source: Path) -> tuple[PreparedGeneration, int]:
         """Copy all rows and verify them, on the thread. Return the copy and its `Rewritten.clean_index`."""
         erased_index = read_erased(source)
-        builder = self.state.build()
+        builder = self._state.build()
         try:
-            with self.state.read() as tables:
+            with self._state.read() as tables:
                 meta = read_meta(tables)
                 description = describe(tables, meta)
                 self.total_bytes = description.raw_bytes
                 is_swept = not pending(tables, meta.compacted_revision)
-                work = self.throttle.work(self._require_open, self._report_copied)
+                work = self._pacer.work(self._require_open, self._report_copied)
                 feed_state(tables, description, builder.feed, work)
-            prepared = builder.finish(self.throttle.work(self._require_open, lambda _done, _total: None))
+            prepared = builder.finish(self._pacer.work(self._require_open, lambda _done, _total: None))
         except BaseException:
             builder.discard()
             raise
@@ -221,7 +232,8 @@ class Defragmenter:
         return prepared, max(erased_index, meta.last_erase_index if is_swept else 0)
 
     def _report_copied(self, done_bytes: int, total_bytes: int) -> None:
-        self.done_bytes, self.total_bytes = done_bytes, total_bytes
+        self.done_bytes = done_bytes
+        self.total_bytes = total_bytes
 
     def _require_open(self) -> None:
         if self._closing:

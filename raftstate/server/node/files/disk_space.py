@@ -50,7 +50,7 @@ from raftstate.errors import RaftstateError, ResourceExhaustedError
 from raftstate.protocol.alarms import AlarmKind
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.driver_part import DriverPart
-from raftstate.server.node.consensus.write_gate import UNLIMITED, Writes
+from raftstate.server.node.consensus.writes.gate import UNLIMITED, Writes
 from raftstate.server.node.environment import Timer
 from raftstate.server.node.files.applier import StateApplier
 from raftstate.server.storage.log.log import LogStore
@@ -300,7 +300,7 @@ class DiskWatch(DriverPart):
     def leader_changed(self, leader: int) -> None:
         """See `DriverPart.leader_changed`. Reads wait for a new leader's first entry, so a write that can't
         fit must not join it. The gate measures before it takes the next one."""
-        self.driver.requests.gate.left_bytes = 0
+        self.driver.gate.left_bytes = 0
 
     def _measure_now(self) -> Measured | None:
         """Measure on the event loop, because the result is needed at once."""
@@ -308,7 +308,7 @@ class DiskWatch(DriverPart):
             measured = self._measure()
         except RaftstateError as error:
             log.warning("room not measured", reason=str(error))
-            self.driver.requests.gate.left_bytes = CHECK_BYTES_MIN
+            self.driver.gate.left_bytes = CHECK_BYTES_MIN
             return None
         self._enforce_limits(measured)
         return measured
@@ -407,7 +407,7 @@ class DiskWatch(DriverPart):
             kind = AlarmKind.NO_SPACE if verdict.writes is Writes.NONE else AlarmKind.LITTLE_SPACE
             health.limit(f"room: {name}", verdict.reason, may_lead=may_lead, as_last_resort=True, kind=kind)
         strictest = max(verdicts.values(), key=lambda verdict: verdict.writes, default=None)
-        raft, gate = self.driver.raw.raft, self.driver.requests.gate
+        raft, gate = self.driver.raw.raft, self.driver.gate
         if strictest is None:
             # The measurement does not include entries that are still on their way to the disk.
             left_bytes = self._policy.left_bytes(measured) // ROOM_PER_BYTE - raft.uncommitted_bytes

@@ -59,7 +59,7 @@ class Sweep:
         may_write: returns whether a transaction may begin now. If not, `resume` must be called once it may.
         is_disk_slow: returns whether a commit may wait for the disk.
         needs_before: see `ApplierEvents.needs_before`.
-        sleep_s: see `Throttle.sleep_s`. It lengthens the pauses.
+        sleep_s: see `Pacer.sleep_s`. It lengthens the pauses.
         on_slice: called after each slice.
         failed: called with the error if a slice fails. The sweep then pauses until `resume`.
     """

@@ -46,7 +46,7 @@ from raftstate.server.raft.roles import Role
 def append_empty_entry(driver: Driver) -> int | None:
     """As the leader, append an entry without commands. Return its index; None: the log takes none now."""
     driver.schedule_turn()
-    return driver.requests.propose_own([])
+    return driver.proposals.propose_own([])
 
 
 class Barrier:

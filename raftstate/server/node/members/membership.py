@@ -31,7 +31,7 @@ from raftstate.server.machine.types import Code, EntryResult, Fault, exhausted, 
 from raftstate.server.node.applied import AppliedState
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.driver_part import DriverPart
-from raftstate.server.node.consensus.requests import WAIT_NS_MAX
+from raftstate.server.node.consensus.writes.requests import WAIT_NS_MAX
 from raftstate.server.node.environment import GoneError
 from raftstate.server.node.members.addresses import ANNOUNCE_NS, Addresses
 from raftstate.server.node.members.barrier import Barrier, append_empty_entry

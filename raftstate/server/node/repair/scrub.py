@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import KW_ONLY, dataclass
 from typing import NamedTuple
 
 from raftstate._util.logs import get_logger
@@ -63,7 +62,6 @@ class ScrubReport(NamedTuple):
     damaged page, reads have missed the key for no longer than such a period."""
 
 
-@dataclass(eq=False, repr=False)
 class Scrubber(DriverPart):
     """Scrubs one node. All methods and callbacks run on the node's event loop.
 
@@ -77,22 +75,33 @@ class Scrubber(DriverPart):
         may_scrub: returns whether to scrub the state. That is useless if the state is about to be replaced.
     """
 
-    machine: Machine
-    state: StateStore
-    log_store: LogStore
-    applier: StateApplier
-    clock: Clock
-    _: KW_ONLY
-    rate_bytes_per_s: int
-    on_damage: Callable[[DataLossError, bool], object]
-    on_log_damage: Callable[[], None]
-    on_log_lost: Callable[[StorageError], object]
-    on_log_verified: Callable[[], None]
-    may_scrub: Callable[[], bool]
-
-    def __post_init__(self) -> None:
-        self._rate = self.rate_bytes_per_s or ON_DEMAND_RATE
-        self._only_on_demand = not self.rate_bytes_per_s
+    def __init__(
+        self,
+        machine: Machine,
+        state: StateStore,
+        log_store: LogStore,
+        applier: StateApplier,
+        clock: Clock,
+        *,
+        rate_bytes_per_s: int,
+        on_damage: Callable[[DataLossError, bool], object],
+        on_log_damage: Callable[[], None],
+        on_log_lost: Callable[[StorageError], object],
+        on_log_verified: Callable[[], None],
+        may_scrub: Callable[[], bool],
+    ) -> None:
+        self._machine = machine
+        self._state = state
+        self._log_store = log_store
+        self._applier = applier
+        self._clock = clock
+        self._on_damage = on_damage
+        self._on_log_damage = on_log_damage
+        self._on_log_lost = on_log_lost
+        self._on_log_verified = on_log_verified
+        self._may_scrub = may_scrub
+        self._rate = rate_bytes_per_s or ON_DEMAND_RATE
+        self._only_on_demand = not rate_bytes_per_s
         self._thread = Workers("raftstate-scrub")
         self._task: asyncio.Task[None] | None = None
         self._closing = False
@@ -114,12 +123,12 @@ class Scrubber(DriverPart):
         passed_ns, period_ns = self.report
         if passed_ns is None or period_ns is None:
             return 0, 0
-        return max(1, (self.clock.monotonic_ns() - passed_ns) // 1_000_000), period_ns // 1_000_000
+        return max(1, (self._clock.monotonic_ns() - passed_ns) // 1_000_000), period_ns // 1_000_000
 
     async def close(self) -> None:
         """Stop, and end the thread."""
         self._closing = True
-        self.log_store.stop_verifying()
+        self._log_store.stop_verifying()
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -131,9 +140,9 @@ class Scrubber(DriverPart):
         except ClosedError:
             return
         except StorageError as error:
-            self.on_log_lost(error)
+            self._on_log_lost(error)
             return
-        self.on_log_verified()
+        self._on_log_verified()
         if self._only_on_demand:
             await self._damage_suspected.wait()
             self._damage_suspected.clear()
@@ -143,7 +152,7 @@ class Scrubber(DriverPart):
         """Verify the part of the log that the start skipped. Return the indexes of damaged records."""
         while True:
             try:
-                return await self._thread.call(self.log_store.verify_rest)
+                return await self._thread.call(self._log_store.verify_rest)
             except StorageError as error:
                 if not is_shortage(error):
                     raise
@@ -153,12 +162,12 @@ class Scrubber(DriverPart):
     async def _repeat_passes(self) -> None:
         previous_began_ns: int | None = None
         while True:
-            began_ns = self.clock.monotonic_ns()
+            began_ns = self._clock.monotonic_ns()
             pause_s: float | None = RETRY_S
             try:
-                if self.may_scrub() and await self._scrub_state():
+                if self._may_scrub() and await self._scrub_state():
                     entries = await self._scrub_log()
-                    ended_ns = self.clock.monotonic_ns()
+                    ended_ns = self._clock.monotonic_ns()
                     period_ns = ended_ns - (began_ns if previous_began_ns is None else previous_began_ns)
                     self.report = ScrubReport(began_ns, period_ns)
                     previous_began_ns = began_ns
@@ -175,7 +184,7 @@ class Scrubber(DriverPart):
                 return
             except DataLossError as error:
                 log.error("scrub found damage", error=str(error))
-                self.on_damage(error, isinstance(error, VanishedError))
+                self._on_damage(error, isinstance(error, VanishedError))
             except RaftstateError as error:
                 log.warning("scrub interrupted", reason=str(error))
             finally:
@@ -198,35 +207,36 @@ class Scrubber(DriverPart):
         An earlier compaction would have to wait, and appends would wait behind it. An overdue one speeds the
         verification up, because this node may never run for long enough otherwise.
         """
-        if not self.log_store.is_verified and (is_overdue or self.log_store.grown_bytes() > GROWN_BYTES_MAX):
-            self.log_store.hurry_verifying()
-        return self.log_store.is_verified
+        store = self._log_store
+        if not store.is_verified and (is_overdue or store.grown_bytes() > GROWN_BYTES_MAX):
+            store.hurry_verifying()
+        return store.is_verified
 
     def _track_sum_changes(self, changes: SumChanges | None) -> asyncio.Event:
         """Tell the machine between two transactions. Return an event that is set once that is done."""
         done = asyncio.Event()
 
         def track() -> None:
-            self.machine.record_sum_changes(changes)
+            self._machine.record_sum_changes(changes)
             done.set()
 
-        self.applier.between_transactions(track)
+        self._applier.between_transactions(track)
         return done
 
     # -- the state
 
     async def _scrub_state(self) -> bool:
         """Scrub the whole state. Return whether that was finished."""
-        path = self.state.path
+        path = self._state.path
         scrub = Scrub(lambda: self._changes)
         while not scrub.is_done:
             if scrub.wants_sums:
                 self._changes = SumChanges()
                 await self._track_sum_changes(self._changes).wait()
-                if self.state.path != path or not self.may_scrub():
+                if self._state.path != path or not self._may_scrub():
                     return False
             await self._thread.call(lambda: self._scrub_slices(scrub))
-            if self.state.path != path or not self.may_scrub():
+            if self._state.path != path or not self._may_scrub():
                 return False  # the state was replaced, or soon will be
             if scrub.is_lost:
                 log.warning("scrub given up: more is written than it can follow at its rate")
@@ -239,33 +249,33 @@ class Scrubber(DriverPart):
         first = True
         while not scrub.is_done and (first or not scrub.wants_sums) and time.monotonic() < end_s:
             first = False
-            with self.state.read() as tables:
+            with self._state.read() as tables:
                 work = scrub.step(tables)
-            self._throttle(work)
+            self._keep_rate(work)
 
     # -- the log
 
     async def _scrub_log(self) -> int:
         """Verify the whole log. Return its number of entries."""
-        index = self.log_store.first_index()
-        last = self.log_store.last_index()
+        index = self._log_store.first_index()
+        last = self._log_store.last_index()
         while index <= last:
             try:
                 index, damaged = await self._thread.call(self._verify_log_slice, index, last)
             except DataLossError as error:
-                lost = self.log_store.distrust(error)
-                self.on_log_lost(lost)
+                lost = self._log_store.distrust(error)
+                self._on_log_lost(lost)
                 raise lost from error
             self._report_log_damage(damaged)
-            index = max(index, self.log_store.first_index())
-        return last - self.log_store.first_index() + 1
+            index = max(index, self._log_store.first_index())
+        return last - self._log_store.first_index() + 1
 
     def _report_log_damage(self, damaged: Sequence[int]) -> None:
         for each in damaged:
-            self.log_store.note_damage(each)
+            self._log_store.note_damage(each)
         if damaged:
             log.error("scrub found damaged log records", indexes=damaged[:10], count=len(damaged))
-            self.on_log_damage()
+            self._on_log_damage()
 
     def _verify_log_slice(self, index: int, last: int) -> tuple[int, list[int]]:
         """Verify some records, on the thread. Return the next index, and the indexes of damaged records."""
@@ -274,7 +284,7 @@ class Scrubber(DriverPart):
         while index <= last and time.monotonic() < end_s:
             work = ROW_WORK
             try:
-                entries = self.log_store.stored(index, min(index + LOG_ENTRIES, last + 1), LOG_BYTES)
+                entries = self._log_store.stored(index, min(index + LOG_ENTRIES, last + 1), LOG_BYTES)
                 index += len(entries)
                 work = sum(ROW_WORK + len(entry.data) for entry in entries)
             except Damaged:
@@ -284,17 +294,17 @@ class Scrubber(DriverPart):
                 index += 1
             except (Compacted, Unavailable):
                 return last + 1, damaged  # the log was cut or emptied meanwhile
-            self._throttle(work)
+            self._keep_rate(work)
         return index, damaged
 
     def _is_damaged(self, index: int) -> bool:
         try:
-            self.log_store.stored(index, index + 1, LOG_BYTES)
+            self._log_store.stored(index, index + 1, LOG_BYTES)
         except Damaged:
             return True
         return False
 
-    def _throttle(self, work: int) -> None:
+    def _keep_rate(self, work: int) -> None:
         """Sleep as long as this much work may take at the rate. Runs on the thread."""
         if self._closing:
             raise ClosedError("this node is stopping")

@@ -5,7 +5,7 @@
     data/state-<n>              a new state (`state.snapshot`); a start removes it if it is not current
 
 Making files, reading them, removing them and building states each have a thread. A child process does most of
-the work on a large state (`whole_state`), and the `Throttle` slows it down if the lag rises.
+the work on a large state (`whole_state`), and the `Pacer` slows it down if the lag rises.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from raftstate._util.logs import get_logger
 from raftstate._util.threads import GivenUpError, Workers
 from raftstate.server.machine.rows.hot_rows import read_meta
 from raftstate.server.node.environment import PreparedState, SnapshotFile
+from raftstate.server.node.pacer import Pacer
 from raftstate.server.node.snapshots.build import ADOPT_S, StateBuild, adopt, generation_of, why_no_room
-from raftstate.server.node.throttle import Throttle
 from raftstate.server.raft.types import SnapshotMetadata
 from raftstate.server.storage.files import disk_errors, remove, remove_large
 from raftstate.server.storage.state.snapshot import describe, write_snapshot
@@ -39,16 +39,16 @@ class StateSnapshots:
 
     Args:
         cluster_id: the cluster whose snapshots are accepted.
-        throttle: paces making and verifying.
+        pacer: paces making and verifying.
 
     Raises `StorageError` if an old file can't be removed.
     """
 
-    def __init__(self, state: StateStore, data_directory: Path, cluster_id: int, throttle: Throttle) -> None:
+    def __init__(self, state: StateStore, data_directory: Path, cluster_id: int, pacer: Pacer) -> None:
         self._state = state
         self._data_directory = data_directory
         self._cluster_id = cluster_id
-        self._throttle = throttle
+        self._pacer = pacer
         self.progress: dict[str, tuple[int, int]] = {}
         """(bytes done, total) for "making" and "verifying", while under way. The threads write it."""
         self._maker = Workers("raftstate-snapshot")
@@ -66,7 +66,7 @@ class StateSnapshots:
 
         report(0, 0)
         try:
-            yield self._throttle.work(check, report)
+            yield self._pacer.work(check, report)
         finally:
             del self.progress[stage]
 

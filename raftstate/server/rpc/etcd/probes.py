@@ -53,7 +53,7 @@ async def _health(node: Node, excluded: list[str], *, is_serializable: bool) -> 
     is_damaged = not service.driver.health.may_read and "CORRUPT" not in excluded
     if not is_serializable and await _why_unconfirmed(node):
         reason = "RAFT NO LEADER"
-    elif service.driver.requests.gate.is_short_of_space and "NOSPACE" not in excluded:
+    elif service.driver.gate.is_short_of_space and "NOSPACE" not in excluded:
         reason = "ALARM NOSPACE"
     elif is_damaged or not service.driver.running or not (is_serializable or _is_ready(node)):
         reason = "NOT READY"

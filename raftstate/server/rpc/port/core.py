@@ -44,14 +44,16 @@ TURN_S_MAX = 0.025
 """Fewer may take that long, because the event of a large request copies it."""
 ACCEPTS_AHEAD = 32
 """How many calls the core may hand over before the loop has seen any. The port renews half at a time."""
-WATCH_S, WATCH_BUSY_S = 0.05, 0.25
+WATCH_S = 0.05
 """The port learns of a cancel only if it asks the core for one more event. It asks this often, for the calls
-that are still open. Most have ended by then. A busy node's calls take longer, so it asks only for older ones.
+that are still open. Most have ended by then.
 """
-GATHER_CALLS_MIN, GATHER_S_MAX = 4, 0.005
-"""If a busy node has this many new calls open, the port lets events gather instead of waking for each.
-It waits as long as the oldest of those calls has been open, but at most this long.
-"""
+WATCH_BUSY_S = 0.25
+"""A busy node's calls take longer, so it asks only for those that are this old."""
+GATHER_CALLS_MIN = 4
+"""If a busy node has this many new calls open, the port lets events gather instead of waking for each."""
+GATHER_S_MAX = 0.005
+"""It waits as long as the oldest of those calls has been open, but at most this long."""
 UNREAD_S_MAX = 1.0
 """A stream that has ended with an error gives its client this long to read the last message."""
 LAST_SENDS_S_MAX = 2.0
@@ -92,7 +94,10 @@ class Call:
         details = event.call_details
         self._deadline: float = details.deadline
         self.accepted_s = time.time()
-        self._owes_headers = self._has_sent_headers = self._is_finished = self.may_be_cancelled = False
+        self._owes_headers = False
+        self._has_sent_headers = False
+        self._is_finished = False
+        self.may_be_cancelled = False
         self.path: str = details.method.decode(errors="replace")
         self.metadata: Metadata = event.invocation_metadata or ()
         self.peer = _address(self._core.peer())
@@ -156,7 +161,8 @@ class Call:
         """See `PortCall`."""
         if self._core is None or self._is_finished:
             return
-        self._is_finished, operations = True, self._sending(message)
+        self._is_finished = True
+        operations = self._sending(message)
         if message is not None:
             self._server.sending[self] = True
         elif (
@@ -181,7 +187,8 @@ class Call:
 
     def cancel(self, status: tuple[grpc.StatusCode, str] | None = None, /) -> None:
         """See `PortCall`. Any thread may call this."""
-        core, arguments = self._core, () if status is None else (status[0].value[0], status[1].encode())
+        core = self._core
+        arguments = () if status is None else (status[0].value[0], status[1].encode())
         if core is not None:
             core.cancel(*arguments)
 
@@ -212,7 +219,8 @@ class Call:
 
     def release(self, event: Any) -> Callable[[], object]:
         """Let the core free a closed call, on any thread. Return the work that is left for the loop."""
-        self._core, on_closed, self.on_closed = None, self.on_closed, _ignore
+        self._core = None
+        on_closed, self.on_closed = self.on_closed, _ignore
         if self in self._server.sending:
             self._server.sending.pop(self, None)
         return partial(on_closed, event.batch_operations[-1].cancelled())
@@ -351,7 +359,8 @@ class CoreServer:
 
     def _start_operations(self) -> None:
         corked = self._corks.cork(self.receivers) if len(self.receivers) >= WRITES_MIN else None
-        waiting, self._operations, self.receivers = self._operations, [], []
+        self.receivers = []
+        waiting, self._operations = self._operations, []
         for core, operations, completed in waiting:
             try:
                 if core.start_server_batch(operations, completed) != _OK:
@@ -382,7 +391,8 @@ class CoreServer:
 
     def _watch_calls(self) -> None:
         began_s, began_cpu_s = self._measured_s
-        ended_s, ended_cpu_s = self._measured_s = time.monotonic(), time.thread_time()
+        self._measured_s = time.monotonic(), time.thread_time()
+        ended_s, ended_cpu_s = self._measured_s
         self._is_busy = ended_cpu_s - began_cpu_s > (ended_s - began_s) * BUSY_CPU_FRACTION
         now_s = time.time()
         for call in list(self.unwatched):
@@ -410,7 +420,8 @@ class CoreServer:
 
     def _take_events(self, event: Any = None, may_gather: bool = False) -> None:
         """Handle this event, and those in the queue. If there were any, look again soon."""
-        taken, until_s = 0, time.monotonic() + TURN_S_MAX
+        taken = 0
+        until_s = time.monotonic() + TURN_S_MAX
         events = [] if event is None else [event]
         self._run_deferred()  # first, because those calls still count towards their connections' limits
         while taken < EVENTS_A_TURN and (events or self._poll(events, until_s)):

@@ -56,7 +56,7 @@ class Fleet:
             done(self.cluster, outcomes)
         waiting = self.renew(200, node=node)
         self.cluster.run_for(0.003)
-        assert len(self.leader.driver.requests.held) == 1
+        assert len(self.leader.driver.backlog) == 1
         return waiting
 
     def took_ms(self, outcomes):

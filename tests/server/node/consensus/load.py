@@ -7,6 +7,8 @@ from functools import partial
 from chaos.sim.world.cluster import SimCluster
 from raftstate.pb.v1 import pipeline_pb2
 from raftstate.server.machine.types import Batch, LongApply
+from raftstate.server.node.consensus.flow.limits import WINDOW_COMMANDS_MAX, InFlight
+from raftstate.server.node.consensus.flow.request import Request
 from raftstate.server.node.peers.messages import Executed
 
 MS = 1_000_000
@@ -38,7 +40,7 @@ def crowded(role):
     leader = cluster.elect()
     cluster.run_for(0.2)
     for node in cluster.nodes.values():
-        node.driver.requests.proposed_commands_max = 10
+        node.driver.requests.window_commands_max = 10
     follower = next(node for node in cluster.nodes.values() if node is not leader)
     return cluster, leader if role == "leader" else follower
 
@@ -74,7 +76,7 @@ class Bulk:
             nonlocal work
             if options["keys_at_once_max"] is None:
                 return apply(tables, entries, conf_states)
-            proposed = leader.driver.requests._proposed
+            proposed = leader.driver.proposals._proposed
             work = sum(request.work for entry in entries for request in proposed.get(entry.index, (0, []))[1])
             raise LongApply  # only a thread takes simulated time
 
@@ -84,7 +86,7 @@ class Bulk:
         )
 
     def _send(self):
-        size = self.node.driver.requests.batch_operations or 100
+        size = self.node.driver.feedback.batch_operations or 100
         self.node.driver.submit(self.item, 1, 60_000 * MS, partial(self._answered, size), "bulk", size - 1)
 
     def _answered(self, size, outcome):
@@ -102,3 +104,17 @@ class Bulk:
         began_ns, outcomes = self.cluster.time.now_ns, submit(self.node, "other", puts(1))
         self.cluster.run_until(lambda: outcomes)
         return (self.cluster.time.now_ns - began_ns) / MS
+
+
+def request(work, client=None, *, only_renews=False, arrived_ns=0):
+    """Return an open request that has no item."""
+    made = Request(None, 1, 10, 60_000 * MS, 0, print, False, client=client, txn_operations=work - 1)
+    made.arrived_ns = arrived_ns
+    made.classify(only_renews=only_renews)
+    return made
+
+
+def in_log(*sent):
+    """Return what a leader has in flight with these requests."""
+    size_bytes = sum(each.size_bytes for each in sent)
+    return InFlight(sent, size_bytes, leads=True, has_leases=False, commands_max=WINDOW_COMMANDS_MAX)

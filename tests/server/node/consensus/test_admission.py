@@ -11,8 +11,7 @@ from raftstate.server.node.consensus.flow.admission import BATCH_NS, OPERATIONS_
 from raftstate.server.node.consensus.flow.holds import Hold
 from raftstate.server.node.environment import ApplyTime
 from raftstate.server.node.peers.messages import Executed, Forward
-from tests.server.node.consensus.load import MS, PUT, Bulk, puts, renewal, submit
-from tests.server.node.watch.rig import ManualClock
+from tests.server.node.consensus.load import MS, PUT, Bulk, in_log, puts, renewal, request, submit
 
 
 @pytest.mark.case(106)
@@ -23,7 +22,7 @@ def test_a_small_write_waits_for_some_milliseconds_of_bulk_on_any_machine(cost_u
     bulk = Bulk(cost_us, at_follower=at_follower)
     batch_ns = SLOW_BATCH_NS if cost_us > 10 else BATCH_NS
     assert max(bulk.small_write_ms() for _ in range(10)) < 6 * batch_ns / MS
-    assert bulk.node.driver.requests.batch_operations == pytest.approx(batch_ns / 1e3 / cost_us, rel=0.2)
+    assert bulk.node.driver.feedback.batch_operations == pytest.approx(batch_ns / 1e3 / cost_us, rel=0.2)
 
 
 @pytest.mark.gate
@@ -89,7 +88,28 @@ def test_a_handover_refuses_no_write_that_waits_for_admission(at_follower):
 
 
 def new_admission():
-    return Admission(ManualClock(), lambda: True, lambda: None, lambda _: 0)
+    return Admission(has_followers=lambda: True)
+
+
+def admit(admission, work, ahead, now_ns):
+    """Take a turn with one request behind the work `ahead`, and return why it waits."""
+    in_flight = in_log(request(ahead)) if ahead else in_log()
+    reason = in_flight.admit(request(work), [admission.hold], now_ns)
+    admission.note_admitted(in_flight, now_ns)
+    return reason
+
+
+def test_work_enters_a_long_log_no_faster_than_it_can_be_applied():
+    admission = new_admission()
+    batch = admission.batch_operations
+    admission.note_commit(100 * MS, 0, 0)
+    in_flight = in_log()
+    reasons = [in_flight.admit(request(batch), [admission.hold], 0) for _ in range(3)]
+    assert reasons == [None, None, Hold.APPLY_RATE]
+    assert in_flight.retry_ns == 0.75 * BATCH_NS
+    admission.note_admitted(in_flight, 0)
+    assert admit(admission, batch, 2 * batch, 4 * MS) is Hold.APPLY_RATE
+    assert admit(admission, batch, 2 * batch, 5 * MS) is None
 
 
 def test_neither_a_stall_nor_a_queue_opens_the_log():
@@ -99,7 +119,7 @@ def test_neither_a_stall_nor_a_queue_opens_the_log():
     admission.note_commit(900 * MS, 0, 0)
     for _ in range(100):
         admission.note_commit(900 * MS, batch, 0)
-    assert admission.hold(1, 3 * batch, 0) is Hold.LOG_BUSY
+    assert admit(admission, 1, 3 * batch, 0) is Hold.LOG_BUSY
 
 
 @pytest.mark.parametrize(("waited_ms", "admits"), [(0, True), (3, False)])
@@ -108,8 +128,8 @@ def test_a_leader_that_waits_for_the_cpu_takes_one_batch_at_a_time(waited_ms, ad
     for _ in range(20):
         admission.note_commit(12 * MS, 0, 0)
         admission.note_apply(ApplyTime(6 * MS, waited_ms * MS), 200)
-    assert admission.hold(200, 0, 100 * MS) is None
-    assert admission.hold(200, 200, 100 * MS) is (None if admits else Hold.LOG_BUSY)
+    assert admit(admission, 200, 0, 100 * MS) is None
+    assert admit(admission, 200, 200, 100 * MS) is (None if admits else Hold.LOG_BUSY)
 
 
 @pytest.mark.parametrize(("waited_ms", "admits"), [(2, True), (3, False)])
@@ -118,9 +138,9 @@ def test_a_small_write_follows_a_batch_at_once_unless_cpus_are_very_short(waited
     for _ in range(100):
         admission.note_commit(4 * MS, 0, 0)
         admission.note_apply(ApplyTime(6 * MS, waited_ms * MS), 200)
-    assert admission.hold(200, 0, 100 * MS) is None
-    assert admission.hold(200, 200, 100 * MS) is Hold.LOG_BUSY
-    assert admission.hold(1, 200, 100 * MS) is (None if admits else Hold.LOG_BUSY)
+    assert admit(admission, 200, 0, 100 * MS) is None
+    assert admit(admission, 200, 200, 100 * MS) is Hold.LOG_BUSY
+    assert admit(admission, 1, 200, 100 * MS) is (None if admits else Hold.LOG_BUSY)
 
 
 def test_a_sole_client_keeps_the_disks_busy_although_cpus_are_short():
@@ -128,8 +148,8 @@ def test_a_sole_client_keeps_the_disks_busy_although_cpus_are_short():
     for second in range(20):
         admission.note_client("bulk", second * 1_000 * MS)
         admission.note_apply(ApplyTime(6 * MS, 3 * MS), 200)
-    assert admission.hold(512, 0, 0) is None
-    assert admission.hold(512, 512, 0) is None
+    assert admit(admission, 512, 0, 0) is None
+    assert admit(admission, 512, 512, 0) is None
 
 
 def test_lone_writes_leave_the_batch_as_it_is_and_a_stall_leaves_a_minimum():
@@ -144,10 +164,10 @@ def test_lone_writes_leave_the_batch_as_it_is_and_a_stall_leaves_a_minimum():
 
 def test_a_sole_client_gets_larger_batches_until_a_follower_is_read():
     bulk = Bulk(80, is_read=False)
-    large = bulk.leader.driver.requests.batch_operations
+    large = bulk.leader.driver.feedback.batch_operations
     bulk.followers[0].driver.read(1_000 * MS, lambda _: None)
     bulk.cluster.run_for(0.2)
-    assert large / bulk.leader.driver.requests.batch_operations == pytest.approx(24 / 9, rel=0.1)
+    assert large / bulk.leader.driver.feedback.batch_operations == pytest.approx(24 / 9, rel=0.1)
 
 
 def test_released_nodes_and_new_ones_read_each_other_s_forwarded_writes():

@@ -7,8 +7,7 @@ import pytest
 from chaos.sim.world.cluster import SimCluster
 from raftstate.pb.v1 import pipeline_pb2
 from raftstate.server.machine.types import Batch, Code
-from raftstate.server.node.consensus import requests
-from raftstate.server.node.consensus.flow import backlog
+from raftstate.server.node.consensus.flow import backlog, limits
 from raftstate.server.node.peers.messages import Executed
 from tests.server.node.consensus.load import crowded, puts, renewal, submit
 
@@ -121,9 +120,9 @@ def upload(size_bytes):
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("trickle", [renewal(), puts(1)], ids=["renewals", "puts"])
 def test_a_large_write_does_not_wait_for_a_gap_between_small_ones(role, trickle, monkeypatch):
-    monkeypatch.setattr(requests, "PROPOSED_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(limits, "WINDOW_BYTES_MAX", 1 << 20)
     cluster, node = crowded(role)
-    node.driver.requests.proposed_commands_max = requests.PROPOSED_COMMANDS_MAX
+    node.driver.requests.window_commands_max = limits.WINDOW_COMMANDS_MAX
     submit(node, "small", trickle)
     large = submit(node, "large", upload(1 << 20))
     for _ in range(100):
@@ -135,7 +134,7 @@ def test_a_large_write_does_not_wait_for_a_gap_between_small_ones(role, trickle,
 @pytest.mark.gate
 @pytest.mark.parametrize(("timeout_s", "overlaps"), [(1.3, False), (60, True)])
 def test_the_next_upload_waits_for_a_late_renewal_but_not_for_a_gap(timeout_s, overlaps, monkeypatch):
-    monkeypatch.setattr(requests, "PROPOSED_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(limits, "WINDOW_BYTES_MAX", 1 << 20)
     cluster = SimCluster(3, 19)
     leader = cluster.elect()
     cluster.run_for(0.2)
@@ -145,7 +144,7 @@ def test_the_next_upload_waits_for_a_late_renewal_but_not_for_a_gap(timeout_s, o
     cluster.run_for(0.01)
     renewed = submit(leader, "holder", renewal(), timeout_s)
     cluster.run_for(0.2)
-    assert (renewed, not leader.driver.requests.held) == ([], overlaps)
+    assert (renewed, not leader.driver.backlog) == ([], overlaps)
     for _ in range(50):
         cluster.run_for(0.02)
         submit(leader, "holder", renewal(), timeout_s)
@@ -165,7 +164,7 @@ def test_an_upload_does_not_wait_for_a_renewal_that_is_late_behind_small_writes(
     submit(leader, "large", upload(1 << 20))
     cluster.run_for(0.01)
     assert not renewed
-    assert not leader.driver.requests.held
+    assert not leader.driver.backlog
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])

@@ -79,12 +79,12 @@ def test_in_overload_only_a_renewal_that_has_come_in_time_keeps_a_lease(is_renew
     leader = cluster.elect()
     granted(cluster, leader.id)
     cluster.run_for(TTL_MS / 1_000 - 0.5)
-    leader.driver.requests.proposed_commands_max = 1
+    leader.driver.requests.window_commands_max = 1
     for node in cluster.nodes.values():
         node.disk_delay_ms = 100
 
     def fill_queue() -> None:
-        while len(leader.driver.requests.held) < 20:
+        while len(leader.driver.backlog) < 20:
             cluster.put(leader.id, "other")
 
     fill_queue()

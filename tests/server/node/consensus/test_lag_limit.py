@@ -8,11 +8,12 @@ import pytest
 
 from raftstate.server.machine.types import Batch, LongApply
 from raftstate.server.node.consensus.flow.holds import Hold
-from raftstate.server.node.consensus.flow.lag_limit import LARGE_WORK, RECENT_NS
+from raftstate.server.node.consensus.flow.lag_limit import RECENT_NS
+from raftstate.server.node.consensus.flow.request import BULK_WORK
 from raftstate.server.node.consensus.heartbeat_codec import HeartbeatAnswer
 from raftstate.server.node.peers.messages import Executed
 from raftstate.server.raft.types import Message, MessageType
-from tests.server.node.consensus.load import MS, Bulk, puts, renewal, submit
+from tests.server.node.consensus.load import MS, Bulk, in_log, puts, renewal, request, submit
 
 BATCH_MS = 9
 FULL_SHARE = 0.8
@@ -22,7 +23,7 @@ FULL_SHARE = 0.8
 class Read(Bulk):
     """The follower with readers takes `batch_ms` for each batch. The leader takes `BATCH_MS`."""
 
-    item = Batch(puts(LARGE_WORK).SerializeToString())
+    item = Batch(puts(BULK_WORK).SerializeToString())
 
     def __init__(self, batch_ms, writers=48):
         self.acknowledged_ns, self.lags_ms, self.batch_ms = {}, [], 1
@@ -56,7 +57,7 @@ class Read(Bulk):
         super()._answered(size, outcome)
 
     def held_s(self):
-        return self.leader.driver.requests.holds.totals_s()[Hold.CONTENTION]
+        return self.leader.driver.requests.holds.totals_s()[Hold.FOLLOWER_LAG]
 
 
 @pytest.mark.parametrize("is_on", [True, False])
@@ -143,7 +144,8 @@ def _without_readers(bulk):
 
 
 def _older_release(bulk):
-    bulk.follower.driver.lag_limit._report = lambda: None
+    driver = bulk.follower.driver
+    driver.parts.applying.remove(driver.meters)
 
 
 @pytest.mark.gate
@@ -199,7 +201,7 @@ def test_a_new_leader_does_not_take_an_unknown_lag_for_none():
 @pytest.mark.parametrize("batch", [renewal(), puts(1)], ids=["renewal", "small write"])
 def test_only_large_batches_wait_for_a_follower(batch):
     bulk = Read(BATCH_MS, writers=2)
-    bulk.leader.driver.requests.admission.lag_wait_ns = lambda _: 50 * MS
+    bulk.leader.driver.lag_limit._wait_ns = lambda _: 50 * MS
     bulk.cluster.run_for(0.3)  # the batch is overdue, and first in line
     done = bulk.done
     bulk.cluster.run_for(0.1)
@@ -210,18 +212,18 @@ def test_only_large_batches_wait_for_a_follower(batch):
 
 
 @pytest.mark.parametrize("cost_us", [5, 50])
-@pytest.mark.parametrize("work", [LARGE_WORK - 1, LARGE_WORK])
+@pytest.mark.parametrize("work", [BULK_WORK - 1, BULK_WORK])
 def test_a_batch_waits_for_a_follower_by_its_work_however_fast_the_leader_is(work, cost_us):
     bulk = Bulk(cost_us)
-    admission = bulk.leader.driver.requests.admission
-    admission.lag_wait_ns = lambda _: 50 * MS
-    reason = admission.hold(work, 0, bulk.cluster.time.now_ns)
-    assert reason == (Hold.CONTENTION if work == LARGE_WORK else None)
+    driver = bulk.leader.driver
+    driver.lag_limit._wait_ns = lambda _: 50 * MS
+    reason = in_log().admit(request(work), driver.requests.leader_limits, bulk.cluster.time.now_ns)
+    assert reason == (Hold.FOLLOWER_LAG if work == BULK_WORK else None)
 
 
 def test_one_client_s_small_writes_pass_together_and_in_order():
     bulk = Read(BATCH_MS, writers=2)
-    bulk.leader.driver.requests.admission.lag_wait_ns = lambda _: 50 * MS
+    bulk.leader.driver.lag_limit._wait_ns = lambda _: 50 * MS
     bulk.cluster.run_for(0.3)
     outcomes = [submit(bulk.leader, "other", puts(1)) for _ in range(20)]
     bulk.cluster.run_until(lambda: all(outcomes))
@@ -254,7 +256,7 @@ def test_a_renewal_passes_a_crowd_of_small_writes_that_comes_during_a_wait():
 
 
 @pytest.mark.parametrize(
-    ("changes", "value_bytes", "reports"), [(LARGE_WORK - 1, 0, 0), (LARGE_WORK, 0, 1), (1, 1 << 20, 1)]
+    ("changes", "value_bytes", "reports"), [(BULK_WORK - 1, 0, 0), (BULK_WORK, 0, 1), (1, 1 << 20, 1)]
 )
 def test_only_a_follower_with_readers_reports_and_only_large_entries(changes, value_bytes, reports):
     batch = puts(changes)

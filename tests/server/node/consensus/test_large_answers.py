@@ -7,8 +7,8 @@ from chaos.sim.world.clock import MS
 from chaos.sim.world.cluster import SimCluster
 from raftstate.server.machine import machine
 from raftstate.server.machine.types import Code, Envelope
-from raftstate.server.node.consensus.entries import READING_MAX, EntryFiller
-from raftstate.server.node.consensus.request import Request
+from raftstate.server.node.consensus.flow.request import Request
+from raftstate.server.node.consensus.writes.entries import READING_MAX, EntryFiller
 from raftstate.server.node.files.applier import ROOM_WAIT_NS
 from raftstate.server.node.peers.messages import UNKNOWN_BYTES, Basis, Executed, Forward
 from tests.server.machine.rig import batch, op_range, txn

@@ -17,14 +17,14 @@ AT_ONCE_MS = 12
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_renewals_of_many_clients_share_entries(role):
     fleet, renewals = Fleet(), []
-    cost_ns = fleet.leader.driver.requests.admission.apply_ns(1)
+    cost_ns = fleet.leader.driver.admission.apply_ns(1)
     for lease in range(1, 201):
         renewals.append(fleet.renew(lease, node=getattr(fleet, role)))
         fleet.cluster.run_for(0.002)
     for outcomes in renewals:
         done(fleet.cluster, outcomes)
     assert len({outcome.index for (outcome,) in renewals}) <= 7
-    assert fleet.leader.driver.requests.admission.apply_ns(1) == cost_ns
+    assert fleet.leader.driver.admission.apply_ns(1) == cost_ns
 
 
 @pytest.mark.parametrize("client", ["the same", None])
@@ -93,7 +93,7 @@ def test_no_lease_expires_while_its_renewal_is_held():
     fleet.gather()
     fleet.leader.driver.requests._gathering._timer.cancel()  # as if it were very late
     fleet.cluster.run_for(2.5)
-    assert len(fleet.leader.driver.requests.held) == 1
+    assert len(fleet.leader.driver.backlog) == 1
     assert has_lease(fleet.leader, 200)
 
 

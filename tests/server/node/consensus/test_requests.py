@@ -10,12 +10,9 @@ from chaos.sim.world.cluster import SimCluster, was_applied
 from raftstate.pb.v1 import pipeline_pb2
 from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.types import Batch, Code, Register
-from raftstate.server.node.consensus.entries import EntryFiller
-from raftstate.server.node.consensus.request import Request
-from raftstate.server.node.consensus.requests import (
-    PROPOSED_BYTES_MAX,
-    PROPOSED_COMMANDS_MAX,
-)
+from raftstate.server.node.consensus.flow.limits import WINDOW_BYTES_MAX, WINDOW_COMMANDS_MAX
+from raftstate.server.node.consensus.flow.request import Request
+from raftstate.server.node.consensus.writes.entries import EntryFiller
 from raftstate.server.node.environment import Timing
 from raftstate.server.node.peers.messages import Executed, ForwardReply, Outcome, Rejected
 from raftstate.server.raft.roles import Role
@@ -145,7 +142,7 @@ def test_large_writes_take_turns_at_the_leader_and_all_succeed() -> None:
     assert all(map(was_applied, outcomes))
     indexes = [item[0].index for item in outcomes if isinstance(item[0], Executed)]
     assert indexes == sorted(indexes)
-    assert PROPOSED_BYTES_MAX // 2 < most < PROPOSED_BYTES_MAX
+    assert WINDOW_BYTES_MAX // 2 < most < WINDOW_BYTES_MAX
 
 
 def full_batch() -> pipeline_pb2.CommandBatch:
@@ -166,7 +163,7 @@ def test_in_overload_writes_wait_in_order_and_the_log_stays_close_to_the_state()
     while not all(outcomes):
         cluster.time.step()
         most = max(most, leader.driver.raw.raft.raft_log.last_index() - leader.driver.applied_index)
-    assert 512 < most * 512 <= PROPOSED_COMMANDS_MAX
+    assert 512 < most * 512 <= WINDOW_COMMANDS_MAX
     indexes = [each[0].index for each in outcomes if isinstance(each[0], Executed)]
     assert indexes == list(range(indexes[0], indexes[0] + 10))
 
@@ -175,7 +172,7 @@ def test_entries_that_another_leader_has_replaced_hold_no_write_back() -> None:
     cluster = SimCluster(3, 19)
     first = cluster.elect()
     cluster.run_for(0.2)
-    first.driver.requests.proposed_commands_max = 10
+    first.driver.requests.window_commands_max = 10
     cluster.isolate(first.id)
     for number in range(10):
         cluster.put(first.id, f"lost{number}")
@@ -218,7 +215,7 @@ def test_an_abandoned_write_is_not_proposed() -> None:
     later = cluster.put(leader.id, "later")
     cluster.run_until(lambda: later)
     assert (value_at(leader, "abandoned"), value_at(leader, "later")) == (None, b"")
-    assert (outcomes, leader.driver.requests.held.size_bytes) == ([], 0)
+    assert (outcomes, leader.driver.backlog.size_bytes) == ([], 0)
 
 
 def request(size: int, commands: int = 1, *, register: bool = False) -> Request:

@@ -303,7 +303,7 @@ def test_an_idle_leader_ends_leases_between_the_slices_of_a_cold_sweep(
     assert isinstance(applier, StateApplier)
     applier.sweep._is_cold, applier.sweep._changes = True, 1
     leader.page_throttle.set(0.5)
-    leader.driver.requests.propose_own([CompactTo(leader.machine.revision)])
+    leader.driver.proposals.propose_own([CompactTo(leader.machine.revision)])
     cluster.run_until(lambda: not leader.machine.lease_count, 30)
     assert leader.machine.sweep_pending
 

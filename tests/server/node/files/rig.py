@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -18,8 +19,8 @@ from raftstate.server.machine.types import Batch, EntryResult, Envelope, Item, M
 from raftstate.server.node.clock import LoopClock
 from raftstate.server.node.files.applier import ApplierEvents, StateApplier
 from raftstate.server.node.files.state_swap import StateRebuilder
+from raftstate.server.node.pacer import Pacer
 from raftstate.server.node.snapshots.disk import StateSnapshots
-from raftstate.server.node.throttle import Throttle
 from raftstate.server.raft.types import ConfState, Entry, HardState
 from raftstate.server.storage.log.log import LogStore
 from raftstate.server.storage.log.writer import LogWriter
@@ -51,7 +52,7 @@ class Rig:
             self.machine = Machine(tables)
         self.writer = LogWriter(self.log, loop.call_soon_threadsafe, clock_ns=clock.monotonic_ns)
         self.halts: list[BaseException] = []
-        self.snapshot_disk = StateSnapshots(self.state, path, 7, Throttle())
+        self.snapshot_disk = StateSnapshots(self.state, path, 7, Pacer(time.monotonic_ns))
         self.events = ApplierEvents()
         self.applier = StateApplier(
             self.machine,

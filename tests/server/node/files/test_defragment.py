@@ -15,12 +15,12 @@ import pytest
 from raftstate.errors import ClosedError, FailedPreconditionError, RaftstateError, ResourceExhaustedError
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.rows.tables import Table
-from raftstate.server.node import throttle
+from raftstate.server.node import pacer
 from raftstate.server.node.clock import LoopClock
 from raftstate.server.node.files import defragment
 from raftstate.server.node.files.defragment import Defragmenter, Rewritten
+from raftstate.server.node.pacer import Pacer
 from raftstate.server.node.snapshots import build
-from raftstate.server.node.throttle import Throttle
 from raftstate.server.storage.space import FileSystem
 from raftstate.server.storage.state.erased import read_erased, write_erased
 from raftstate.server.storage.state.snapshot import PreparedGeneration
@@ -87,7 +87,7 @@ class Rig:
             self.rebuilder,
             LoopClock(asyncio.get_running_loop()),
             self.directory,
-            throttle=Throttle(),
+            pacer=Pacer(time.monotonic_ns),
             why_not=lambda: self.why_not,
             on_halt=self.halted.append,
             bytes_min=bytes_min,
@@ -265,8 +265,8 @@ async def test_a_stop_during_a_rewrite_leaves_the_old_files(
         resting.set()
         assert stopped.wait(30)
 
-    rig.defragmenter.throttle.sleep_ratio = 1.0
-    monkeypatch.setattr(throttle, "time", SimpleNamespace(sleep=rest, monotonic=time.monotonic))
+    rig.defragmenter._pacer.sleep_ratio = 1.0
+    monkeypatch.setattr(pacer, "time", SimpleNamespace(sleep=rest))
     rig.defragmenter.begin("defragment", rig.results.put_nowait)
     assert await asyncio.to_thread(resting.wait, 30)
     closing = asyncio.create_task(rig.defragmenter.close())

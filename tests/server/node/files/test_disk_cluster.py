@@ -10,7 +10,7 @@ from raftstate.pb.v1.pipeline_pb2 import CommandBatch
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import Answer, BatchResult, Code
 from raftstate.server.node.consensus.leadership import LOG_WRITE_STALL_NS, STEP_DOWN_NS
-from raftstate.server.node.consensus.write_gate import Writes
+from raftstate.server.node.consensus.writes.gate import Writes
 from raftstate.server.node.peers.messages import Executed, Outcome, PeerBody, Rejected
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import Message, MessageType
@@ -197,7 +197,7 @@ def test_a_leader_with_little_room_refuses_puts_through_all_nodes_and_takes_dele
     cluster = SimCluster(3, 41)
     leader = cluster.elect()
     follower = next(node for node in cluster.nodes.values() if node is not leader)
-    leader.driver.requests.gate.set(Writes.FREEING, "little room", NO_ROOM)
+    leader.driver.gate.set(Writes.FREEING, "little room", NO_ROOM)
     for node in (leader, follower):
         refused = cluster.submit(node.id, batch_of("put", "put"))
         deleted = cluster.submit(node.id, batch_of("delete"))
@@ -211,7 +211,7 @@ def test_a_leader_with_little_room_refuses_puts_through_all_nodes_and_takes_dele
         assert fault_code(answers[1]) is Code.RESOURCE_EXHAUSTED
         assert fault_code(answers.get(2)) is None
         assert not has(leader, "k1")
-    leader.driver.requests.gate.set(Writes.ALL, "", NO_ROOM)
+    leader.driver.gate.set(Writes.ALL, "", NO_ROOM)
     taken = cluster.submit(follower.id, batch_of("put"))
     cluster.run_until(lambda: taken)
     assert was_applied(taken)
@@ -221,7 +221,7 @@ def test_a_leader_without_room_refuses_every_write_and_confirms_reads() -> None:
     cluster = SimCluster(3, 42)
     leader = cluster.elect()
     follower = next(node for node in cluster.nodes.values() if node is not leader)
-    leader.driver.requests.gate.set(Writes.NONE, "no room", NO_ROOM)
+    leader.driver.gate.set(Writes.NONE, "no room", NO_ROOM)
     deleted = cluster.submit(follower.id, batch_of("delete"))
     read = cluster.read(follower.id)
     cluster.run_until(lambda: deleted and read)

@@ -8,7 +8,7 @@ import pytest
 
 from raftstate.pb.v1.pipeline_pb2 import CommandBatch
 from raftstate.server.machine.types import Answer, Batch, BatchResult, Close, Code, Fault, SessionId
-from raftstate.server.node.consensus.write_gate import Admitted, Gate, Writes
+from raftstate.server.node.consensus.writes.gate import Admitted, Gate, Writes
 from raftstate.server.node.files.disk_space import (
     OLD_READER_NS,
     DiskSettings,

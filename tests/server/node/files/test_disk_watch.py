@@ -13,7 +13,7 @@ import pytest
 
 from raftstate.errors import ResourceExhaustedError
 from raftstate.pb.v1.pipeline_pb2 import CommandBatch
-from raftstate.server.node.consensus.write_gate import Writes
+from raftstate.server.node.consensus.writes.gate import Writes
 from raftstate.server.node.files import disk_space
 from raftstate.server.node.files.disk_space import DiskSettings, DiskWatch
 from raftstate.server.node.service import ReadConsistency
@@ -58,7 +58,7 @@ class Watched(Rig):
 
     @property
     def writes(self) -> Writes:
-        return self.driver.requests.gate.writes
+        return self.driver.gate.writes
 
     async def delete(self, key: bytes) -> None:
         batch = CommandBatch()
@@ -140,7 +140,7 @@ async def test_a_write_without_room_and_a_new_leader_start_a_check_of_the_disk(
     assert node.writes is Writes.NONE
     node.applier.full = None
     node.watch.leader_changed(1)
-    assert node.driver.requests.gate.is_open
+    assert node.driver.gate.is_open
 
 
 async def test_the_reserve_is_made_while_there_is_room_and_made_again_after_its_use(node: Watched) -> None:

@@ -16,7 +16,7 @@ from chaos.sim.world.cluster import SimCluster, SimNode, was_applied
 from chaos.sim.world.log_disk import LogDisk
 from chaos.sim.world.throttle import HUNG
 from raftstate.server.machine.rows.tables import Table
-from raftstate.server.node.consensus.write_gate import UNLIMITED, Writes
+from raftstate.server.node.consensus.writes.gate import UNLIMITED, Writes
 from raftstate.server.node.files.disk_space import POLL_S
 from raftstate.server.node.snapshots import own
 from raftstate.server.raft.errors import SnapshotTemporarilyUnavailable
@@ -62,7 +62,7 @@ class FillingNode(SimNode):
     def measure(self):
         """Stands for `DiskWatch`."""
         is_full = self in self.cluster.filling
-        self.driver.requests.gate.set(Writes.NONE if is_full else Writes.ALL, "no room", UNLIMITED)
+        self.driver.gate.set(Writes.NONE if is_full else Writes.ALL, "no room", UNLIMITED)
         if is_full:
             self.driver.health.limit("room", "none", may_lead=len(self.cluster.ids) == 1, as_last_resort=True)
         else:
@@ -182,13 +182,13 @@ def test_reads_go_on_at_whichever_write_the_disks_fill(size, full, seed, full_s)
 
 def lack_room(*nodes):
     for node in nodes:
-        node.driver.requests.gate.set(Writes.NONE, "no room", UNLIMITED)
+        node.driver.gate.set(Writes.NONE, "no room", UNLIMITED)
         node.driver.health.limit("room", "none", may_lead=False, as_last_resort=True)
 
 
 def regain_room(*nodes):
     for node in nodes:
-        node.driver.requests.gate.set(Writes.ALL, "", UNLIMITED)
+        node.driver.gate.set(Writes.ALL, "", UNLIMITED)
         node.driver.health.lift("room")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from itertools import count
 from pathlib import Path
@@ -23,10 +24,10 @@ from raftstate.server.node.clock import LoopClock
 from raftstate.server.node.environment import SnapshotFile
 from raftstate.server.node.files import checkpoints, state_swap
 from raftstate.server.node.files.defragment import Defragmenter, Rewritten
+from raftstate.server.node.pacer import Pacer
 from raftstate.server.node.repair.copied_state import NodeRepair
 from raftstate.server.node.repair.scrub import Scrubber
 from raftstate.server.node.snapshots.build import PreparedSnapshot
-from raftstate.server.node.throttle import Throttle
 from raftstate.server.raft.conf_change import encode_conf_change
 from raftstate.server.raft.types import ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState
 from raftstate.server.storage.state.whole_state import Work
@@ -128,7 +129,7 @@ async def defragment(rig: RebuildRig) -> Rewritten:
         rig.rebuilder,
         LoopClock(asyncio.get_running_loop()),
         rig.path,
-        throttle=Throttle(),
+        pacer=Pacer(time.monotonic_ns),
         why_not=lambda: "",
         on_halt=rig.halts.append,
         bytes_min=0,

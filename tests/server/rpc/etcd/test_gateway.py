@@ -81,7 +81,7 @@ async def test_each_probe_fails_only_for_its_own_troubles(rig, monkeypatch, trou
     if trouble == "no leader":
         monkeypatch.setattr(rig.server._gateway._node, "confirm", fail)
     elif trouble == "no space":
-        monkeypatch.setattr(type(rig.service.driver.requests.gate), "is_short_of_space", True)
+        monkeypatch.setattr(type(rig.service.driver.gate), "is_short_of_space", True)
     elif trouble == "damage":
         rig.service.driver.health.limit("test", "damaged", may_read=False)
     elif trouble:

@@ -1,3 +1,3 @@
 """Flow control: decides when writes, renewals and the ends of leases may enter the log, and when a
-follower applies them.
+follower applies them. `limits` has the overview.
 """

@@ -5,21 +5,20 @@ client's previous request, and the lowest tag goes first. A client without waiti
 tag that was taken last. So each client gets an equal share, and a small write passes another's bulk. The
 requests of one client stay in order, except that renewals of leases pass everything.
 
-An equal share is too little for a large request among many lone writers: it would wait one round of them for
+An equal share is too little for a bulk request among many lone writers: it would wait one round of them for
 each of its operations. So now and then, the oldest request goes first.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Hashable, Iterator
-from itertools import count, islice
-from operator import itemgetter
+from itertools import count
 
 import msgspec
 
-from raftstate.server.node.consensus.request import Request
+from raftstate.server.node.consensus.flow.request import BULK_WORK, Kind, Request
 
 HELD_BYTES_MAX = 64 << 20
 """The maximum size of the requests that wait for a leader or for their turn."""
@@ -36,108 +35,136 @@ still pass a long queue.
 """
 
 
+class _Place(msgspec.Struct):
+    """A request in its client's queue."""
+
+    request: Request
+    number: int
+    """The order of arrival, over all clients."""
+    tag: int
+    ahead: int
+    """The length of the queue when the request arrived."""
+
+
 class _Queue(msgspec.Struct):
-    """The requests of one client, each with the length that this queue had when it arrived."""
+    """The requests of one client, with their total size and work."""
 
     last_tag: int
     size_bytes: int = 0
-    requests: deque[tuple[Request, int]] = msgspec.field(default_factory=deque)
+    work: int = 0
+    places: deque[_Place] = msgspec.field(default_factory=deque)
 
 
 class Backlog:
-    """The waiting requests of all clients."""
+    """The waiting requests of all clients. No step of a turn looks at all of them."""
 
     def __init__(self) -> None:
         self._queues: dict[Hashable, _Queue] = {}
-        self._by_tag: list[tuple[int, int, Request]] = []
-        self._sequence = count()
+        self._small_queues: OrderedDict[Hashable, _Queue] = OrderedDict()
+        """The queues whose total work is less than `BULK_WORK`."""
+        self._places: OrderedDict[int, _Place] = OrderedDict()
+        """By their numbers, oldest first."""
+        self._by_tag: list[tuple[int, int]] = []
+        """A heap of (tag, number). A request that leaves out of turn stays here until its turn has come."""
+        self._numbers = count()
         self._tag = 0
         self._promote_at_ns = 0
         self.size_bytes = 0
         """The total size of the requests."""
 
     def __len__(self) -> int:
-        return len(self._by_tag)
+        return len(self._places)
 
     def __iter__(self) -> Iterator[Request]:
-        """Yield the requests, in no particular order."""
-        return (request for _, _, request in self._by_tag)
+        """Yield the requests, in the order of their arrival."""
+        return (place.request for place in list(self._places.values()))
 
     def append(self, request: Request) -> None:
         """Put a request behind the others of its client."""
-        key = request.queue
-        queue = self._queues.get(key)
+        queue = self._queues.get(request.queue)
         if queue is None:
-            queue = self._queues[key] = _Queue(self._tag)
-        if request.only_renews:
-            queue.last_tag = 0
-        else:
-            queue.last_tag += request.work
-        queue.requests.append((request, len(queue.requests)))
+            queue = _Queue(self._tag)
+            self._queues[request.queue] = queue
+            self._small_queues[request.queue] = queue
+        queue.last_tag = 0 if request.kind is Kind.RENEWAL else queue.last_tag + request.work
+        place = _Place(request, next(self._numbers), queue.last_tag, len(queue.places))
+        queue.places.append(place)
         queue.size_bytes += request.size_bytes
+        queue.work += request.work
+        if queue.work >= BULK_WORK:
+            self._small_queues.pop(request.queue, None)
         self.size_bytes += request.size_bytes
-        heapq.heappush(self._by_tag, (queue.last_tag, next(self._sequence), request))
+        self._places[place.number] = place
+        heapq.heappush(self._by_tag, (place.tag, place.number))
 
     def promote_overdue(self, now_ns: int) -> None:
         """Move the oldest request to the front if that is due: see `OVERDUE_NS`."""
-        if now_ns < self._promote_at_ns or not self._by_tag:
+        if now_ns < self._promote_at_ns or not self._places:
             return
-        oldest = min(self._by_tag, key=itemgetter(1))
-        tag, sequence, request = oldest
-        if now_ns - request.arrived_ns < OVERDUE_NS:
-            self._promote_at_ns = request.arrived_ns + OVERDUE_NS
+        oldest = next(iter(self._places.values()))
+        if now_ns - oldest.request.arrived_ns < OVERDUE_NS:
+            self._promote_at_ns = oldest.request.arrived_ns + OVERDUE_NS
             return
         self._promote_at_ns = now_ns + OVERDUE_NS
-        self._by_tag[self._by_tag.index(oldest)] = min(tag, self._tag), sequence, request
-        heapq.heapify(self._by_tag)
-
-    def promote(self, large_work: int) -> bool:
-        """Move the requests of each client ahead whose total work is less than `large_work`. More would shut
-        the other clients out. Return whether there are any. They stay behind renewals, whose tag is 0.
-        """
-        passing: set[int] = set()
-        for queue in self._queues.values():
-            if sum(request.work for request, _ in islice(queue.requests, large_work)) < large_work:
-                passing.update(id(request) for request, _ in queue.requests)
-        if passing:
-            self._by_tag = [
-                (min(tag, 1) if id(request) in passing else tag, sequence, request)
-                for tag, sequence, request in self._by_tag
-            ]
-            heapq.heapify(self._by_tag)
-        return bool(passing)
+        if oldest.tag > self._tag:
+            oldest.tag = self._tag
+            heapq.heappush(self._by_tag, (oldest.tag, oldest.number))
 
     def first(self) -> Request | None:
         """Return the open request whose turn is next; None: there is none."""
         while self._by_tag:
-            _, _, request = self._by_tag[0]
-            if request.is_open:
-                return request
-            self.pop()
+            place = self._places.get(self._by_tag[0][1])
+            if place is None:
+                heapq.heappop(self._by_tag)
+            elif place.request.is_open:
+                return place.request
+            else:
+                self.remove(place.request)
         return None
 
-    def pop(self) -> Request:
-        """Remove the request whose turn is next, and return it."""
-        tag, _, request = heapq.heappop(self._by_tag)
-        self._tag = max(self._tag, tag)
-        key = request.queue
-        queue = self._queues[key]
-        queue.requests.popleft()
+    def first_small(self) -> Request | None:
+        """Return the next open request of a client whose requests together are small; None: there is none.
+
+        Such a request may pass bulk that waits. A client with more would shut the others out.
+        """
+        while self._small_queues:
+            queue = next(iter(self._small_queues.values()))
+            request = queue.places[0].request
+            if request.is_open:
+                return request
+            self.remove(request)
+        return None
+
+    def remove(self, request: Request) -> None:
+        """Remove the request that `first` or `first_small` has just returned."""
+        queue = self._queues[request.queue]
+        place = queue.places.popleft()
+        del self._places[place.number]
+        if self._by_tag[0][1] == place.number:
+            heapq.heappop(self._by_tag)
+            self._tag = max(self._tag, place.tag)
         queue.size_bytes -= request.size_bytes
+        queue.work -= request.work
         self.size_bytes -= request.size_bytes
-        if not queue.requests:
-            del self._queues[key]
-        return request
+        if not queue.places:
+            del self._queues[request.queue]
+            self._small_queues.pop(request.queue, None)
+        elif queue.work < BULK_WORK:
+            self._small_queues[request.queue] = queue
 
     def drop_closed(self) -> None:
         """Remove the requests that nobody waits for."""
-        self._by_tag = [entry for entry in self._by_tag if entry[2].is_open]
-        heapq.heapify(self._by_tag)
+        self._places = OrderedDict(each for each in self._places.items() if each[1].request.is_open)
+        self._by_tag = sorted((place.tag, place.number) for place in self._places.values())
         for client, queue in list(self._queues.items()):
-            queue.requests = deque(entry for entry in queue.requests if entry[0].is_open)
-            queue.size_bytes = sum(request.size_bytes for request, _ in queue.requests)
-            if not queue.requests:
+            queue.places = deque(place for place in queue.places if place.request.is_open)
+            queue.size_bytes = sum(place.request.size_bytes for place in queue.places)
+            queue.work = sum(place.request.work for place in queue.places)
+            if not queue.places:
                 del self._queues[client]
+                self._small_queues.pop(client, None)
+            elif queue.work < BULK_WORK:
+                self._small_queues[client] = queue
         self.size_bytes = sum(queue.size_bytes for queue in self._queues.values())
 
     def why_full(self, client: Hashable, size_bytes: int) -> str:
@@ -161,9 +188,9 @@ class Backlog:
         queue = self._queues.get(client)
         if queue is None:
             return ""
-        oldest, ahead = queue.requests[0]
-        wait_ns = now_ns - oldest.arrived_ns
-        if not 0 < ahead <= len(queue.requests) or wait_ns <= timeout_ns * WAIT_FRACTION_MAX:
+        oldest = queue.places[0]
+        wait_ns = now_ns - oldest.request.arrived_ns
+        if not 0 < oldest.ahead <= len(queue.places) or wait_ns <= timeout_ns * WAIT_FRACTION_MAX:
             return ""
         return (
             f"this client's writes wait {wait_ns / 1e9:.2f} s for their turn, and this one has only "

@@ -30,14 +30,16 @@ SAMPLES = 8
 
 
 class Expiry:
-    """A leader's rounds. `propose`: like `Requests.propose_own`."""
+    """A leader's rounds. `propose`: like `Proposals.propose_own`."""
 
     def __init__(self, machine: Machine, propose: Callable[[Sequence[Item]], int | None]) -> None:
         self._machine = machine
         self._propose = propose
         self.last_index = 0
         """The last entry of the present round; 0: there is none."""
-        self._began_ns = self._work = self._apply_ns = 0
+        self._began_ns = 0
+        self._work = 0
+        self._apply_ns = 0
         self._costs_ns: deque[int] = deque(maxlen=SAMPLES)
         self._transits_ns: deque[int] = deque(maxlen=SAMPLES)
 
@@ -53,7 +55,9 @@ class Expiry:
 
     def begin_round(self, clock_ms: int, now_ns: int) -> None:
         """Propose to end some of the leases that have expired at this lease clock."""
-        self.last_index = self._work = self._apply_ns = 0
+        self.last_index = 0
+        self._work = 0
+        self._apply_ns = 0
         self._began_ns = now_ns
         round_ns = max(ROUND_NS, TRANSIT_FACTOR * (min(self._transits_ns, default=0) - NEAR_NS))
         work_max = max(WORK_MIN, round_ns // min(self._costs_ns, default=COST_NS_FIRST))

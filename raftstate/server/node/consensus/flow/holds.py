@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import StrEnum, auto
 
-from raftstate.server.histogram import Histogram
-
 
 class Hold(StrEnum):
     """Why the next write in the backlog waits. The values are labels of a metric."""
@@ -15,9 +13,13 @@ class Hold(StrEnum):
     FORWARDING = auto()
     """A follower has forwarded as much as it may."""
     LOG_BUSY = auto()
+    """The leader's log has as much as it may."""
     APPLY_RATE = auto()
-    CONTENTION = auto()
+    """The log has room, but work would enter faster than the nodes can apply it."""
+    FOLLOWER_LAG = "contention"
+    """See `lag_limit`. The label is that of earlier releases."""
     GATHERING = auto()
+    """Renewals wait for more of them."""
 
 
 class HoldMeter:
@@ -28,8 +30,6 @@ class HoldMeter:
         self._totals_ns = dict.fromkeys(Hold, 0)
         self._reason: Hold | None = None
         self._since_ns = 0
-        self.wait_seconds = Histogram()
-        """For each request, the time from its arrival until it was proposed or forwarded."""
 
     def note(self, reason: Hold | None) -> None:
         """Note why writes wait from now on; None: none waits."""

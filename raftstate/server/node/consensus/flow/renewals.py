@@ -14,17 +14,15 @@ Gathered renewals stay in the backlog, so no expiry overtakes them (`housekeepin
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Hashable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Hashable, Sequence
 
 from raftstate.server.machine.commands.checks import parse_batch
+from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.types import Batch, Fault, Item, Register, plain
-from raftstate.server.node.consensus.flow.admission import PAUSE_NS_MIN
-from raftstate.server.node.consensus.request import Request
-from raftstate.server.node.environment import Timer
-
-if TYPE_CHECKING:
-    from raftstate.server.node.consensus.driver import Driver
+from raftstate.server.node.clock import LeaseClock
+from raftstate.server.node.consensus.flow.limits import PAUSE_NS_MIN
+from raftstate.server.node.consensus.flow.request import Feedback, Request
+from raftstate.server.node.environment import Clock, Timer
 
 RENEWALS_BYTES_MAX = 16 << 10
 """Larger batches are not searched for renewals of leases. Some hundreds of renewals fit."""
@@ -36,24 +34,14 @@ of the time until half of the TTL has passed. That is never more than a fortieth
 """
 GATHERED_MAX = 128
 """This many renewals go at once. More would save little, and would delay the next write."""
-CROWD_CLIENTS, CROWD_NS = 8, 400_000_000
-"""So many new or late clients within this time are a crowd."""
-CROWD_WAIT_NS_MIN, CROWD_WAIT_NS_MAX = 25_000_000, 50_000_000
-"""A request of a crowd waits as long as the last write took, within these bounds."""
+CROWD_CLIENTS = 8
+"""So many new or late clients within `CROWD_NS` are a crowd."""
+CROWD_NS = 400_000_000
+CROWD_WAIT_NS_MIN = 25_000_000
+"""A request of a crowd waits as long as the last write took, but at least this long."""
+CROWD_WAIT_NS_MAX = 50_000_000
 NEW_SERIAL_MAX = 4
 """A session is new for this many writes. That is enough to register and to lock."""
-UPLOAD_BYTES_MIN, LATE_FRACTION = 1 << 20, 0.05
-"""A request of this size is an upload. A renewal is late after this fraction of its timeout."""
-
-
-def is_late_behind_upload(request: Request, now_ns: int) -> bool:
-    """Return whether a request in the log is a renewal that has waited long for an upload.
-
-    The next upload waits for it. Otherwise the nodes would copy and sync both together, and the renewal would
-    take as long as two or three uploads. Later renewals have no upload ahead, so they can't starve it.
-    """
-    is_late = now_ns - request.arrived_ns > (request.deadline_ns - request.arrived_ns) * LATE_FRACTION
-    return request.only_renews and is_late and request.bytes_ahead >= UPLOAD_BYTES_MIN
 
 
 def renewed_leases(item: Item) -> list[int] | None:
@@ -75,13 +63,32 @@ def renewed_leases(item: Item) -> list[int] | None:
 
 
 class Gathering:
-    """Decides whether the renewals in a leader's backlog wait for more."""
+    """Decides whether the renewals in a leader's backlog wait for more.
 
-    def __init__(self, driver: Driver) -> None:
-        self._driver = driver
-        self._clock = driver.world.clock
+    Args:
+        note_renewal: see `Housekeeping.note_renewal`.
+        release: called when the wait has ended by its timer.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        machine: Machine,
+        lease_clock: LeaseClock,
+        feedback: Feedback,
+        *,
+        note_renewal: Callable[[int, int], bool],
+        release: Callable[[], None],
+    ) -> None:
+        self._clock = clock
+        self._machine = machine
+        self._lease_clock = lease_clock
+        self._feedback = feedback
+        self._note_renewal = note_renewal
+        self._release = release
         self._timer: Timer | None = None
-        self._until_ns = self._renewals = 0
+        self._until_ns = 0
+        self._renewals = 0
         self._clients: set[Hashable] = set()
         """The clients whose renewals have arrived since the last `end`."""
         self._released_ns: OrderedDict[Hashable, int] = OrderedDict()
@@ -106,7 +113,7 @@ class Gathering:
         self._forget_clients(request.arrived_ns - GATHER_NS_MAX)
         self._clients.add(request.client)
         self._renewals += len(leases) or 1
-        is_new_or_late = not leases or self._driver.housekeeping.note_renewal(leases[0], request.arrived_ns)
+        is_new_or_late = not leases or self._note_renewal(leases[0], request.arrived_ns)
         is_in_crowd = is_new_or_late and self._joins_crowd(request)
         may_wait = self._pays and (is_first or self.is_waiting) and self._renewals < GATHERED_MAX
         wait_ns = 0
@@ -124,7 +131,8 @@ class Gathering:
         if not self._clients:
             return
         self._cancel_timer()
-        now_ns, released_ns = self._clock.monotonic_ns(), self._released_ns
+        now_ns = self._clock.monotonic_ns()
+        released_ns = self._released_ns
         for client in self._clients:
             released_ns.pop(client, None)
             released_ns[client] = now_ns
@@ -140,17 +148,17 @@ class Gathering:
         return request.arrived_ns < crowd_ns.popitem(last=False)[1] + CROWD_NS
 
     def _crowd_wait_ns(self, request: Request) -> int:
-        wait_ns = min(max(CROWD_WAIT_NS_MIN, self._driver.requests.took_ns), CROWD_WAIT_NS_MAX)
+        wait_ns = min(max(CROWD_WAIT_NS_MIN, self._feedback.took_ns), CROWD_WAIT_NS_MAX)
         return min(wait_ns, int((request.deadline_ns - request.arrived_ns) * GATHER_FRACTION))
 
     def _wait_ns_max(self, request: Request, leases: Sequence[int]) -> int:
         # A client may renew many leases, each after the answer for the last. Its waits would add up.
         if not leases or request.client in self._released_ns:
             return 0
-        clock_ms = self._driver.lease_clock_ms()
+        clock_ms = self._lease_clock.step(self._clock.monotonic_ns())
         spare_ms = (request.deadline_ns - request.arrived_ns) // 1_000_000
         for id in leases:
-            lease = self._driver.machine.lease(id)
+            lease = self._machine.lease(id)
             if lease is None:
                 return 0
             age_ms = clock_ms - lease.renewed_ms
@@ -164,7 +172,7 @@ class Gathering:
     def _time_is_up(self) -> None:
         self._pays = len(self._clients) > 1
         self.end()
-        self._driver.turn()
+        self._release()
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:

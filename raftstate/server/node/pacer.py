@@ -24,23 +24,24 @@ SLEEP_RATIO_MAX = 3.0
 """The longest sleep, as a multiple of the step before it."""
 SLEEP_S_MAX = 0.03
 """A long step has mostly waited for the disk, so it earns no longer sleep."""
-IDLE_S = 0.5
+IDLE_NS = 500_000_000
 """The work counts as finished when it has not paused for this long."""
 
 
-class Throttle:
-    """Paces the background work of one node. `keep_free_bytes`: see `Work`."""
+class Pacer:
+    """Paces the background work of one node. `now_ns` is monotonic. `keep_free_bytes`: see `Work`."""
 
-    def __init__(self, keep_free_bytes: int = 0) -> None:
+    def __init__(self, now_ns: Callable[[], int], keep_free_bytes: int = 0) -> None:
+        self._now_ns = now_ns
         self._keep_free_bytes = keep_free_bytes
         self._usual_ns = deque([0], maxlen=USUAL_TICKS)
-        self._idle_at_s = 0.0
+        self._idle_at_ns = 0
         self.sleep_ratio = 0.0
         """How long the work sleeps, as a multiple of the step before."""
 
     def note_lag(self, lag_ns: int) -> None:
         """Take a tick's highest lag. Slow the work down if it is too high, and otherwise speed it up."""
-        is_idle = time.monotonic() >= self._idle_at_s
+        is_idle = self._now_ns() >= self._idle_at_ns
         if is_idle or self.sleep_ratio == SLEEP_RATIO_MAX:
             self._usual_ns.append(lag_ns)
         if is_idle:
@@ -52,19 +53,19 @@ class Throttle:
 
     def sleep_s(self, step_s: float) -> float:
         """Return how long to sleep after a step of background work that took so long."""
-        self._idle_at_s = time.monotonic() + IDLE_S
+        self._idle_at_ns = self._now_ns() + IDLE_NS
         return min(SLEEP_S_MAX, step_s * self.sleep_ratio)
 
     def work(self, check: Callable[[], None], report: Callable[[int, int], None]) -> Work:
         """Return the control for one piece of work, on its thread. `check` may raise to stop it."""
-        resumed_s = time.monotonic()
+        resumed_ns = self._now_ns()
 
         def pause() -> None:
-            nonlocal resumed_s
+            nonlocal resumed_ns
             check()
-            sleep_s = self.sleep_s(time.monotonic() - resumed_s)
+            sleep_s = self.sleep_s((self._now_ns() - resumed_ns) / 1e9)
             if sleep_s:
                 time.sleep(sleep_s)
-            resumed_s = time.monotonic()
+            resumed_ns = self._now_ns()
 
         return Work(pause, report, self._keep_free_bytes)

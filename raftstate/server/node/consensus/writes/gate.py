@@ -85,7 +85,9 @@ class Gate:
 
     def set(self, writes: Writes, reason: str, left_bytes: int) -> None:
         """Set which writes are accepted, and for how many bytes of entries this holds."""
-        self.writes, self.reason, self.left_bytes = writes, reason, left_bytes
+        self.writes = writes
+        self.reason = reason
+        self.left_bytes = left_bytes
 
     def admit(self, item: Item) -> Admitted | Fault:
         """Return the part of an item that may be proposed, or the reason if there is none."""

@@ -21,7 +21,7 @@ from raftstate.server.machine.limits import (
     PAIR_OVERHEAD_BYTES_MAX,
 )
 from raftstate.server.machine.types import Register, plain
-from raftstate.server.node.consensus.request import Request
+from raftstate.server.node.consensus.flow.request import Request
 from raftstate.server.raft.types import Entry, EntryType
 
 READING_MAX = 3
@@ -60,14 +60,18 @@ class EntryFiller:
         can have only one registration.
         """
         if term != self._term:  # other leaders may have written anything
-            self._term, self._indexes, self._written_before = term, [], []
+            self._term = term
+            self._indexes = []
+            self._written_before = []
         elif len(self._indexes) == 2 * _POSITIONS_KEPT:
             del self._indexes[:_POSITIONS_KEPT], self._written_before[:_POSITIONS_KEPT]
         self._indexes.append(last_index)
         self._written_before.append(self._written_bytes)
         groups: list[list[Request]] = []
         group: list[Request] = []
-        size = commands = worst = 0
+        size = 0
+        commands = 0
+        worst = 0
         for request in requests:
             pairs = request.commands + request.txn_operations
             self._written_bytes += request.size_bytes + pairs * _PAIR_BYTES
@@ -79,14 +83,20 @@ class EntryFiller:
                 or worst + worst_bytes > READING_MAX * _REQUEST_ANSWERS_BYTES_MAX
             ):
                 groups.append(group)
-                group, size, commands, worst = [], 0, 0, 0
+                group = []
+                size = 0
+                commands = 0
+                worst = 0
             group.append(request)
             size += size_bytes
             commands += request.commands
             worst += worst_bytes
             if request.item is not None and isinstance(plain(request.item), Register):
                 groups.append(group)
-                group, size, commands, worst = [], 0, 0, 0
+                group = []
+                size = 0
+                commands = 0
+                worst = 0
         if group:
             groups.append(group)
         return groups

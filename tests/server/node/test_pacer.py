@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from raftstate.server.node import throttle as throttle_module
-from raftstate.server.node.throttle import SLEEP_RATIO_MAX, SLEEP_S_MAX, USUAL_TICKS, Throttle
+from raftstate.server.node import pacer as pacer_module
+from raftstate.server.node.pacer import SLEEP_RATIO_MAX, SLEEP_S_MAX, USUAL_TICKS, Pacer
 from tests.server.node.snapshots.rig import cluster_with_one_behind, healthy, tamper_with_snapshots
 
 STEP_S = 0.004
 
 
 class Rig:
-    """A throttle on a clock of the test's."""
+    """A pacer on a clock of the test's."""
 
     def __init__(self) -> None:
         self.now_s, self.slept_s = 100.0, 0.0
-        self.throttle = Throttle()
-
-    def monotonic(self) -> float:
-        return self.now_s
+        self.pacer = Pacer(lambda: round(self.now_s * 1e9))
 
     def sleep(self, seconds: float) -> None:
         self.now_s += seconds
@@ -28,14 +25,14 @@ class Rig:
     def idle(self, lag_ms: int) -> None:
         self.now_s += 60
         for _ in range(USUAL_TICKS):
-            self.throttle.note_lag(lag_ms * 1_000_000)
+            self.pacer.note_lag(lag_ms * 1_000_000)
 
     def sleeps(self, lags_ms: list[int], step_s: float = STEP_S) -> list[float]:
         """Do a step of work at each lag, and return the sleep after each."""
-        work, sleeps = self.throttle.work(lambda: None, lambda *_: None), []
+        work, sleeps = self.pacer.work(lambda: None, lambda *_: None), []
         work.pause()
         for lag_ms in lags_ms:
-            self.throttle.note_lag(lag_ms * 1_000_000)
+            self.pacer.note_lag(lag_ms * 1_000_000)
             self.now_s, self.slept_s = self.now_s + step_s, 0.0
             work.pause()
             sleeps.append(round(self.slept_s, 6))
@@ -45,7 +42,7 @@ class Rig:
 @pytest.fixture
 def rig(monkeypatch: pytest.MonkeyPatch) -> Rig:
     rig = Rig()
-    monkeypatch.setattr(throttle_module, "time", rig)
+    monkeypatch.setattr(pacer_module, "time", rig)
     return rig
 
 
