@@ -32,6 +32,7 @@ from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.flow.limits import WINDOW_COMMANDS_MAX
 from raftstate.server.node.environment import ApplyTime, Timing, World
 from raftstate.server.node.files.applier import ANSWERS_BYTES_MAX, ApplierEvents, StateApplier
+from raftstate.server.node.pacer import Pacer
 from raftstate.server.node.peers.messages import Executed, Outcome, PeerBody, Rejected
 from raftstate.server.node.repair.integrity import Integrity
 from raftstate.server.node.repair.log_repair import Refill
@@ -84,6 +85,8 @@ class SimNode:
         self.failures: list[BaseException] = []
         self.write_since_ns: int | None = None
         self.disk_delay_ms = 1.0
+        self.snapshot_steps = 1
+        """Making a snapshot takes so many steps, with the pacer's sleeps after each."""
         self.log_throttle = Throttle(cluster.time, cluster.random)
         self.state_throttle = Throttle(cluster.time, cluster.random)
         """Delays checkpoints and snapshots."""
@@ -154,6 +157,7 @@ class SimNode:
         epoch = self.epoch
         clock = EpochClock(self, epoch)
         self.log_disk = LogDisk(self, epoch)
+        self.pacer = Pacer(clock.monotonic_ns)
         self.applier = self._make_applier(clock)
         world = World(
             clock=clock,
@@ -172,6 +176,7 @@ class SimNode:
             history_retention_ns=self.cluster.retention_s * 1_000 * MS,
         )
         self.driver.requests.window_commands_max = self.cluster.window_commands_max
+        self.driver.lag.on_peak = self.pacer.note_lag
         Refill(
             self.driver,
             durable_index=lambda: read_meta(self.checkpoint).applied_index,
@@ -202,6 +207,7 @@ class SimNode:
             is_logged=lambda index: index <= self.storage.last_index(),
             log_needed_from=lambda: 0 if self.log_is_held else self.driver.snapshots.log_needed_from(),
             may_cut=lambda _is_overdue: self._log_is_verified,
+            sleep_s=self.pacer.sleep_s,
         )
         applier = StateApplier(
             self.machine,

@@ -44,6 +44,10 @@ class SnapshotDisk:
         delay_s = self._node.cluster.random.uniform(0.0001, 0.005)
         self._clock.call_after_disk(delay_s, self._node.state_throttle, callback)
 
+    def _work(self, steps: int, step_s: float, done: Callable[[], None]) -> None:
+        took_s = step_s + self._node.pacer.sleep_s(step_s)
+        self._clock.call_later(took_s, done if steps == 1 else lambda: self._work(steps - 1, step_s, done))
+
     def make(self, done: Callable[[SnapshotFile | BaseException], None]) -> Callable[[], None]:
         cancelled = False
 
@@ -51,9 +55,8 @@ class SnapshotDisk:
             if not cancelled:
                 self._node.makes_snapshot()
                 tables, is_odd = self._node.tables.copy(), self._node.is_odd
-                self._clock.call_later(
-                    self._node.cluster.random.uniform(0.001, 0.1), lambda: end(tables, is_odd)
-                )
+                step_s = self._node.cluster.random.uniform(0.001, 0.1)
+                self._work(self._node.snapshot_steps, step_s, lambda: end(tables, is_odd))
 
         def end(tables: MemoryTables, is_odd: bool) -> None:
             if cancelled:

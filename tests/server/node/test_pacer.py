@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
+from pathlib import Path
+
 import pytest
 
+from chaos.sim.world.cluster import SimCluster
+from raftstate import connect_async
+from raftstate.server.app.node import Node
 from raftstate.server.node import pacer as pacer_module
 from raftstate.server.node.pacer import SLEEP_RATIO_MAX, SLEEP_S_MAX, USUAL_TICKS, Pacer
 from tests.server.node.snapshots.rig import cluster_with_one_behind, healthy, tamper_with_snapshots
+from tests.support.waiting import until_async
 
 STEP_S = 0.004
 
@@ -103,3 +111,68 @@ def test_a_late_follower_raises_the_lag_unless_it_waits_for_a_snapshot() -> None
     assert peak_ms() < 25
     cluster.tamper = lambda _sender, to, _body: [0.06 if to == other.id else 0.001]
     assert peak_ms() > 25
+
+
+def snapshot_s(delay_s: float) -> float:
+    """Return how long a leader takes for a snapshot, if messages to a follower then take `delay_s`."""
+    cluster = SimCluster(3, 19)
+    leader = cluster.elect()
+    cluster.run_for(5)
+    other = next(node for node in cluster.nodes.values() if node is not leader)
+    leader.snapshot_steps, made, began_ns = 40, [], cluster.time.now_ns
+    leader.driver.world.snapshot_disk.make(made.append)
+    cluster.run_for(0.01)
+    cluster.tamper = lambda _sender, to, _body: [delay_s if to == other.id else 0.001]
+    while not made:
+        cluster.put(leader.id, "k", "v")
+        cluster.run_for(0.02)
+    return (cluster.time.now_ns - began_ns) / 1e9
+
+
+def test_a_simulated_snapshot_slows_down_for_a_late_follower_and_ends() -> None:
+    assert 1.1 < snapshot_s(0.06) / snapshot_s(0.001) <= 1 + SLEEP_RATIO_MAX
+
+
+@pytest.mark.gate
+async def test_all_long_work_of_a_real_node_asks_the_pacer_that_gets_the_lag(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nodes, told, asked = [], set(), []
+    make_driver = Node._make_driver
+
+    def remember(node, rng):
+        nodes.append((node, asyncio.get_running_loop()))
+        make_driver(node, rng)
+
+    def sleep_s(pacer, _step_s):
+        asked.append((pacer, Path(sys._getframe(1).f_code.co_filename).stem))
+        return 0.0
+
+    async def until_asked_by(module):
+        await until_async(lambda: any(name == module for _, name in asked))
+        assert {pacer for pacer, _ in asked} == told
+
+    monkeypatch.setattr(Node, "_make_driver", remember)
+    monkeypatch.setattr(Pacer, "note_lag", lambda pacer, *_: told.add(pacer))
+    monkeypatch.setattr(Pacer, "sleep_s", sleep_s)
+    async with connect_async(f"embedded:{tmp_path / 'store'}", timeout=60) as store:
+        for _ in range(2):
+            puts = await asyncio.gather(*(store.put(f"k{number}", "v") for number in range(2_000)))
+        [(node, loop)] = nodes
+        await until_async(lambda: told)
+
+        await store.range(prefix="k", limit=2_000)
+        await until_asked_by("reader")
+
+        await store.compact(puts[-1].revision)
+        await until_asked_by("sweep")
+
+        # These two run on threads, and ask through `Pacer.work`.
+        made = []
+        loop.call_soon_threadsafe(node.driver.world.snapshot_disk.make, made.append)
+        await until_async(lambda: made)
+        await until_asked_by("pacer")
+
+        asked.clear()
+        await store.defragment(node.driver.raw.raft.id)
+        await until_asked_by("pacer")

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
+from collections import defaultdict
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,8 +13,10 @@ from typing import Any, cast
 
 import pytest
 
+from raftstate import connect_async
 from raftstate.errors import DataLossError, RaftstateError
 from raftstate.server.machine.rows.tables import Table
+from raftstate.server.machine.verify import ROW_WORK
 from raftstate.server.node.repair import scrub
 from raftstate.server.node.repair.scrub import Scrubber
 from raftstate.server.raft.types import HardState
@@ -154,3 +158,32 @@ async def test_a_damaged_snapshot_starts_a_scrub_of_the_state_soon(
     await until_async(lambda: bool(found))
     await scrubber.close()
     log.close()
+
+
+@pytest.mark.parametrize("rate", [1 << 30, 1 << 32])
+async def test_a_pass_sleeps_for_what_it_reads_of_state_and_log_at_the_set_rate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rate: int
+) -> None:
+    rows, value = 300, bytes(1_000)
+    path = tmp_path / "store"
+    async with connect_async(f"embedded:{path}", timeout=60) as store:
+        await asyncio.gather(*(store.put(f"k{number}", value) for number in range(rows)))
+
+    sleeps_s: dict[str, float] = defaultdict(float)
+
+    def sleep(seconds: float) -> None:
+        sleeps_s[sys._getframe(2).f_code.co_name] += seconds
+
+    monkeypatch.setattr(scrub, "time", SimpleNamespace(sleep=sleep, monotonic=time.monotonic))
+    monkeypatch.setenv("RAFTSTATE_SCRUB_RATE_BYTES_PER_S", str(rate))
+    async with connect_async(f"embedded:{path}", timeout=60) as store:
+
+        async def has_passed() -> bool:
+            [node] = await store.status()
+            return bool(node.scrub_age_ms)
+
+        await until_async(has_passed)
+    state_bytes = sleeps_s["_scrub_slices"] * rate
+    log_bytes = sleeps_s["_verify_log_slice"] * rate
+    assert 1 <= state_bytes / (rows * (ROW_WORK + len(value))) < 3
+    assert 1 <= log_bytes / (rows * len(value)) < 2
