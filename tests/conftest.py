@@ -28,6 +28,10 @@ pytest_plugins = [
 ]
 # pytest explains a failed `assert` only in test modules, in plugins, and in these.
 pytest.register_assert_rewrite(
+    "tests.admin.backup.sites",
+    "tests.admin.offline.folders",
+    "tests.admin.offline.sqlite_damage",
+    "tests.proofs.prove.workers",
     "tests.server.node.consensus.distances",
     "tests.server.node.consensus.leases",
     "tests.server.node.consensus.load",
@@ -36,6 +40,7 @@ pytest.register_assert_rewrite(
     "tests.server.node.members.fake_peer",
     "tests.server.node.rig",
     "tests.server.storage.log_damage",
+    "tests.system.wire.stubs",
 )
 collect_ignore = [] if os.name == "nt" else ["windows"]
 

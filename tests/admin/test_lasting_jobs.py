@@ -22,7 +22,7 @@ from raftstate.models.things.encrypt_rows import Mover
 from raftstate.models.things.things import Things
 from tests.admin import lasting_jobs
 from tests.admin.lasting_jobs import MARK, check_going_on, labels_of, seen
-from tests.admin.offline.test_sqlite_file import damage_rows
+from tests.admin.offline.sqlite_damage import damage_rows
 from tests.support.commands import Run
 from tests.support.postgres_server import ON_POSTGRES
 

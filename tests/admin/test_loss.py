@@ -21,10 +21,9 @@ import pytest
 
 import raftstate
 from raftstate.engines.sqlite import hidden_keys
-from tests.admin.offline.folders import image, state_file, wipe
-from tests.admin.offline.test_salvage import until_killed, without_log
-from tests.admin.offline.test_sqlite_file import zero_root
-from tests.engines.postgres.test_restores import dump
+from tests.admin.offline.folders import image, state_file, until_killed, wipe, without_log
+from tests.admin.offline.sqlite_damage import zero_root
+from tests.engines.postgres.operating import dump
 from tests.support.postgres_server import ON_POSTGRES, marked
 from tests.support.sqlite_file import ON_SQLITE
 

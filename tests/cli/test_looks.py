@@ -14,17 +14,10 @@ import pytest
 
 import raftstate
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
-from tests.cli.cluster.test_rights import ROWS
+from tests.cli.cluster.rights import LOOKS
 
 pytestmark = pytest.mark.gate
 
-WRITE_WITHOUT_A_RIGHT = ("lease grant 60", "upkeep")
-LOOKS = [
-    row.arguments.replace("MEMORY", "0" * 16)
-    for row in ROWS
-    if row.arguments.endswith(" list") or all(need.startswith("r ") for need in row.needs)
-    if row.arguments not in WRITE_WITHOUT_A_RIGHT and not row.arguments.startswith("watch")
-] + ["keys list", "export - --owner ann", "conversation list --owner ann", "session list --owner ann"]
 NOBODY = 65_534
 
 

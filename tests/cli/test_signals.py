@@ -15,6 +15,7 @@ import pytest
 
 from raftstate import Client, connect
 from raftstate.supervisor import LocalCluster
+from tests.cli.terminal import AT_TERMINAL
 
 pytestmark = [pytest.mark.gate, pytest.mark.processes]
 
@@ -153,11 +154,6 @@ def test_an_interrupted_wait_for_a_lock_leaves_no_key(
         assert store.range(prefix="line/").count == 1
 
 
-AT_TERMINAL = """
-import fcntl, os, sys, termios
-fcntl.ioctl(0, termios.TIOCSCTTY, 0)
-os.execv(sys.executable, [sys.executable, "-m", "raftstate", *sys.argv[1:]])
-"""
 COUNTS_CTRL_C = """
 import signal, sys, time
 signal.signal(signal.SIGINT, lambda *_: print("interrupted", flush=True))

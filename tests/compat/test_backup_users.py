@@ -13,7 +13,7 @@ from chaos.live.released import released_command
 from raftstate.admin.backup.layout import PLACE_FILE, PlaceNote, seal, unseal
 from raftstate.errors import FailedPreconditionError
 from raftstate.protocol.types import RightStatus, UserList, UserStatus
-from tests.admin.backup.test_users import Closed, closed, read_job, serving  # noqa: F401
+from tests.admin.backup.sites import Closed, closed, read_job, serving  # noqa: F401
 from tests.compat import held
 from tests.compat.releases import FOLDER, each_with
 from tests.support.commands import Run

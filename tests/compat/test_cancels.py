@@ -12,7 +12,7 @@ import raftstate
 from tests.compat import cancels, with_typed
 from tests.compat.lasting import work
 from tests.compat.releases import each_with
-from tests.compat.test_typed_waits import places
+from tests.compat.stored import places
 
 pytestmark = pytest.mark.parametrize("release", each_with("cancels.json"))
 

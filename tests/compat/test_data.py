@@ -22,19 +22,13 @@ from raftstate.pb.v1 import kv_pb2
 from tests.compat import held, runs, with_keys
 from tests.compat.lost import check_kept
 from tests.compat.releases import each_with, with_file
+from tests.compat.stored import TIMEOUT_S, contents, releases
 from tests.support.etcd_server import EtcdServer, needs_etcd
 
 RELEASES = with_file("held.json")
-TIMEOUT_S = 30.0
 
 # A test may have to wait until another run of these tests ends: see `one_at_a_time`.
 pytestmark = pytest.mark.timeout(600)
-releases = pytest.mark.parametrize("release", each_with("held.json"))
-
-
-def contents(release: Path, name: str) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads((release / "held.json").read_text())[name]
-    return found
 
 
 def topics(found: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:

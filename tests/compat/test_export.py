@@ -11,7 +11,7 @@ import pytest
 from tests.compat import frameworks, held
 from tests.compat.lost import check_kept
 from tests.compat.releases import each_with
-from tests.compat.test_frameworks import skip_without
+from tests.compat.stored_models import skip_without
 from tests.support.commands import Run
 
 pytestmark = [pytest.mark.gate, pytest.mark.parametrize("release", each_with("export.tar.xz"))]

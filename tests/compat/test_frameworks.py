@@ -13,29 +13,12 @@ import pytest
 
 from tests.compat import frameworks, held, offer, with_models
 from tests.compat.lost import check_kept
-from tests.compat.releases import NEWEST, with_file
-from tests.compat.test_models import forms, places, recorded, releases
+from tests.compat.releases import with_file
+from tests.compat.stored_models import PROGRAMS, forms, places, recorded, releases, skip_without
 
-PROGRAMS = [
-    pytest.param(
-        release,
-        package,
-        id=f"{release.name}-{package}",
-        marks=() if release.name == NEWEST else pytest.mark.slow,
-    )
-    for release in with_file("frameworks.json")
-    for package in json.loads((release / "frameworks.json").read_text())
-]
-"""Each release with each framework that it knows."""
 WITH_MCP = [
     path for path in with_file("offer.json") if "mcp" in json.loads((path / "offer.json").read_text())
 ]
-
-
-def skip_without(package: str) -> None:
-    module = pytest.importorskip(package, reason=f"needs the package {package}; see docs/development.md")
-    if package == "django" and module.VERSION < (6, 0):
-        skip_without("django_tasks")  # `make bench` installs Django without it
 
 
 @pytest.mark.parametrize(("release", "package"), PROGRAMS)

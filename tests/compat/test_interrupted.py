@@ -13,7 +13,7 @@ from raftstate.models.base.tuples import prefix_range
 from tests.compat import interrupted, with_typed
 from tests.compat.lasting import work
 from tests.compat.releases import each_with
-from tests.compat.test_typed_waits import places
+from tests.compat.stored import places
 
 pytestmark = [pytest.mark.parametrize("release", each_with("interrupted.json")), places]
 

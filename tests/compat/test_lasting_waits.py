@@ -12,8 +12,8 @@ import pytest
 import raftstate
 from tests.compat import lasting, with_typed
 from tests.compat.releases import each_with
-from tests.compat.test_frameworks import skip_without
-from tests.compat.test_typed_waits import places
+from tests.compat.stored import places
+from tests.compat.stored_models import skip_without
 
 pytestmark = [pytest.mark.parametrize("release", each_with("lasting.json")), places]
 

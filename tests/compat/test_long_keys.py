@@ -22,9 +22,9 @@ from raftstate.errors import (
 )
 from raftstate.server.machine.limits import LEASE_TTL_MS_MAX
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster
-from tests.admin.backup.test_users import serving
+from tests.admin.backup.sites import serving
 from tests.admin.offline.folders import image, state_file, wipe
-from tests.compat.test_upgrade import versions
+from tests.compat.stored import versions
 from tests.support.commands import Run
 from tests.support.long_store import LONG, WEEK_S, check_pairs, fill, folder_format, raise_revision
 from tests.support.waiting import until

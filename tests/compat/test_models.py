@@ -2,25 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import raftstate
 from tests.compat import models, with_models
 from tests.compat.lost import check_kept
-from tests.compat.releases import each_with
-from tests.support.etcd_server import needs_etcd
-
-releases = pytest.mark.parametrize("release", each_with("models.json", quick=("05b4839f",)))
-forms = pytest.mark.parametrize("form", with_models.FORMS)
-places = pytest.mark.parametrize("place", ["embedded", "backup", pytest.param("etcd", marks=needs_etcd)])
-
-
-def recorded(release: Path, name: str) -> dict[str, Any]:
-    return json.loads((release / "models.json").read_text())[name]
+from tests.compat.stored_models import forms, places, recorded, releases
 
 
 @pytest.mark.gate

@@ -10,8 +10,8 @@ import pytest
 import raftstate
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from tests.compat import frameworks, held
-from tests.compat.test_data import TIMEOUT_S, contents, releases
-from tests.compat.test_frameworks import PROGRAMS
+from tests.compat.stored import TIMEOUT_S, contents, releases
+from tests.compat.stored_models import PROGRAMS
 from tests.support.commands import Run
 
 pytestmark = pytest.mark.slow

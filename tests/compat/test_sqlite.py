@@ -1,12 +1,8 @@
-"""A SQLite file of each version of the tables opens whole.
-
-`python -m tests.compat.test_sqlite` writes the sample of a new version. Never replace a released one.
-"""
+"""A SQLite file of each version of the tables opens whole. `make_sqlite` writes these samples."""
 
 from __future__ import annotations
 
 import lzma
-import tempfile
 from pathlib import Path
 
 import pytest
@@ -15,28 +11,12 @@ import raftstate
 from raftstate import KeyValue
 from raftstate.admin.doctor.sqlite import diagnose
 from raftstate.engines.sqlite.schema import VERSION
+from tests.compat.make_sqlite import LEASE, fill, sample
 from tests.support.sqlite_file import sql
 
 pytestmark = pytest.mark.sqlite
 
-LEASE = (1 << 64) - 2
 TABLES = "select name, sql from sqlite_master order by name"
-
-
-def sample(version: int) -> Path:
-    return Path(__file__).with_name("sqlite") / f"version-{version}.db.xz"
-
-
-def fill(path: Path) -> None:
-    with raftstate.connect(f"sqlite:///{path}", timeout=60) as store:
-        store.put("a", b"1")
-        store.put("erased", b"secret")
-        store.lease(86_400, id=LEASE).grant()
-        store.put("a", b"2" * 9_000, lease=LEASE)
-        store.erase("erased", keep_other_history=True)
-        store.workflow("w").checkpoint({"step": 1})
-        store.queue("q").add("data", id="job")
-    sql(path, "update meta set boot = 0, retention_s = 1 << 40")
 
 
 @pytest.mark.parametrize("version", range(1, VERSION + 1))
@@ -53,9 +33,3 @@ def test_a_sample_opens_whole_and_has_todays_tables(version: int, tmp_path: Path
     assert diagnose(str(old), verifies=True)[0].verdict == "ok"
     fill(new)
     assert sql(old, TABLES) == sql(new, TABLES), "changed tables need a new version, and an upgrade"
-
-
-if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as folder, sample(VERSION).open("xb") as file:
-        fill(Path(folder, "state.db"))
-        file.write(lzma.compress(Path(folder, "state.db").read_bytes()))

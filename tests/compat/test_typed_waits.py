@@ -13,9 +13,9 @@ import pytest
 import raftstate
 from tests.compat import typed, with_typed
 from tests.compat.releases import UNORDERED, each_with
+from tests.compat.stored import places
 from tests.compat.typed import Era, Receipt
 from tests.compat.waits import TIMEOUT_S
-from tests.support.postgres_server import ON_POSTGRES
 
 
 def before(*steps: str) -> list[Receipt]:
@@ -140,17 +140,6 @@ def check_stream(job: raftstate.Job, recorded: dict[str, Any]) -> None:
     assert [(each.id, [each.source, each.kind, each.data]) for each in old] == [*recorded.items()]
     if old:
         assert list(job.events(after=old[-1].id)) == new
-
-
-places = pytest.mark.parametrize(
-    "place",
-    [
-        pytest.param("sqlite", marks=pytest.mark.sqlite),
-        pytest.param("folder", marks=pytest.mark.gate),
-        pytest.param("export", marks=pytest.mark.gate),
-        pytest.param("postgres", marks=ON_POSTGRES),
-    ],
-)
 
 
 @pytest.mark.parametrize("release", each_with("typed.json", quick=(UNORDERED,)))

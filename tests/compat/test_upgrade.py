@@ -16,7 +16,6 @@ from chaos.fleet.play import ROLLING, play
 from chaos.fleet.verdict import judge, summary
 from chaos.live.released import released_command
 from raftstate.admin import local_directory
-from raftstate.client import Client
 from raftstate.encryption import managing, migration
 from raftstate.errors import (
     FailedPreconditionError,
@@ -27,12 +26,9 @@ from raftstate.errors import (
 from raftstate.server.machine.types import USUAL_MACHINE_VERSION
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster
 from tests.compat.releases import NEWEST
+from tests.compat.stored import versions
 from tests.encryption.conftest import keyring
 from tests.support.waiting import until
-
-
-def versions(client: Client) -> set[int]:
-    return {node.machine_version for node in client.status()}
 
 
 @pytest.mark.slow

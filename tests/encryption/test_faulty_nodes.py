@@ -16,7 +16,7 @@ from raftstate.encryption.keyring import new_master_key
 from raftstate.encryption.keys import is_unsealed
 from raftstate.encryption.sealing import generation_of
 from tests.encryption.conftest import keyring, plant
-from tests.models.test_habits import MODELS, SECRET
+from tests.models.catalog import MODELS, SECRET
 
 
 def test_a_row_that_was_not_asked_for_is_refused(store, raw, monkeypatch):

@@ -16,8 +16,7 @@ from tests.encryption.conftest import data_keys, stored
 from tests.encryption.things import add_without_owner, fill, seen
 from tests.models.older import Clock, older_workflow
 from tests.models.queue.orders import order, pack
-from tests.system.processes.test_encryption import until_erased
-from tests.system.processes.test_erase import files_with
+from tests.system.processes.erasing import files_with, until_erased
 
 ANN, BOB = "ann@example.org", "bob@example.org"
 

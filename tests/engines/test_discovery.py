@@ -11,10 +11,10 @@ import pytest
 import raftstate
 from raftstate._util.loop_calls import Call
 from raftstate.client.coordination import lock_queue, registration
-from raftstate.client.txn import AsyncTxn
 from raftstate.client.watch import stream
 from raftstate.protocol import waiting
-from tests.models.test_engines import engines  # noqa: F401 - a fixture
+from tests.engines.lost_answers import intercept_next_commit, update_without_answer
+from tests.models.engines import engines  # noqa: F401 - a fixture
 from tests.support.etcd_server import needs_etcd
 from tests.support.postgres_server import ON_POSTGRES
 from tests.support.stores import emptied
@@ -238,28 +238,6 @@ async def test_a_registration_deletes_its_key_although_anyio_keeps_cancelling(ur
                 await anyio.sleep_forever()
     async with raftstate.connect_async(url, **connect_options) as store:
         assert await store.get("s") is None
-
-
-def intercept_next_commit(monkeypatch, instead):
-    """Call `instead` with the coroutine function of the next commit."""
-    commit = AsyncTxn.commit
-
-    def intercepted(txn, **options):
-        monkeypatch.setattr(AsyncTxn, "commit", commit)
-        return instead(lambda: commit(txn, **options))
-
-    monkeypatch.setattr(AsyncTxn, "commit", intercepted)
-
-
-async def update_without_answer(monkeypatch, registered, value, *, is_applied=False):
-    async def unanswered(commit):
-        if is_applied:
-            await commit()
-        raise raftstate.IndefiniteError("no answer")
-
-    intercept_next_commit(monkeypatch, unanswered)
-    with pytest.raises(raftstate.IndefiniteError):
-        await registered.update(value)
 
 
 @pytest.mark.parametrize("when", ["alone", "after another", "while the key is put back", "before another"])

@@ -19,46 +19,18 @@ from agents.extensions import handoff_filters
 from agents.tool_context import ToolContext
 from pydantic import BaseModel
 
-from raftstate.integrations.openai_agents import run_agent
-from tests.integrations.dialogues.comparison import PROMPTS, Features, compare, outcome_of
+from tests.integrations.dialogues.comparison import Features, compare
 from tests.integrations.dialogues.provider import Ending, Refusal, call
 from tests.integrations.dialogues.results import LOOK_UP_ALL, look_up
+from tests.integrations.openai_comparison import PAY, WORK, alone, desk, fail, in_job, payer, worker
 
-agents.set_tracing_disabled(True)
 FEATURES = Features()
 feature = FEATURES.add
-WORK, PAY = [call("work")], [call("pay", cents=1)]
 
 
 class Invoice(BaseModel):
     cents: int
     day: date
-
-
-def worker(function, **options):
-    """Return the tool `work`, which is a function of the context."""
-
-    async def work(ctx: ToolContext):
-        result = function(ctx)
-        return await result if hasattr(result, "__await__") else result
-
-    return function_tool(work, **options)
-
-
-def payer(effects, **options):
-    async def pay(cents: int) -> str:
-        effects.append(cents)
-        return "paid"
-
-    return function_tool(pay, **options)
-
-
-def desk(model, *tools, **options):
-    return Agent("desk", model=model, tools=list(tools), **options)
-
-
-def fail(ctx):
-    raise LookupError("gone")
 
 
 # ---- prompts and outputs
@@ -455,34 +427,6 @@ def changed_agent(model, effects):
 
 
 # ---- the two sides
-
-
-def told(result):
-    usage = result.context_wrapper.usage
-    tokens = usage.input_tokens, usage.output_tokens, usage.input_tokens_details.cached_tokens
-    return result.final_output, result.last_agent.name, usage.requests, tokens
-
-
-async def alone(agent, options, approves):
-    session = agents.SQLiteSession("chat")
-
-    async def turn(prompt):
-        result = await Runner.run(agent, prompt, session=session, **options)
-        while result.interruptions:
-            state = result.to_state()
-            for each in result.interruptions:
-                (state.approve if approves else state.reject)(each)
-            result = await Runner.run(agent, state, session=session, **options | {"context": None})
-        return told(result)
-
-    try:
-        return [await outcome_of(turn(each)) for each in PROMPTS]
-    finally:
-        session.close()
-
-
-async def in_job(agent, options, job, prompt, chat):
-    return told(await run_agent(job, agent, prompt, chat=chat, history="framework", **options))
 
 
 @pytest.mark.gate

@@ -15,16 +15,7 @@ from agents import ModelSettings, RunConfig
 
 from tests.integrations.dialogues.comparison import Features, compare
 from tests.integrations.dialogues.results import Order, Receipt
-from tests.integrations.test_openai_agents_comparison import (
-    PAY,
-    WORK,
-    alone,
-    desk,
-    fail,
-    in_job,
-    payer,
-    worker,
-)
+from tests.integrations.openai_comparison import PAY, WORK, alone, desk, fail, in_job, payer, worker
 
 FEATURES = Features()
 feature = FEATURES.add

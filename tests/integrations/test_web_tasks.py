@@ -14,7 +14,7 @@ import pytest
 
 import raftstate
 from raftstate.models.queue.stored.rows import JobRows
-from tests.models.queue.test_wait_for_store import AWAY, fail_with
+from tests.models.queue.faults import AWAY, fail_with
 from tests.system.docs.pages import blocks
 
 django = pytest.importorskip("django")

@@ -1,8 +1,13 @@
-"""The stores on which random programs run: an embedded one, and in `make test-slow` the other engines."""
+"""Stores of each engine, which the tests of a file share.
+
+Random programs run on an embedded one, and in `make test-slow` on the other engines.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -41,3 +46,37 @@ def shared_url(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPath
     else:
         with EtcdServer(folder) if request.param == "etcd" else LocalCluster(folder, port=0) as server:
             yield server.url
+
+
+class Engines:
+    """The stores by kind. Each starts when its URL is first requested."""
+
+    def __init__(self, folder: Path, running: ExitStack) -> None:
+        self._folder = folder
+        self._running = running
+        self._urls: dict[str, str] = {}
+
+    def url(self, kind: str) -> str:
+        """Return the store's URL for `raftstate.connect`."""
+        if kind not in self._urls:
+            self._urls[kind] = self._start(kind)
+        return self._urls[kind]
+
+    def _start(self, kind: str) -> str:
+        folder = self._folder / kind
+        if kind == "embedded":
+            return f"embedded:{folder}"
+        if kind == "sqlite":
+            return f"sqlite:///{folder}"
+        if kind == "etcd":
+            folder.mkdir()
+            return self._running.enter_context(EtcdServer(folder)).url
+        cluster = self._running.enter_context(LocalCluster(folder, nodes=1, port=0))
+        cluster.wait_for_leader()
+        return cluster.url
+
+
+@pytest.fixture(scope="module")
+def engines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engines]:
+    with ExitStack() as running:
+        yield Engines(tmp_path_factory.mktemp("engines"), running)

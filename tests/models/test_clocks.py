@@ -17,8 +17,8 @@ from raftstate import ClockOffsetError
 from raftstate.models.base import records
 from raftstate.models.maintenance.cache_rows import CacheEntry, CacheRows
 from raftstate.protocol.clocks import OFFSET_VARIABLE, without_deadlines
-from tests.models.test_engines import Engines, engines  # noqa: F401 - a fixture
-from tests.models.test_habits import MODELS, SECRET, Model
+from tests.models.catalog import MODELS, SECRET, Model
+from tests.models.engines import Engines, engines  # noqa: F401 - a fixture
 from tests.support.clocks import DAY_S, YEAR_S
 from tests.support.etcd_server import needs_etcd
 from tests.support.postgres_server import ON_POSTGRES

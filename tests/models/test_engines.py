@@ -4,51 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Iterator
-from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
 import raftstate
 from raftstate.models import NewEvent
-from raftstate.supervisor import LocalCluster
-from tests.support.etcd_server import EtcdServer, needs_etcd
+from tests.models.engines import Engines, engines  # noqa: F401 - a fixture
+from tests.support.etcd_server import needs_etcd
 from tests.support.stores import emptied
-
-
-class Engines:
-    """The stores by kind. Each starts when its URL is first requested."""
-
-    def __init__(self, folder: Path, running: ExitStack) -> None:
-        self._folder = folder
-        self._running = running
-        self._urls: dict[str, str] = {}
-
-    def url(self, kind: str) -> str:
-        """Return the store's URL for `raftstate.connect`."""
-        if kind not in self._urls:
-            self._urls[kind] = self._start(kind)
-        return self._urls[kind]
-
-    def _start(self, kind: str) -> str:
-        folder = self._folder / kind
-        if kind == "embedded":
-            return f"embedded:{folder}"
-        if kind == "sqlite":
-            return f"sqlite:///{folder}"
-        if kind == "etcd":
-            folder.mkdir()
-            return self._running.enter_context(EtcdServer(folder)).url
-        cluster = self._running.enter_context(LocalCluster(folder, nodes=1, port=0))
-        cluster.wait_for_leader()
-        return cluster.url
-
-
-@pytest.fixture(scope="module")
-def engines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engines]:
-    with ExitStack() as running:
-        yield Engines(tmp_path_factory.mktemp("engines"), running)
 
 
 @pytest.fixture(
@@ -59,7 +22,7 @@ def engines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engines]:
         pytest.param("etcd", marks=[pytest.mark.processes, needs_etcd]),
     ]
 )
-def url(request: pytest.FixtureRequest, engines: Engines) -> str:
+def url(request: pytest.FixtureRequest, engines: Engines) -> str:  # noqa: F811
     return emptied(engines.url(request.param))
 
 

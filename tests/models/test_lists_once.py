@@ -3,48 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from raftstate.client.api.models.models import ModelCalls
-from raftstate.models import AsyncJob
 from raftstate.models.base.middleware import send
 from raftstate.models.base.records import now_ms
-from raftstate.models.base.scan import ListReader
 from raftstate.models.web_session.rows import SessionRecord, SessionRows
 from tests.models.memory_store import MemoryStore
-from tests.models.queue.test_waits import DAY, ids
+from tests.models.paging import after_first_page, three_jobs
+from tests.models.queue.settling import DAY, ids
 
 
 class Store(MemoryStore, ModelCalls):
     pass
-
-
-def after_first_page(
-    monkeypatch: pytest.MonkeyPatch, change: Callable[[], Awaitable[Any]], rows: int = 1
-) -> None:
-    """Make a change as soon as a list has read a page with at least so many rows."""
-    read, changes = ListReader.page, [change]
-
-    async def page(*arguments: Any, **named: Any) -> Any:
-        found = await read(*arguments, **named)
-        if changes and len(found.kvs) >= rows:
-            await changes.pop()()
-        return found
-
-    monkeypatch.setattr(ListReader, "page", page)
-
-
-async def three_jobs(store: Any) -> tuple[Any, AsyncJob, AsyncJob, AsyncJob]:
-    """Return a queue with a job in each of three lists, and these jobs."""
-    queue = store.queue("q")
-    ready, delayed = await queue.add(id="ready"), await queue.add(id="delayed", delay=DAY)
-    cancelled = await queue.add(id="cancelled")
-    await cancelled.cancel()
-    return queue, ready, delayed, cancelled
 
 
 @pytest.mark.parametrize("newest_first", [False, True])

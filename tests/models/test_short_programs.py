@@ -8,8 +8,8 @@ import pytest
 
 import raftstate
 from raftstate.models.base import ttl
+from tests.models.catalog import MODELS
 from tests.models.older import Clock
-from tests.models.test_habits import MODELS
 
 pytestmark = pytest.mark.gate
 

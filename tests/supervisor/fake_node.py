@@ -13,6 +13,8 @@ from pathlib import Path
 
 from raftstate._util.lifeline import watch
 
+FAKE_NODE = (sys.executable, "-m", "tests.supervisor.fake_node")
+
 
 def main() -> None:
     parser = argparse.ArgumentParser()
@@ -41,4 +43,5 @@ def main() -> None:
         signal.pause()
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -12,7 +12,7 @@ from raftstate.admin import local_ports
 from raftstate.admin.local_directory import EtcdMode, load_node_settings
 from raftstate.errors import ConfigError, FailedPreconditionError
 from raftstate.supervisor import LocalCluster
-from tests.supervisor.test_supervisor import FAKE_NODE
+from tests.supervisor.fake_node import FAKE_NODE
 
 
 def cluster(folder: Path, etcd: EtcdMode | None) -> LocalCluster:

@@ -27,8 +27,7 @@ from raftstate.config.sources import load_settings
 from raftstate.errors import ConfigError, FailedPreconditionError
 from raftstate.server.app.drain import DRAIN_S_MAX
 from raftstate.supervisor import Death, LocalCluster
-
-FAKE_NODE = (sys.executable, "-m", "tests.supervisor.fake_node")
+from tests.supervisor.fake_node import FAKE_NODE
 
 
 def cluster(tmp_path: Path, nodes: int | None = None, port: int | None = 0) -> LocalCluster:

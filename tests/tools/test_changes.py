@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.changes import TESTED_IN, files_to_run
-from tests.tools.test_repeat import ENVIRONMENT, ROOT, commit, git
+from tests.tools.repositories import ENVIRONMENT, ROOT, commit, git
 
 QUEUE = ["tests/models/queue/test_a.py", "tests/models/queue/test_b.py"]
 MODELS, UTIL, PUBLIC = (f"tests/{folder}/test_a.py" for folder in ("models", "util", "system/public"))

@@ -1,6 +1,5 @@
 """`make test-repeat` chooses the new and changed tests, and tells how often each one failed."""
 
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -8,11 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.repeat import changed_tests
+from tests.tools.repositories import ENVIRONMENT, commit, git
 
-ROOT = Path(__file__).parents[2]
-# The frameworks' plugins would take seconds to load in each worker.
-PLUGINS = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "xdist.plugin"}
-ENVIRONMENT = {**os.environ, **PLUGINS, "PYTHONPATH": str(ROOT)}
 TESTS = "LIMIT = 1\ndef test_a(): assert 1\nasync def test_b(): assert 2\n"
 FLAKY = """
 import os, pytest
@@ -37,16 +33,6 @@ def test_kills_its_worker():
     if is_first("kills"):
         os._exit(1)
 """
-
-
-def git(*arguments):
-    identity = ["-c", "user.name=a", "-c", "user.email=a@example.com", "-c", "commit.gpgsign=false"]
-    subprocess.run(["git", *identity, *arguments], check=True, capture_output=True)
-
-
-def commit():
-    git("add", ".")
-    git("commit", "-m", "change")
 
 
 def repeat(*arguments):

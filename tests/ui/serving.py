@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import ssl
 import subprocess
 import sys
@@ -14,8 +15,11 @@ from http.client import HTTPConnection, HTTPMessage, HTTPResponse, HTTPSConnecti
 from typing import Any, NamedTuple
 from urllib.parse import urlencode, urlsplit
 
+import msgspec
+
 import raftstate
 from raftstate.supervisor import LocalCluster
+from raftstate.ui.routes import VIEWS, arguments_of
 from tests.support.waiting import until
 
 TIMEOUT_S = 60
@@ -151,3 +155,18 @@ def whole(server, view, field, within=None, **query):
         found += [item[field] for item in page["items"]]
         after = page["next"]
     return found
+
+
+def open_all_pages(server):
+    """Return the status of each page. Each thing is called 1."""
+    statuses = {}
+    for name, view in VIEWS.items():
+        fields = msgspec.structs.fields(arguments_of(view.read))
+        query = {each.encode_name: 1 for each in fields if each.required or each.name == "owner"}
+        statuses[name] = server.ask(f"/{name}", **query).status
+    return statuses
+
+
+def listens(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0

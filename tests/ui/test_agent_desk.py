@@ -15,7 +15,7 @@ import pytest
 import raftstate
 from raftstate.supervisor import free_ports
 from tests.ui.browser import MISSING, chromium
-from tests.ui.test_research_agent import listens
+from tests.ui.serving import listens
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "agent_desk"
 FRAMEWORKS = "with_pydantic_ai", "with_openai_agents"

@@ -16,7 +16,7 @@ import pytest
 import raftstate
 from raftstate.supervisor import free_ports
 from tests.support.waiting import until
-from tests.ui.test_research_agent import listens
+from tests.ui.serving import listens
 
 ROOT = Path(__file__).resolve().parents[2]
 NGINX = shutil.which("nginx", path=f"{os.environ.get('PATH', '')}:/usr/sbin")

@@ -2,25 +2,13 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 
 import raftstate
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
-from raftstate.ui.routes import VIEWS, arguments_of
-from tests.ui.serving import TIMEOUT_S, serving
+from tests.ui.serving import TIMEOUT_S, open_all_pages, serving
 
 pytestmark = [pytest.mark.gate, pytest.mark.processes]
-
-
-def open_all_pages(server):
-    """Return the status of each page. Each thing is called 1."""
-    statuses = {}
-    for name, view in VIEWS.items():
-        fields = msgspec.structs.fields(arguments_of(view.read))
-        query = {each.encode_name: 1 for each in fields if each.required or each.name == "owner"}
-        statuses[name] = server.ask(f"/{name}", **query).status
-    return statuses
 
 
 def test_pages_write_no_key(tmp_path, monkeypatch):

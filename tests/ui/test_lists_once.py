@@ -8,7 +8,7 @@ import pytest
 
 from raftstate.ui.logins import Visitor
 from raftstate.ui.views import agents, queues, workflows
-from tests.models.test_lists_once import after_first_page, three_jobs
+from tests.models.paging import after_first_page, three_jobs
 
 
 @pytest.fixture

@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import json
 import os
-import socket
 import subprocess
 import sys
 from collections import Counter
@@ -17,6 +16,7 @@ import pytest
 
 from raftstate.supervisor import free_ports
 from tests.ui.browser import MISSING, chromium
+from tests.ui.serving import listens
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "research_agent"
 ANSWER = " ".join(f"w{number}" for number in range(30))
@@ -38,11 +38,6 @@ def test_its_own_tests_pass(tmp_path: Path) -> None:
     command = [sys.executable, "-B", "-m", "pytest", *options]
     ended = subprocess.run(command, cwd=EXAMPLE, capture_output=True, text=True, check=False)
     assert "2 passed" in ended.stdout, ended.stdout
-
-
-def listens(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ import raftstate
 from raftstate import testing
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from tests.system.docs.pages import Block
-from tests.system.docs.test_programs import PROGRAMS, checked, needs_a_framework
+from tests.system.docs.programs import PROGRAMS, checked, needs_a_framework
 
 raftstate_url = testing.raftstate_url
 

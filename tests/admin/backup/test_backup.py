@@ -27,13 +27,13 @@ from raftstate.errors import (
     LockLostError,
     OutOfRangeError,
     PermissionDeniedError,
-    StorageError,
     WrongClusterError,
 )
 from raftstate.protocol.backup_note import PREFIX
 from raftstate.server.node.clock import LoopClock
 from tests.admin.backup.clouds import PLACES, Cloud
 from tests.admin.backup.conftest import everywhere, pairs, restored, take
+from tests.admin.backup.places import interrupt_backup
 from tests.support.seeds import seeds
 from tests.support.waiting import until_async
 
@@ -318,21 +318,6 @@ async def test_an_unfinished_copy_with_an_archived_part_is_not_continued(
     cloud.archive("/base-00000")
     chain = await take(client, files)
     assert restored(files, tmp_path / "restored") == await pairs(client, chain.last)
-
-
-async def interrupt_backup(client: AsyncClient, files: Files, at: str, **options: bool) -> None:
-    """Take a backup that fails when it writes a file whose path contains `at`."""
-
-    def write(path: str, content: bytes) -> None:
-        if at in path:
-            raise StorageError("cut short")
-        files.write(path, content)
-
-    with pytest.MonkeyPatch.context() as patch:
-        failing = open_place(files.name)
-        patch.setattr(failing, "write", write)
-        with pytest.raises(StorageError, match="cut short"):
-            await take(client, failing, **options)
 
 
 @pytest.mark.gate

@@ -37,7 +37,8 @@ from raftstate.config.sources import load_settings
 from raftstate.errors import ConfigError, NoLeaderError, StorageError
 from raftstate.protocol.backup_note import FAILED_PREFIX, FailedBackup, encode, failed_key
 from raftstate.supervisor import LocalCluster, free_ports, is_free
-from tests.support.commands import Result, Run
+from tests.admin.backup.sites import done
+from tests.support.commands import Run
 
 WITH_SECRETS = {
     "ftp://user:secret@host/x": "ftp://host/x",
@@ -47,13 +48,6 @@ WITH_SECRETS = {
     "gs://bucket/x#secret": "gs://bucket/x",
 }
 """Locations that are refused, and how messages name them."""
-
-
-def done(result: Result, code: int = 0) -> str:
-    """Check the exit code of a command, and return its stdout and stderr."""
-    told = result.out.decode() + result.err
-    assert result.code == code, told
-    return told
 
 
 def new_store(folder: Path) -> str:

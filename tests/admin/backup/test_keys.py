@@ -13,7 +13,6 @@ import pytest
 
 from chaos.live.released import released_command
 from raftstate._connect import connect_async
-from raftstate._util.compression import zstd
 from raftstate.admin.backup import key_file, pending
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.chain_writer import ChainWriter, Target
@@ -27,22 +26,11 @@ from raftstate.client import AsyncClient
 from raftstate.errors import DataLossError, FailedPreconditionError, StorageError
 from raftstate.protocol.wrapped_keys import PREFIX, REQUIRED
 from tests.admin.backup.conftest import restored, take
+from tests.admin.backup.places import holding
 from tests.support.commands import Run
 
 ANN, BOB = PREFIX + b"ann", PREFIX + b"bob"
 ANNS, BOBS = b"7Yq-wrapped-ann" * 3, b"7Yq-wrapped-bob" * 3
-
-
-def holding(files: Files, wanted: bytes) -> list[str]:
-    """Return the files of a place that hold these bytes, as they are or when they are decompressed."""
-    found = []
-    for path in files.list():
-        content = files.read(path)
-        if content.startswith(b"\x28\xb5\x2f\xfd"):
-            content = zstd.decompress(content)
-        if wanted in content:
-            found.append(path)
-    return found
 
 
 def copies(files: Files) -> list[str]:

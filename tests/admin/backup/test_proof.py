@@ -18,14 +18,14 @@ from raftstate.admin.backup.base_reader import BaseReader
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import Files, open_place
 from raftstate.admin.backup.proof import Marks
-from raftstate.admin.backup.reader import read_parts, select, verify
+from raftstate.admin.backup.reader import select, verify
 from raftstate.admin.backup.writer import begin_backup
 from raftstate.client import AsyncClient, AsyncWatch
 from raftstate.errors import DataLossError, OutOfRangeError, RaftstateError
 from raftstate.protocol import wrapped_keys
 from raftstate.protocol.backup_note import PREFIX
 from tests.admin.backup.conftest import take
-from tests.admin.backup.test_backup import interrupt_backup
+from tests.admin.backup.places import interrupt_backup, saved
 from tests.support.postgres_server import ON_POSTGRES
 
 Store = tuple[str, Callable[[], None], Callable[[], None]]
@@ -65,13 +65,6 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Store:
     live, old = tmp_path / "live", tmp_path / "old"
     scheme, copy = ("sqlite:///", copy_sqlite) if request.param == "sqlite" else ("embedded:", copy_folder)
     return f"{scheme}{live}", partial(copy, live, old), partial(copy, old, live)
-
-
-def saved(files: Files) -> dict[bytes, bytes]:
-    """Return the pairs that a restore gives, without those of backups."""
-    catalog = Catalog(files)
-    last = {each.key: each for part in read_parts(catalog, select(catalog)) for each in part.records}
-    return {key: each.value for key, each in last.items() if each.version and not key.startswith(PREFIX)}
 
 
 async def warnings_of_backup(client: AsyncClient, files: Files) -> str:

@@ -8,7 +8,6 @@ import signal
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -18,52 +17,11 @@ from raftstate._connect import connect
 from raftstate.admin.backup import bucket, writer
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import BucketFullError, open_place
-from raftstate.client import Client
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.errors import DataLossError, StorageError
 from tests.admin.backup.clouds import PLACES, READER, Cloud
-from tests.admin.backup.test_commands import done
+from tests.admin.backup.sites import Site, done, orders
 from tests.support.commands import Run
-
-
-@dataclass
-class Site:
-    """A store, and the commands for its backups."""
-
-    run: Run
-    folder: Path
-    store: Client
-    place: str = PLACES["s3"]
-    count: int = 0
-
-    @property
-    def url(self) -> str:
-        return f"sqlite:///{self.folder}/state.db"
-
-    def back_up(self, *options: object, code: int = 0) -> str:
-        """Write one more order, run a backup, and return what it printed."""
-        self.count += 1
-        self.store.put(f"order/{self.count}", b"paid")
-        return done(self.run("backup", self.place, "--url", self.url, *options), code)
-
-    def chains(self) -> list[dict]:
-        return json.loads(self.run("backup", "list", self.place, "--json").out)["chains"]
-
-    def verify(self, code: int = 0) -> str:
-        return done(self.run("backup", "verify", self.place), code)
-
-    def restore(self, *options: object, code: int = 0) -> str:
-        """Restore into a new file. If that succeeds, the file must have all orders."""
-        url = f"sqlite:///{self.folder}/copy-{len(os.listdir(self.folder))}.db"
-        told = done(self.run("restore", self.place, "--into", url, "--prefix", "", *options), code)
-        if not code:
-            with connect(url) as copy:
-                assert orders(copy) == orders(self.store)
-        return told
-
-
-def orders(store: Client) -> dict[bytes, bytes]:
-    return {pair.key: pair.value for pair in store.scan(prefix="order/")}
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from raftstate.admin.backup.reader import select
 from raftstate.admin.backup.retention import kept_points
 from raftstate.client import AsyncClient
 from tests.admin.backup.conftest import take
-from tests.admin.backup.test_commands import done
+from tests.admin.backup.sites import done
 from tests.support.commands import Run
 
 DAY_S = 86_400

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -18,64 +15,19 @@ from raftstate.admin.backup.reader import select
 from raftstate.admin.backup.writer import begin_backup
 from raftstate.admin.offline.check import check
 from raftstate.admin.offline.restore import restore
-from raftstate.client import AsyncClient, Client
+from raftstate.client import AsyncClient
 from raftstate.client.api.users import token_hash
 from raftstate.config.settings import ClusterConfig, MemberConfig
-from raftstate.errors import PermissionDeniedError, UnauthenticatedError
+from raftstate.errors import PermissionDeniedError
 from raftstate.protocol.wrapped_keys import PREFIX
 from raftstate.supervisor import LocalCluster, free_ports
+from tests.admin.backup import sites
 from tests.admin.backup.conftest import take
-from tests.admin.backup.test_commands import done
+from tests.admin.backup.sites import Closed, done, read_job, serving
 from tests.support.commands import Run
 from tests.support.waiting import until
 
-
-@contextmanager
-def serving(folder: Path) -> Iterator[tuple[Client, str]]:
-    """Run a node; yield its owner's client and its address."""
-    address = f"127.0.0.1:{free_ports(1)[0]}"
-    with connect(f"embedded:{folder}?listen={address}") as owner:
-        yield owner, address
-
-
-@dataclass
-class Closed:
-    """A closed node, and the tokens of its users."""
-
-    run: Run
-    folder: Path
-    owner: Client
-    address: str
-    tokens: dict[str, str]
-
-    def back_up(self, *options: object, user: str = "saver", code: int = 0) -> str:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("RAFTSTATE_TOKEN", self.tokens[user])
-            return done(self.run("backup", self.folder / "backup", "--url", self.address, *options), code)
-
-    def restore(self, *options: object) -> str:
-        return done(self.run("restore", self.folder / "backup", self.folder / "new", *options))
-
-
-@pytest.fixture
-def closed(run: Run, tmp_path: Path) -> Iterator[Closed]:
-    with serving(tmp_path / "old") as (owner, address):
-        owner.put("jobs/1", b"first")
-        owner.set_role("jobs", ["rw jobs/", r"r \xff\x00"])
-        owner.set_role("saver", ["backup"])
-        owner.set_role("data", ["rw", "status"])
-        roles = {"bob": "jobs", "saver": "saver", "app": "data", "ann": "admin"}
-        tokens = {name: owner.add_user(name, [role]) for name, role in roles.items()}
-        yield Closed(run, tmp_path, owner, address, tokens)
-
-
-def read_job(address: str, token: str | None) -> bytes | None:
-    """Return the job's value; None: the node refuses the token."""
-    try:
-        with connect(address, token=token, timeout=60) as client:
-            return client.get("jobs/1").value
-    except UnauthenticatedError:
-        return None
+closed = sites.closed
 
 
 @pytest.mark.gate

@@ -8,9 +8,8 @@ import pytest
 
 from raftstate import connect
 from raftstate.models.base.tuples import pack
-from tests.admin.offline.folders import state_file, wipe
-from tests.admin.offline.test_salvage import without_log
-from tests.admin.offline.test_sqlite_file import damage_rows, sql
+from tests.admin.offline.folders import state_file, wipe, without_log
+from tests.admin.offline.sqlite_damage import damage_rows, sql
 
 pytestmark = [pytest.mark.in_clear]
 

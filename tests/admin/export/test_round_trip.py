@@ -32,7 +32,7 @@ from raftstate.models.web_session.rows import SessionRecord
 from raftstate.models.workflow.runs import RunRecord
 from tests.admin.export.conftest import Place
 from tests.admin.export.things import ODD, fill, seen
-from tests.models.test_engines import Engines
+from tests.models.engines import Engines
 from tests.support import threads
 from tests.support.commands import Run
 from tests.support.etcd_server import needs_etcd

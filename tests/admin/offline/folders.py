@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import hashlib
+import mmap
 import os
 import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
-from raftstate import connect
+from raftstate import Client, connect
+from raftstate.admin.offline.recover import recover
 from raftstate.server.machine.rows.tables import Table
-from raftstate.server.node.files import checkpoints
+from raftstate.server.node.files import checkpoints, erase
 from raftstate.server.storage.pages.check import Walk
 from raftstate.server.storage.pages.tables import PageTables, mapped
 from raftstate.server.storage.state.checkpoint import CheckpointRecord
 
+BLOCK = mmap.PAGESIZE
+NO_LOSS = "no key and no value, as far as the files show"
 KEYS = 200
 
 
@@ -81,3 +87,36 @@ def image(folder: Path) -> dict[str, str]:
         for path in sorted(folder.rglob("*"))
         if path.is_file()
     }
+
+
+def opened(folder: Path) -> Client:
+    return connect(f"embedded:{folder}", timeout=60)
+
+
+@contextmanager
+def without_log(folder: Path) -> Iterator[Client]:
+    """What is written here is only in the state, like the older writes of a store in long use."""
+    with opened(folder) as store:
+        yield store
+    recover(folder)
+
+
+@contextmanager
+def until_killed(folder: Path) -> Iterator[Client]:
+    """What is written here is in no checkpoint."""
+    running = copied(folder, folder.with_name("running"))
+    with (
+        patch.object(checkpoints, "CHECKPOINT_NS", 10**12),
+        patch.object(erase, "POLL_S", 1_000),
+        opened(running) as store,
+    ):
+        yield store
+        copied(running, folder)
+
+
+def zero_blocks(file: Path, text: bytes) -> None:
+    content = bytearray(file.read_bytes())
+    assert text in content
+    while (at := content.find(text)) >= 0:
+        content[at - at % BLOCK : at - at % BLOCK + BLOCK] = bytes(BLOCK)
+    file.write_bytes(content)

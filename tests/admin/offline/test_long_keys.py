@@ -13,8 +13,17 @@ from raftstate.admin.offline.check import check
 from raftstate.admin.offline.recover import recover
 from raftstate.server.machine.limits import RAISED_REVISION_MAX
 from raftstate.server.machine.rows.tables import Table
-from tests.admin.offline.folders import cut_power, rows_of, state_file, wipe
-from tests.admin.offline.test_salvage import NO_LOSS, opened, until_killed, without_log, zero_blocks
+from tests.admin.offline.folders import (
+    NO_LOSS,
+    cut_power,
+    opened,
+    rows_of,
+    state_file,
+    until_killed,
+    wipe,
+    without_log,
+    zero_blocks,
+)
 from tests.support.commands import Run
 from tests.support.long_store import LONG, RAISED, WEEK_S, check_pairs, fill, folder_format, raise_revision
 

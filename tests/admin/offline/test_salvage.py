@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import json
-import mmap
 import os
 import random
 import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
-from raftstate import Client, Keyring, connect
+from raftstate import Keyring, connect
 from raftstate.admin.offline.check import check, examine
 from raftstate.admin.offline.recover import look, recover
 from raftstate.config.folder import keep_settings
@@ -24,10 +21,23 @@ from raftstate.errors import ClosedError, DataLossError, RaftstateError
 from raftstate.models.queue.stored import adding
 from raftstate.server.machine.rows import layout
 from raftstate.server.machine.rows.tables import Table
-from raftstate.server.node.files import checkpoints, erase
 from raftstate.server.storage.state import start
 from tests.admin.offline import damages
-from tests.admin.offline.folders import copied, cut_power, image, rows_of, state_file, stopped, wipe
+from tests.admin.offline.folders import (
+    BLOCK,
+    NO_LOSS,
+    copied,
+    cut_power,
+    image,
+    opened,
+    rows_of,
+    state_file,
+    stopped,
+    until_killed,
+    wipe,
+    without_log,
+    zero_blocks,
+)
 from tests.compat import models
 from tests.compat.with_models import keys_of
 from tests.support.commands import Run
@@ -35,46 +45,11 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.gate, pytest.mark.in_clear]
 SAMPLE = (0, 3, 6, 12, 15, 18)
-BLOCK = mmap.PAGESIZE
-NO_LOSS = "no key and no value, as far as the files show"
-
-
-def opened(folder: Path) -> Client:
-    return connect(f"embedded:{folder}", timeout=60)
-
-
-@contextmanager
-def without_log(folder: Path) -> Iterator[Client]:
-    """What is written here is only in the state, like the older writes of a store in long use."""
-    with opened(folder) as store:
-        yield store
-    recover(folder)
-
-
-@contextmanager
-def until_killed(folder: Path) -> Iterator[Client]:
-    """What is written here is in no checkpoint."""
-    running = copied(folder, folder.with_name("running"))
-    with (
-        patch.object(checkpoints, "CHECKPOINT_NS", 10**12),
-        patch.object(erase, "POLL_S", 1_000),
-        opened(running) as store,
-    ):
-        yield store
-        copied(running, folder)
 
 
 def values_of(folder: Path) -> dict[bytes, bytes]:
     with opened(folder) as store:
         return {pair.key: pair.value for pair in store.scan()}
-
-
-def zero_blocks(file: Path, text: bytes) -> None:
-    content = bytearray(file.read_bytes())
-    assert text in content
-    while (at := content.find(text)) >= 0:
-        content[at - at % BLOCK : at - at % BLOCK + BLOCK] = bytes(BLOCK)
-    file.write_bytes(content)
 
 
 @pytest.fixture

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
-import sqlite3
 import subprocess
 import sys
-from contextlib import closing
 from itertools import count
 from unittest.mock import patch
 
@@ -19,9 +16,9 @@ from raftstate.admin.doctor.sqlite import diagnose
 from raftstate.admin.offline import sqlite_file
 from raftstate.admin.offline.salvage.repair import NO_LOSS, UNNAMED
 from raftstate.errors import DataLossError, FailedPreconditionError
-from raftstate.models.base.tuples import pack
 from tests.admin.offline.damages import BLOCK, effects, order, payment, ship, work
 from tests.admin.offline.folders import wipe
+from tests.admin.offline.sqlite_damage import damage_rows, sql, zero_root
 from tests.compat.with_models import keys_of
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.in_clear]
@@ -44,24 +41,6 @@ def recover(file):
 def values_of(file):
     with opened(file) as store:
         return {pair.key: pair.value for pair in store.scan()}
-
-
-def sql(file, query, *values):
-    with closing(sqlite3.connect(file)) as db, db:
-        return db.execute(query, values).fetchall()
-
-
-def damage_rows(file, *names):
-    prefix = pack(names)
-    assert sql(
-        file, "update log set value = x'ff' where key >= ? and key < ? returning 1", prefix, prefix + b"\xff"
-    )
-
-
-def zero_root(file, table):
-    [(page,)] = sql(file, "select rootpage from sqlite_master where name = ?", table)
-    with file.open("r+b") as opened_file:
-        os.pwrite(opened_file.fileno(), bytes(BLOCK), (page - 1) * BLOCK)
 
 
 @pytest.mark.gate

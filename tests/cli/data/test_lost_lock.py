@@ -16,7 +16,7 @@ import pytest
 
 from raftstate import Client
 from raftstate.cli.data import descendants
-from tests.cli.test_signals import AT_TERMINAL
+from tests.cli.terminal import AT_TERMINAL
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.gate]

@@ -8,13 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.models.memory.memories import embed
+from tests.models.memory import memories
 from tests.support.commands import Run
 
-
-def noisy_embed(texts):
-    print("Batches: 100%")
-    return embed(texts)
+NOISY_EMBED = f"{memories.__name__}:noisy_embed"
 
 
 @pytest.mark.gate
@@ -36,9 +33,9 @@ def test_memories_are_added_found_changed_and_forgotten(
     assert (first.split()[0], first.rstrip().endswith("likes [green] tea")) == (tea, True)
     assert second.rstrip().endswith("10 % off (because loyal)")
     assert json.loads(memory("search", "ann", "loyal", "--json"))["id"] == made["id"]
-    near = memory("search", "ann", "drink", "--limit", "1", "--embed", f"{__name__}:noisy_embed", "--json")
+    near = memory("search", "ann", "drink", "--limit", "1", "--embed", NOISY_EMBED, "--json")
     assert json.loads(near)["id"] == tea
-    both = "--embed", f"{__name__}:noisy_embed", "--hybrid", "--limit", "1", "--json"
+    both = "--embed", NOISY_EMBED, "--hybrid", "--limit", "1", "--json"
     assert json.loads(memory("search", "ann", "drink", *both))["relevance"] == pytest.approx(0.65)
     assert tea in memory("search", "ann", "loyal", "--neighbors")
     versions = memory("history", "ann", tea, "--json").splitlines()

@@ -9,8 +9,7 @@ import pytest
 from raftstate import AsyncClient, DeadlineError, WrongClusterError
 from raftstate.client.connection.choice import BUSY_CALLS
 from raftstate.protocol.operations import RenewLease
-from tests.client.connection.test_slow_cluster import renew, run, same_jitter  # noqa: F401 (a fixture)
-from tests.client.connection.virtual import N1, N2, N3, now_s
+from tests.client.connection.virtual import N1, N2, N3, now_s, renew, run, same_jitter  # noqa: F401 (a fixture)
 
 
 async def connect(nodes, store):

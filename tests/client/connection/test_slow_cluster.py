@@ -2,37 +2,24 @@
 
 import asyncio
 import math
-import random
 from collections import Counter
 from contextlib import suppress
 
 import pytest
 
-from raftstate import AsyncClient, RaftstateError
-from raftstate.client.connection import backoff, leader
+from raftstate import RaftstateError
 from raftstate.client.connection.choice import BUSY_CALLS
 from raftstate.protocol.operations import RenewLease
-from tests.client.connection.virtual import ADDRESSES, N1, N2, N3, Nodes, now_s, virtual_loop
-
-
-@pytest.fixture(autouse=True)
-def same_jitter(monkeypatch):
-    for module in (backoff, leader):
-        monkeypatch.setattr(module, "random", random.Random(1))
-
-
-def run(scenario):
-    async def main():
-        nodes = Nodes()
-        async with AsyncClient(ADDRESSES, timeout=60, transport=lambda: nodes) as store:
-            await scenario(nodes, store)
-
-    with asyncio.Runner(loop_factory=virtual_loop) as runner:
-        runner.run(main())
-
-
-def renew(store):
-    return store._execute(RenewLease(1, slack_s=1.0), 6.6, first=True)
+from tests.client.connection.virtual import (
+    ADDRESSES,
+    N1,
+    N2,
+    N3,
+    now_s,
+    renew,
+    run,
+    same_jitter,  # noqa: F401 (a fixture)
+)
 
 
 async def connect(nodes, store):

@@ -2,12 +2,18 @@
 
 import asyncio
 import math
+import random
 import selectors
 from collections import Counter
 
+import pytest
+
+from raftstate import AsyncClient
+from raftstate.client.connection import backoff, leader
 from raftstate.client.connection.errors import RpcFailure, StatusCode
 from raftstate.client.connection.methods import GET, MEMBER_LIST, REGISTER, RENEW, STATUS, WRITE
 from raftstate.pb.v1 import cluster_pb2, common_pb2, kv_pb2, pipeline_pb2, session_pb2, watch_pb2
+from raftstate.protocol.operations import RenewLease
 from raftstate.server.rpc.watch import HEARTBEAT_S
 
 ADDRESSES = N1, N2, N3 = "n1:1", "n2:1", "n3:1"
@@ -170,3 +176,23 @@ class Watches(Stream):
         return watch_pb2.WatchResponse(
             header=nodes.header(self.address), created=created, hears_leader=nodes.leader_id(self.address) > 0
         )
+
+
+@pytest.fixture(autouse=True)
+def same_jitter(monkeypatch):
+    for module in (backoff, leader):
+        monkeypatch.setattr(module, "random", random.Random(1))
+
+
+def run(scenario):
+    async def main():
+        nodes = Nodes()
+        async with AsyncClient(ADDRESSES, timeout=60, transport=lambda: nodes) as store:
+            await scenario(nodes, store)
+
+    with asyncio.Runner(loop_factory=virtual_loop) as runner:
+        runner.run(main())
+
+
+def renew(store):
+    return store._execute(RenewLease(1, slack_s=1.0), 6.6, first=True)

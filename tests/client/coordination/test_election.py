@@ -15,7 +15,7 @@ from raftstate.errors import (
     LockLostError,
     PermissionDeniedError,
 )
-from tests.client.coordination.test_lock import advance_clock, lose
+from tests.client.coordination.rig import advance_clock, lose
 from tests.support.waiting import until_async
 
 

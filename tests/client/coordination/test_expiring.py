@@ -9,7 +9,7 @@ import pytest
 import raftstate
 from raftstate.client.api import expiring
 from raftstate.pb.v1 import common_pb2
-from tests.client.coordination.test_lease import NO_LEADER, Clock
+from tests.client.coordination.rig import NO_LEADER, Clock
 from tests.client.fake_cluster import refuse
 
 DAY_S = 86_400

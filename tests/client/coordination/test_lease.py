@@ -17,20 +17,8 @@ from raftstate.errors import (
     NoLeaderError,
     RaftstateError,
 )
-from raftstate.pb.v1 import common_pb2
-from tests.client.fake_cluster import FakeCluster, apply_and_break, hold, refuse
-
-NO_LEADER = refuse(common_pb2.ERROR_CODE_NO_LEADER)
-
-
-class Clock:
-    """Stands still until it is moved."""
-
-    def __init__(self) -> None:
-        self.now_s = 1_000.0
-
-    def __call__(self) -> float:
-        return self.now_s
+from tests.client.coordination.rig import NO_LEADER, Clock, keeper_tasks
+from tests.client.fake_cluster import FakeCluster, apply_and_break, hold
 
 
 async def test_the_end_of_a_lease_deletes_the_keys_that_are_attached_to_it(node, store):
@@ -283,7 +271,7 @@ async def test_any_call_shows_that_a_lease_has_ended(node, store, ask):
     with pytest.raises(LeaseNotFoundError):
         await lease.close()
     await asyncio.sleep(0)
-    assert not _keepers()
+    assert not keeper_tasks()
 
 
 # ---- leaving the block of a lease
@@ -358,7 +346,7 @@ async def test_a_cancelled_body_still_revokes_its_lease(node, store):
     with pytest.raises(asyncio.CancelledError):
         await task
     assert node.machine.lease_count == 0
-    assert not _keepers()
+    assert not keeper_tasks()
 
 
 @pytest.mark.gate
@@ -372,7 +360,7 @@ async def test_a_cancelled_grant_leaves_no_task_that_renews_the_lease(node, stor
     with pytest.raises(asyncio.CancelledError):
         await entering
     release.set()
-    assert not _keepers()
+    assert not keeper_tasks()
     await store.put("k", b"")
     await node.advance(10_000)
     assert node.machine.lease_count == 0
@@ -383,9 +371,9 @@ async def test_closing_the_client_ends_renewals_and_gives_the_reason(node):
     lease = await store.lease(10).grant()
     lease.keep_alive()
     lease.keep_alive()
-    assert len(_keepers()) == 1
+    assert len(keeper_tasks()) == 1
     await store.close()
-    assert not _keepers()
+    assert not keeper_tasks()
     assert "the client was closed" in (await lease.wait_ended()).message
     with pytest.raises(LeaseNotFoundError):
         lease.check()
@@ -411,10 +399,6 @@ async def test_a_failed_revoke_is_reported_unless_the_body_failed(
         cluster.faults.clear()
         with pytest.raises(KeyError):
             await lose_the_leader(KeyError())
-
-
-def _keepers() -> list[asyncio.Task[None]]:
-    return [task for task in asyncio.all_tasks() if task.get_name().startswith("raftstate-lease")]
 
 
 # ---- arguments, errors, threads

@@ -22,22 +22,9 @@ from raftstate.errors import (
     LockLostError,
     NoLeaderError,
 )
-from tests.client.coordination.test_lease import Clock
+from tests.client.coordination.rig import Clock, advance_clock, is_lost, lose
 from tests.client.real_node import RealNode
-from tests.support.waiting import until, until_async
-
-
-def lose(store: raftstate.Client, claim: raftstate.Lock | raftstate.Leadership) -> None:
-    """Delete the key of a lock or a leadership, and wait until its holder has heard of it."""
-    store.delete(claim.key)
-    until(lambda: is_lost(claim))
-
-
-def advance_clock(seconds: float) -> None:
-    """Advance the clock of this test's event loop, so that the timers within this time are due."""
-    loop = asyncio.get_running_loop()
-    now_s = loop.time
-    loop.time = lambda: now_s() + seconds  # type: ignore[method-assign]
+from tests.support.waiting import until_async
 
 
 async def in_line(node: RealNode, lock: AsyncLock, place: int) -> asyncio.Task[AsyncLock]:
@@ -431,14 +418,6 @@ async def test_the_locks_of_a_client_share_a_few_watches_and_still_notice_deleti
         await (await task).release()
     for lock in held:
         await until_async(lambda lock=lock: is_lost(lock))
-
-
-def is_lost(lock: AsyncLock | raftstate.Lock | raftstate.Leadership) -> bool:
-    try:
-        lock.check()
-    except LockLostError:
-        return True
-    return False
 
 
 # ---- threads

@@ -8,7 +8,7 @@ import raftstate
 from raftstate.client.coordination.lease import AsyncLease
 from raftstate.errors import LeaseNotFoundError, LockLostError, WaitTimeoutError
 from raftstate.pb.v1 import common_pb2
-from tests.client.coordination.test_lease import NO_LEADER, Clock, _keepers
+from tests.client.coordination.rig import NO_LEADER, Clock, keeper_tasks
 from tests.client.fake_cluster import refuse
 from tests.support.waiting import until_async
 
@@ -50,7 +50,7 @@ async def test_a_lease_is_never_renewed_after_its_program_was_told(node, store, 
 
     with pytest.raises(LeaseNotFoundError, match="may have ended"):
         await tell()
-    await until_async(lambda: not _keepers())
+    await until_async(lambda: not keeper_tasks())
     node.faults.clear()
     with pytest.raises(LeaseNotFoundError, match="may have ended"):
         await lease.renew()
@@ -74,7 +74,7 @@ async def test_a_wait_that_timed_out_or_was_cancelled_tells_nothing(node, store)
 )
 async def test_renewals_stop_on_request_and_after_a_lasting_refusal(node, store, caplog, options):
     lease = await overdue_lease(node, store, caplog, **options)
-    await until_async(lambda: not _keepers())
+    await until_async(lambda: not keeper_tasks())
     assert repr(lease).endswith("ttl=1s ended>")
     assert "a lease is lost" in caplog.messages[-1]
 
@@ -83,7 +83,7 @@ async def test_a_lease_that_ended_during_an_outage_is_logged(node, store, caplog
     lease = await overdue_lease(node, store, caplog)
     await node.advance(1_000)
     node.faults.clear()
-    await until_async(lambda: not _keepers())
+    await until_async(lambda: not keeper_tasks())
     assert f"a lease is lost reason=there is no lease {lease.id}" in caplog.messages[-1]
 
 
@@ -167,7 +167,7 @@ async def test_a_check_is_final_although_a_renewal_arrives_in_the_middle_of_it(s
     for _ in range(2):
         with pytest.raises(LeaseNotFoundError, match="may have ended"):
             lease.check()
-    await until_async(lambda: not _keepers())
+    await until_async(lambda: not keeper_tasks())
 
 
 async def test_a_lock_stays_lost_after_its_waiter_was_told(store):
@@ -179,4 +179,4 @@ async def test_a_lock_stays_lost_after_its_waiter_was_told(store):
     lease._now_s = now_s  # as if the answer to a renewal had waited for a blocked loop
     with pytest.raises(LockLostError):
         lock.check()
-    await until_async(lambda: not _keepers())
+    await until_async(lambda: not keeper_tasks())

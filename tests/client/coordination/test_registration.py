@@ -10,7 +10,7 @@ from raftstate.client.connection.leader import LeaderTracker
 from raftstate.client.coordination import registration
 from raftstate.client.watch.watch import AsyncWatch
 from raftstate.errors import LeaseNotFoundError, OutOfRangeError, ResourceExhaustedError
-from tests.engines.test_discovery import update_without_answer
+from tests.engines.lost_answers import update_without_answer
 from tests.support.waiting import until_async
 
 POLL_S = 0.005

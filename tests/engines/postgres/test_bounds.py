@@ -15,8 +15,7 @@ import pytest
 
 import raftstate
 from raftstate.engines.postgres import joining, stalls, statements, watches
-from tests.engines.postgres.test_engine import fill
-from tests.engines.postgres.test_settings import assuming_app
+from tests.engines.postgres.operating import assuming_app, fill
 from tests.support.postgres_server import ON_POSTGRES, PostgresServer, needs_pgbouncer
 from tests.support.waiting import until
 

@@ -1,4 +1,4 @@
-"""The shop of `test_chaos.py` while its database goes back: to a dump, or to a point in time.
+"""The shop of `shop.py` while its database goes back: to a dump, or to a point in time.
 
 The programs keep running, and so does `raftstate backup --follow`. Connections may go silent meanwhile.
 """
@@ -21,8 +21,8 @@ from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import open_place
 from raftstate.admin.backup.reader import select
 from raftstate.protocol.backup_note import PREFIX
-from tests.admin.backup.test_proof import saved
-from tests.engines.postgres.test_chaos import Database, Shop, start_clients
+from tests.admin.backup.places import saved
+from tests.engines.postgres.shop import Database, Shop, start_clients
 from tests.support.postgres_server import ON_POSTGRES, needs_pgbouncer
 from tests.support.waiting import until, until_async
 

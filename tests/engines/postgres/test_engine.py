@@ -17,20 +17,11 @@ import raftstate
 from raftstate import Delete, Get, Keyring, Put, Range, where
 from raftstate.engines.postgres import watches
 from raftstate.engines.postgres.connection import Connection
+from tests.engines.postgres.operating import fill
 from tests.support.postgres_server import ON_POSTGRES, PostgresServer, needs_pgbouncer
 from tests.support.waiting import until
 
 pytestmark = ON_POSTGRES
-
-
-def fill(postgres: PostgresServer, schema: str, count: int, lease: int = 0) -> None:
-    """Add keys below "many/" as revision 2 of a new store, much faster than puts would."""
-    postgres.sql(
-        f"with made as (insert into {schema}.keys select (2::int8 << 24) + n, 0, 2, 1, {lease},"
-        f" ('many/' || n)::bytea from generate_series(0, {count - 1}) n returning *)"
-        f" insert into {schema}.log select id, prev, created, version, lease, now(), key, '' from made;"
-        f" update {schema}.leases set attached = {count}; insert into {schema}.confirmed values (2)"
-    )
 
 
 async def test_a_command_over_a_limit_is_refused_whole_and_its_batch_goes_on(

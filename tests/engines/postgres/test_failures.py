@@ -21,6 +21,7 @@ from raftstate.admin.doctor import postgres as doctor
 from raftstate.admin.doctor.finding import Verdict
 from raftstate.client.connection.url import parse_url
 from raftstate.engines.postgres import login
+from tests.engines.postgres.operating import follow
 from tests.support.commands import Run
 from tests.support.postgres_server import ON_POSTGRES, PostgresServer
 from tests.support.waiting import until
@@ -373,14 +374,6 @@ class Load:
     async def advance(self) -> None:
         wanted = len(self.revisions) + 30
         await asyncio.to_thread(until, lambda: len(self.revisions) >= wanted, "the load goes on")
-
-
-def follow(primary: PostgresServer, port: int, servers: ExitStack) -> PostgresServer:
-    """Start a standby, and wait until the primary's commits wait for it."""
-    standby = servers.enter_context(PostgresServer(primary, port))
-    is_synchronous = "select from pg_stat_replication where sync_state = 'sync'"
-    until(lambda: primary.sql(is_synchronous, admin=True), "the standby is synchronous")
-    return standby
 
 
 @pytest.mark.timeout(1_800)

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import raftstate
-from tests.engines.postgres.test_settings import assuming_app
+from tests.engines.postgres.operating import assuming_app
 from tests.support.postgres_server import ON_POSTGRES, PostgresServer, needs_pgbouncer
 from tests.support.waiting import until
 

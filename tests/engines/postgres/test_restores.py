@@ -14,19 +14,13 @@ from raftstate.admin.doctor import postgres as doctor
 from raftstate.admin.doctor.finding import Verdict
 from raftstate.client.connection.url import parse_url
 from raftstate.engines.postgres import schema as schemas
+from tests.engines.postgres.operating import dump
 from tests.support.commands import Run
 from tests.support.postgres_server import ON_POSTGRES, PostgresServer
 from tests.support.waiting import until
 
 psycopg = pytest.importorskip("psycopg")
 pytestmark = ON_POSTGRES
-
-
-def dump(server: PostgresServer, schema: str) -> Callable[..., None]:
-    """Dump a store. Return a function that runs `pg_restore` with some options."""
-    database = f"--dbname={server.database_url}"
-    server.run("pg_dump", database, f"--schema={schema}", "-Fc", f"--file={schema}")
-    return partial(server.run, "pg_restore", database, "--exit-on-error", schema)
 
 
 def failures(url: str) -> dict[str, str]:

@@ -9,18 +9,12 @@ import pytest
 
 import raftstate
 from raftstate.engines.postgres import stalls
+from tests.engines.postgres.operating import assuming_app
 from tests.support.line import Line
 from tests.support.postgres_server import ON_POSTGRES, PostgresServer
 from tests.support.waiting import until
 
 pytestmark = ON_POSTGRES
-
-
-def assuming_app(postgres: PostgresServer, url: str) -> str:
-    """Return a store's URL for a new role that has no rights until it assumes the role `app`."""
-    name = url.rpartition("=")[2]
-    postgres.sql(f"create role {name} login noinherit password '{postgres.password}' in role app", admin=True)
-    return url.replace("//app:", f"//{name}:") + "&options=-crole=app"
 
 
 @pytest.mark.parametrize("encoding", ["sql_ascii", "euc_tw"])

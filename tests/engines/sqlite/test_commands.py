@@ -9,11 +9,10 @@ import pytest
 
 import raftstate
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
-from tests.cli.test_looks import LOOKS
+from tests.cli.cluster.rights import LOOKS
 from tests.support.sqlite_file import ON_SQLITE, bytes_of
 from tests.support.waiting import until
-from tests.ui.serving import serving
-from tests.ui.test_empty_store import open_all_pages
+from tests.ui.serving import open_all_pages, serving
 
 pytestmark = ON_SQLITE
 

@@ -12,6 +12,7 @@ import pytest
 
 import raftstate
 from raftstate.admin.doctor.sqlite import diagnose
+from tests.engines.sqlite.logs import answers
 from tests.support.small_disk import small_disk
 from tests.support.waiting import until
 
@@ -62,11 +63,6 @@ def killed_writers(path, logs, count, kills):
         for process in running.values():
             process.kill()
             process.wait()
-
-
-def answers(logs):
-    outputs = [each.read_bytes().split(b"\n")[:-1] for each in logs.glob("*.out")]
-    return {key: int(revision) for lines in outputs for key, revision in map(bytes.split, lines)}
 
 
 def check(path, logs, answered):

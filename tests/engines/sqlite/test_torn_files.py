@@ -22,7 +22,7 @@ import pytest
 import raftstate
 from raftstate.admin.doctor.sqlite import diagnose
 from raftstate.engines.sqlite import cleanup, writer
-from tests.engines.sqlite.test_kills import answers
+from tests.engines.sqlite.logs import answers
 from tests.support.small_disk import small_disk
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.processes, pytest.mark.root]

@@ -10,9 +10,8 @@ pytest.importorskip("langgraph.graph")
 
 import raftstate
 from raftstate.integrations.langgraph import RaftCache, RaftSaver, RaftStore
-from tests.integrations.langgraph.test_keep import graph_of, say, thread
-from tests.integrations.langgraph.test_markers import assert_refused, begin_and_delete
-from tests.models.test_engines import engines  # noqa: F401 - a fixture
+from tests.integrations.langgraph.lifetimes import assert_refused, begin_and_delete, graph_of, say, thread
+from tests.models.engines import engines  # noqa: F401 - a fixture
 from tests.support.clocks import DAY_S, YEAR_S
 from tests.support.stores import emptied
 

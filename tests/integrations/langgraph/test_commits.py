@@ -24,7 +24,7 @@ from typing_extensions import TypedDict
 
 from raftstate.integrations._shared.retry import RetryingStore
 from raftstate.integrations.langgraph import AsyncRaftSaver, RaftSaver, task_writes
-from tests.integrations.langgraph.test_saver import State, graph_of
+from tests.integrations.langgraph.graphs import State, graph_of
 
 RUN = {"callbacks": None, "metadata": {}, "recursion_limit": 9, "tags": []}
 

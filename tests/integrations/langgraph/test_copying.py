@@ -24,7 +24,7 @@ from langgraph.types import Command, interrupt
 from typing_extensions import TypedDict
 
 from raftstate.integrations.langgraph import RaftSaver, copy_threads, copying
-from tests.integrations.langgraph.test_saver import Masked
+from tests.integrations.langgraph.graphs import Masked
 from tests.support.postgres_server import MISSING, PostgresServer
 
 THREADS = 6

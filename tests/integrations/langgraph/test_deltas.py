@@ -6,15 +6,13 @@ value at each checkpoint.
 
 from __future__ import annotations
 
-import operator
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from itertools import chain
 from random import Random
 from threading import Barrier, Event
 from time import sleep
-from typing import Annotated, Any
+from typing import Any
 
 import pytest
 
@@ -23,34 +21,15 @@ from tests.support.waiting import until
 
 pytest.importorskip("langgraph.channels.delta", reason="this LangGraph has no DeltaChannel")
 
-from langgraph.channels.delta import DeltaChannel
 from langgraph.checkpoint.base import BaseCheckpointSaver, empty_checkpoint
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.errors import EmptyInputError
-from langgraph.graph import START, StateGraph
-from typing_extensions import TypedDict
 
 from raftstate.integrations.langgraph import RaftSaver
 from raftstate.integrations.langgraph.rows import namespace_of
-from tests.integrations.langgraph.test_saver import Masked
-
-
-class State(TypedDict):
-    said: Annotated[list[str], DeltaChannel(lambda old, new: [*old, *chain(*new)], snapshot_frequency=5)]
-    plain: Annotated[list[str], operator.add]
-
-
-def says(text: str) -> dict[str, list[str]]:
-    return {"said": [text], "plain": [text]}
-
-
-def graph_of(saver: Any, **nodes: Callable[[State], Any]) -> Any:
-    """A graph whose nodes run at once. Without any, one says how much it has heard."""
-    builder = StateGraph(State)
-    for name, node in (nodes or {"answer": lambda state: says(f"{len(state['said'])} heard")}).items():
-        builder.add_node(name, node).add_edge(START, name)
-    return builder.compile(saver)
+from tests.integrations.langgraph.delta_graphs import State, graph_of, says
+from tests.integrations.langgraph.graphs import Masked
 
 
 def thread(name: str = "t") -> dict[str, Any]:

@@ -19,8 +19,8 @@ from langgraph.graph import START, StateGraph
 from langgraph.types import Command, Send, interrupt
 
 from raftstate.integrations.langgraph import AsyncRaftSaver, RaftCache, RaftSaver, RaftStore
-from tests.integrations.langgraph import test_deltas
-from tests.integrations.langgraph.test_saver import Masked, State, graph_of, thread
+from tests.integrations.langgraph import delta_graphs
+from tests.integrations.langgraph.graphs import Masked, State, graph_of, thread
 
 
 def with_a_join(last: Any) -> Any:
@@ -88,7 +88,7 @@ def test_a_node_that_the_input_sends_to_arrives_at_its_join(store: raftstate.Cli
 def test_a_node_that_runs_again_keeps_its_write_to_a_delta_channel(store: raftstate.Client) -> None:
     results = iter([{"plain": ["a"]}, {"plain": ["a"], "said": ["again"]}])
     nodes = {"a": lambda state: next(results), "b": lambda state: {"plain": [interrupt("ok?")]}}
-    graph = test_deltas.graph_of(RaftSaver(store), **nodes)
+    graph = delta_graphs.graph_of(RaftSaver(store), **nodes)
     graph.invoke({"plain": []}, thread())
     waiting = graph.get_state(thread()).config
     graph.update_state(thread(), None)
@@ -98,7 +98,7 @@ def test_a_node_that_runs_again_keeps_its_write_to_a_delta_channel(store: raftst
 
 def test_an_update_as_a_finished_node_keeps_its_write_to_a_delta_channel(store: raftstate.Client) -> None:
     nodes = {"a": lambda state: {"plain": ["a"]}, "b": lambda state: interrupt("ok?")}
-    graph = test_deltas.graph_of(RaftSaver(store), **nodes)
+    graph = delta_graphs.graph_of(RaftSaver(store), **nodes)
     graph.invoke({"plain": []}, thread())
     graph.update_state(thread(), {"plain": ["edit"], "said": ["edit"]}, as_node="a")
     assert graph.get_state(thread()).values["said"] == ["edit"]

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import operator
 from datetime import UTC, datetime
-from typing import Annotated, Any, TypedDict
+from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -17,25 +16,8 @@ import raftstate
 from raftstate.integrations.langgraph import AsyncRaftSaver, RaftSaver
 from raftstate.models.base.tuples import unpack
 from raftstate.models.maintenance.langgraph_expiry import made_at
+from tests.integrations.langgraph.lifetimes import State, graph_of, say, thread
 from tests.models.older import Clock
-
-
-class State(TypedDict):
-    said: Annotated[list[str], operator.add]
-
-
-def graph_of(saver: Any) -> Any:
-    inner = StateGraph(State).add_node("idle", lambda _: {}).add_edge(START, "idle").compile()
-    outer = StateGraph(State).add_node("ask", lambda _: inner.invoke({"said": []}))
-    return outer.add_edge(START, "ask").compile(checkpointer=saver)
-
-
-def thread(name: str) -> Any:
-    return {"configurable": {"thread_id": name}, "metadata": {"run_id": uuid4().hex}}
-
-
-def say(graph: Any, name: str, text: str) -> Any:
-    return graph.invoke({"said": [text]}, thread(name))["said"]
 
 
 @pytest.mark.gate

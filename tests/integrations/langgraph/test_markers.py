@@ -14,6 +14,7 @@ import raftstate
 from raftstate.integrations.langgraph import RaftSaver
 from raftstate.models.maintenance import langgraph_markers
 from raftstate.models.maintenance.langgraph_markers import ended_key
+from tests.integrations.langgraph.lifetimes import assert_refused, begin, begin_and_delete
 from tests.models.older import Clock
 from tests.support.clocks import DAY_S
 
@@ -25,27 +26,12 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return Clock(monkeypatch)
 
 
-def begin(saver: RaftSaver, name: str) -> Any:
-    return saver.put({"configurable": {"thread_id": name, "checkpoint_ns": ""}}, empty_checkpoint(), {}, {})
-
-
-def begin_and_delete(saver: RaftSaver, name: str) -> Any:
-    config = begin(saver, name)
-    saver.delete_thread(name)
-    return config
-
-
 def marker_of(config: Any) -> bytes:
     return ended_key(config["configurable"]["thread_id"], "", config["configurable"]["checkpoint_id"])
 
 
 def markers(store: raftstate.Client) -> set[bytes]:
     return {row.key for row in store.scan(prefix=b"\x07langgraph-ended")}
-
-
-def assert_refused(saver: RaftSaver, config: Any) -> None:
-    with pytest.raises(raftstate.ConflictError, match="was deleted"):
-        saver.put_writes(config, [("said", "too late")], "task")
 
 
 def test_a_late_run_is_refused_on_day_29_and_nothing_is_left_on_day_30(store, clock):

@@ -25,7 +25,7 @@ from langgraph.types import Command, Send, interrupt
 from typing_extensions import TypedDict
 
 from raftstate.integrations.langgraph import RaftSaver
-from tests.integrations.langgraph.test_saver import Masked, thread
+from tests.integrations.langgraph.graphs import Masked, thread
 
 DELAY_S = 0.004
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import operator
-import os
 from base64 import b85decode
 from collections import Counter
 from collections.abc import Callable
@@ -12,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from random import Random
-from typing import Annotated, Any
+from typing import Any
 
 import pytest
 
@@ -27,22 +25,10 @@ from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
-from typing_extensions import TypedDict
 
 from raftstate.integrations.langgraph import AsyncRaftSaver, RaftSaver, copy_threads
 from raftstate.models.base.tuples import unpack
-
-
-class State(TypedDict):
-    said: Annotated[list[str], operator.add]
-
-
-def graph_of(saver: Any, answer: Any = lambda state: {"said": [f"{len(state['said'])} heard"]}) -> Any:
-    return StateGraph(State).add_node("answer", answer).add_edge(START, "answer").compile(checkpointer=saver)
-
-
-def thread(name: str = "t") -> dict[str, Any]:
-    return {"configurable": {"thread_id": name}}
+from tests.integrations.langgraph.graphs import Masked, State, graph_of, thread
 
 
 @pytest.fixture
@@ -282,17 +268,6 @@ def test_what_is_stored_already_stays_readable(saver: RaftSaver) -> None:
     }
     assert found.metadata == {"step": 0}
     assert found.pending_writes == [("task", "messages", [HumanMessage("So must this.", id="2")])]
-
-
-class Masked:
-    """A cipher for tests, that gives other bytes each time, as real ones do."""
-
-    def encrypt(self, data: bytes) -> tuple[str, bytes]:
-        key = bytes([1 + os.urandom(1)[0] % 255])  # 0 would leave the data in clear
-        return "masked", key + bytes(byte ^ key[0] for byte in data)
-
-    def decrypt(self, name: str, data: bytes) -> bytes:
-        return bytes(byte ^ data[0] for byte in data[1:])
 
 
 def test_an_encrypted_checkpoint_can_be_put_again(store: raftstate.Client) -> None:

@@ -27,7 +27,7 @@ from typing_extensions import TypedDict
 
 from raftstate.integrations.langgraph import AsyncRaftSaver, RaftSaver, copy_threads
 from raftstate.models.base.tuples import unpack
-from tests.integrations.langgraph.test_saver import Masked
+from tests.integrations.langgraph.graphs import Masked
 
 
 class State(TypedDict):

@@ -19,7 +19,7 @@ from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.toolsets import DynamicToolset, FunctionToolset
 
 from raftstate.integrations.pydantic_ai import RaftDurability, durable
-from tests.integrations.pydantic_ai.test_run_agent import Script
+from tests.integrations.pydantic_ai.script import Script
 
 
 async def ignore(ctx, events):

@@ -27,17 +27,12 @@ from raftstate.models import AsyncAgent, AsyncConversation, StateStats
 from raftstate.models.agent import data
 from raftstate.models.agent.agent import agents
 from raftstate.models.agent.rows import clear_agents
+from tests.models.agent.agents import GIVER, STATES, names
 from tests.models.memory_store import MemoryStore, StoppedError
 from tests.models.queue import queues
 
 clock = queues.clock
 
-STATES = {
-    "idle": {"invoice": "busy"},
-    "busy": {"paid": "idle", "unsure": "asks a human"},
-    "asks a human": {"approved": "busy"},
-}
-GIVER = {"busy": {"hand over": "done"}, "done": {}}
 TAKER = {"idle": {"take over": "busy"}, "busy": {}}
 
 
@@ -67,10 +62,6 @@ CASE_SCHEMA = {
 
 async def story(agent):
     return [(each.event, each.target if each.error is None else "refused") for each in await agent.history()]
-
-
-async def names(store, state=None, idle=None, owner=None):
-    return [agent.name async for agent in agents(store, state, idle, owner, None)]
 
 
 @pytest.mark.gate

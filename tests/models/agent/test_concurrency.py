@@ -15,7 +15,7 @@ from raftstate.models.agent.data import DATA_BYTES_MAX
 from raftstate.models.agent.rows import AgentRows, clear_agents
 from raftstate.models.base.log.log import APPEND_MAX, Log
 from tests.models import engines
-from tests.models.agent.test_agent import GIVER, STATES, names
+from tests.models.agent.agents import GIVER, STATES, names
 from tests.models.memory_store import MemoryStore, StoppedError
 from tests.models.queue import queues
 from tests.support.etcd_server import needs_etcd

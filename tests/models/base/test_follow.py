@@ -23,13 +23,8 @@ from raftstate import (
 from raftstate.models import JobStatus, Update
 from raftstate.models.base import follow
 from raftstate.supervisor import LocalCluster
+from tests.models.base.following import WAIT_S, take
 from tests.support.waiting import until_async
-
-WAIT_S = 60
-
-
-async def take(follower, count):
-    return [await follower.next(WAIT_S) for _ in range(count)]
 
 
 async def is_waiting(follower):

@@ -17,10 +17,10 @@ from raftstate import (
     InvalidArgumentError,
 )
 from raftstate.models import Part
-from raftstate.models.base.tuples import pack
 from raftstate.models.conversation import answers
-from raftstate.models.conversation.keys import NOTES, pending_key
-from tests.models.base.test_follow import WAIT_S, take
+from raftstate.models.conversation.keys import pending_key
+from tests.models.base.following import WAIT_S, take
+from tests.models.conversation.messages import notes
 from tests.models.queue import queues
 
 clock = queues.clock
@@ -32,10 +32,6 @@ async def chat(store, monkeypatch):
     chat = store.conversation("c", owner="ann")
     await chat.append({"role": "user", "content": "why?"}, id="q", pending=True)
     return chat
-
-
-async def notes(store):
-    return (await store.range(prefix=pack((NOTES,)))).kvs
 
 
 async def test_a_reader_sees_the_answer_grow_and_then_one_message(store, chat):

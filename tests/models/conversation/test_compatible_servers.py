@@ -7,8 +7,7 @@ import pytest
 from raftstate import InvalidArgumentError
 from raftstate.models.base.streams import Streamed
 from raftstate.models.conversation.tool_calls import repair
-from tests.models.conversation.test_providers import HI, completion
-from tests.models.conversation.test_streams import CALL, content_of
+from tests.models.conversation.messages import CALL, HI, completion, content_of
 
 A, B = '{"a": 1}', '{"b": 2}'
 

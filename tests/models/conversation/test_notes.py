@@ -8,8 +8,8 @@ from raftstate import FailedPreconditionError, InvalidArgumentError, OutOfRangeE
 from raftstate.models import AsyncConversation, Details
 from raftstate.models.base.log.log import Log
 from raftstate.models.conversation.context import SUMMARY_BEGINS
-from tests.models.base.test_follow import take
-from tests.models.conversation.test_answers import notes
+from tests.models.base.following import take
+from tests.models.conversation.messages import notes
 from tests.models.memory_store import MemoryStore
 
 

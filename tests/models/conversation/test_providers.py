@@ -15,13 +15,12 @@ from raftstate.models.base.streams import Streamed
 from raftstate.models.conversation.items import ITEMS, as_input
 from raftstate.models.conversation.tokens import estimate_tokens
 from raftstate.models.conversation.tool_calls import NO_RESULT, repair
-from tests.models.conversation.test_streams import CALL, content_of
+from tests.models.conversation.messages import CALL, HI, completion, content_of
 from tests.models.queue import queues
 
 clock = queues.clock
 
 RECORDED = Path(__file__).parents[4] / "shared" / "provider-streams"
-HI = {"role": "user", "content": "hi"}
 DATA = b64encode(bytes(30_000)).decode()
 IMAGE, PDF = f"data:image/png;base64,{DATA}", f"data:application/pdf;base64,{DATA}"
 
@@ -105,11 +104,6 @@ def test_recorded_completions_are_what_openais_sdk_makes_of_them():
         for choice in (choice for chunk in chunks for choice in chunk["choices"]):
             accumulate_delta(theirs, choice.get("delta") or {"content": choice.get("text")})
         assert said(ours) == said(theirs), name
-
-
-def completion(*deltas, reason="stop"):
-    choices = [{"delta": each, "finish_reason": None} for each in ({"role": "assistant"}, *deltas)]
-    return [{"choices": [each]} for each in (*choices, {"delta": {}, "finish_reason": reason})]
 
 
 def test_unknown_fields_of_deltas_are_merged():

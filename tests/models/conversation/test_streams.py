@@ -6,14 +6,9 @@ import pytest
 
 from raftstate import InvalidArgumentError
 from raftstate.models.base.streams import Streamed
+from tests.models.conversation.messages import CALL, content_of
 
-CALL = {"id": "c1", "type": "function", "function": {"name": "add", "arguments": '{"a": 1}'}}
 WITH_CALL = {"role": "assistant", "content": "Let me add", "tool_calls": [CALL]}
-
-
-def content_of(chunks):
-    streamed = Streamed()
-    return streamed.content("".join(map(streamed.add, chunks)))
 
 
 @pytest.fixture(params=["dicts", "objects"])

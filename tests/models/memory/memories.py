@@ -30,3 +30,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
     monkeypatch.setattr(records, "now_ms", lambda: clock.now_ms)
     return clock
+
+
+def noisy_embed(texts):
+    print("Batches: 100%")
+    return embed(texts)

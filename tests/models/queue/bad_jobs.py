@@ -42,3 +42,8 @@ async def coroutine(job: AsyncJob) -> object:
 
 def refuse() -> None:
     raise OSError("no database")
+
+
+def print_and_crash(_: object) -> None:
+    print(sys.warnoptions)
+    signal.raise_signal(signal.SIGKILL)

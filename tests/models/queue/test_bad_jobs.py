@@ -19,16 +19,10 @@ from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.worker import outcomes
 from raftstate.models.queue.worker.recorder import Recorder
 from tests.models.queue import queues
-from tests.models.queue.queues import Clock, echo
-from tests.models.queue.test_queue import order_of
-from tests.models.queue.test_worker import Held
+from tests.models.queue.faults import end_leases
+from tests.models.queue.queues import Clock, Held, echo, order_of
 
 clock = queues.clock
-
-
-async def end_leases(store: raftstate.AsyncClient) -> None:
-    for lease in await store.leases():
-        await store.lease(id=lease.id).revoke()
 
 
 @pytest.mark.gate

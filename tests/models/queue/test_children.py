@@ -9,11 +9,11 @@ import pytest
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue, JobLink
 from raftstate.models.queue import cancelling
-from tests.models.queue import test_waits
-from tests.models.queue.test_bad_jobs import end_leases
-from tests.models.queue.test_waits import DAY, ids, settle
+from tests.models.queue import queues
+from tests.models.queue.faults import end_leases
+from tests.models.queue.settling import DAY, ids, settle
 
-queue = test_waits.queue
+queue = queues.queue
 
 
 @pytest.mark.gate

@@ -20,11 +20,11 @@ from raftstate.models.queue.run import slow_steps
 from raftstate.models.queue.run.claim import JobClaim
 from raftstate.models.queue.run.steps import describe_arguments
 from raftstate.models.queue.stored.wait_keys import below
-from tests.models.queue import test_waits
-from tests.models.queue.test_waits import settle
+from tests.models.queue import queues
+from tests.models.queue.settling import settle, waits_of
 from tests.support.waiting import until, until_async
 
-queue = test_waits.queue
+queue = queues.queue
 
 
 async def found_for(job: AsyncJob) -> list[str]:
@@ -286,7 +286,7 @@ async def test_a_short_step_writes_no_row_and_a_job_never_waits_for_one(
     monkeypatch.setattr(JobClaim, "commit_once", commit_once)
     job = await queue.add()
     await queue.work(run, until_empty=True)
-    assert (await test_waits.waits_of(job), len(writes)) == (["approval"], 2 * is_slow)
+    assert (await waits_of(job), len(writes)) == (["approval"], 2 * is_slow)
 
 
 # ---- the arguments of a failed attempt

@@ -26,10 +26,10 @@ import pytest
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue
 from raftstate.models.queue.stored.caught import Caught
-from tests.models.queue import test_waits
-from tests.models.queue.test_waits import DAY, fail, settle
+from tests.models.queue import queues
+from tests.models.queue.settling import DAY, fail, settle
 
-queue = test_waits.queue
+queue = queues.queue
 KEY = "sesame" + "-123"  # tracebacks show lines of code
 URL = f"http://127.0.0.1/generate?key={KEY}"
 Runs = Callable[[Exception], Any]

@@ -14,48 +14,19 @@ from raftstate.errors import ResourceExhaustedError
 from raftstate.models.agent import timeouts
 from raftstate.models.agent.rows import TIMEOUT, AgentRows
 from raftstate.models.base.claim import duty
-from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.records import now_ms
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.wait_record import HELD
 from raftstate.models.queue.worker import agenda, finder, peers, store_speed
 from raftstate.models.queue.worker.finder import ON_DUTY
 from tests.models.queue import queues
+from tests.models.queue.counting import Counting
 from tests.models.queue.queues import echo, queue_on
 from tests.support.waiting import until_async
 
 pytestmark = pytest.mark.gate
 clock = queues.clock
 WORKERS = 16
-
-
-class Counting(MiddlewareStore):
-    """Counts one program's reads, writes and new watches. `open`: how many have no answer yet."""
-
-    def __init__(self, store):
-        super().__init__(
-            store, lambda change, other, timeout: self._count(send(store, change, timeout, other))
-        )
-        self.requests = self.open = self.watches = 0
-
-    async def _count(self, request):
-        self.requests += 1
-        self.open += 1
-        try:
-            return await request
-        finally:
-            self.open -= 1
-
-    async def get(self, *arguments, **named):
-        return await self._count(self.inner.get(*arguments, **named))
-
-    async def range(self, *arguments, **named):
-        return await self._count(self.inner.range(*arguments, **named))
-
-    def watch(self, *arguments, **named):
-        self.requests += 1
-        self.watches += 1
-        return self.inner.watch(*arguments, **named)
 
 
 class Crowd:

@@ -56,11 +56,6 @@ def leave_in_a_fork(job: Any) -> int:
     return 99
 
 
-def print_and_crash(_: object) -> None:
-    print(sys.warnoptions)
-    signal.raise_signal(signal.SIGKILL)
-
-
 def start_a_program_and_crash(job: Any) -> Any:
     job.progress(subprocess.Popen(["sleep", "600"]).pid)
     signal.raise_signal(signal.SIGKILL)
@@ -113,7 +108,8 @@ def test_a_fork_ends_when_it_leaves_the_function(url: str, how: dict[str, Any]) 
 
 @pytest.mark.gate
 def test_a_child_has_the_interpreter_s_options_and_its_lines_outlast_a_crash(url: str) -> None:
-    work = ["queue", "work", f"{__name__}:print_and_crash", "--url", url, "--processes=1", "--until-empty"]
+    function = "tests.models.queue.bad_jobs:print_and_crash"
+    work = ["queue", "work", function, "--url", url, "--processes=1", "--until-empty"]
     with raftstate.connect(url, timeout=60) as client:
         client.queue("print_and_crash").add()
         printed = subprocess.check_output(

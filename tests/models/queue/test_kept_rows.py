@@ -17,7 +17,7 @@ from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.protocol.types import KeyValue
 from tests.models.engines import shared_url  # noqa: F401 (a fixture)
-from tests.models.queue.test_owners import MASTER
+from tests.models.queue.encrypted import MASTER
 from tests.support.etcd_server import needs_etcd
 from tests.support.postgres_server import ON_POSTGRES
 from tests.support.waiting import until_async

@@ -14,8 +14,8 @@ from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_record import HELD
 from raftstate.models.queue.worker import held, peers, queue_loop
 from tests.models.older import Clock
+from tests.models.queue.counting import Counting
 from tests.models.queue.queues import echo
-from tests.models.queue.test_idle_workers import Counting
 from tests.support.waiting import until_async
 
 

@@ -19,9 +19,7 @@ from raftstate.models.queue.worker.finder import JobFinder
 from raftstate.models.queue.worker.lifecycle import Runners
 from raftstate.models.queue.worker.pools.pool import Calls, TaskPool
 from tests.models.queue import queues
-from tests.models.queue.queues import Clock, echo, queue_on
-from tests.models.queue.test_queue import ids, order_of
-from tests.models.queue.test_worker import Held
+from tests.models.queue.queues import Clock, Held, echo, ids, order_of, queue_on
 
 clock = queues.clock
 

@@ -11,7 +11,7 @@ import raftstate
 from raftstate.models import AsyncJob
 from raftstate.models.queue.stored.rows import JobRows
 from tests.models.queue import queues
-from tests.models.queue.test_waits import DAY, ids, settle
+from tests.models.queue.settling import DAY, ids, settle
 
 clock = queues.clock
 

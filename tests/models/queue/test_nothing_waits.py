@@ -12,11 +12,11 @@ import pytest
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue
 from raftstate.models.queue.run import tasks
-from tests.models.queue import queues, test_waits
-from tests.models.queue.test_waits import DAY, fail, settle, waits_of
+from tests.models.queue import queues
+from tests.models.queue.settling import DAY, fail, settle, waits_of
 from tests.support.waiting import until_async
 
-queue, clock = test_waits.queue, queues.clock
+queue, clock = queues.queue, queues.clock
 
 
 @pytest.mark.case(116)

@@ -3,27 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
-from collections.abc import AsyncIterator
 from contextlib import suppress
 
 import pytest
 
 import raftstate
 from raftstate.models import AsyncJob
+from tests.models.queue import encrypted
+from tests.models.queue.encrypted import MASTER
 from tests.models.queue.queues import echo
 
-MASTER = os.urandom(32)
-
-
-@pytest.fixture
-async def sealed(url: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[raftstate.AsyncClient]:
-    monkeypatch.setattr("raftstate.encryption.keys.TRUST_S", 0.02)
-    monkeypatch.setattr("raftstate.models.queue.worker.queue_loop._FORGOTTEN_S", 0.02)
-    keys = raftstate.Keyring(lambda _: MASTER, "test")
-    async with raftstate.connect_async(url, timeout=60, keys=keys) as store:
-        yield store
+sealed = encrypted.sealed
 
 
 async def test_jobs_are_listed_by_owner_and_another_owner_is_refused(store: raftstate.AsyncClient) -> None:

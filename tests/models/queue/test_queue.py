@@ -8,28 +8,13 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import raftstate
-from raftstate.models import AsyncJob, AsyncQueue, QueueStats
+from raftstate.models import AsyncJob, QueueStats
 from raftstate.models.queue.stored.cron import next_ms
 from raftstate.models.queue.worker.finder import JobFinder
 from tests.models.queue import queues
-from tests.models.queue.queues import Clock, echo, queue_on
+from tests.models.queue.queues import Clock, echo, ids, order_of, queue_on
 
 clock = queues.clock
-
-
-async def order_of(queue: AsyncQueue) -> list[object]:
-    """Run all jobs, one at a time, and return their data in that order."""
-    ran: list[object] = []
-
-    async def note(job: AsyncJob) -> None:
-        ran.append(job.data)
-
-    await queue.work(note, tasks=1, until_empty=True)
-    return ran
-
-
-async def ids(queue: AsyncQueue, status: str | None = None) -> list[str]:
-    return [job.id async for job in queue.jobs(status=status)]
 
 
 @pytest.mark.parametrize("data", [None, {"to": "ann"}, "x" * 5_000], ids=["none", "small", "large"])

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import raftstate
-from tests.models.queue.test_restored_keys import back_up, restore
+from tests.models.queue.faults import back_up, restore
 from tests.models.queue.typed.running import run
 
 MANUAL = Path(__file__).parents[3] / "docs/models"

@@ -24,10 +24,10 @@ from pydantic_core import PydanticCustomError
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue
 from raftstate.models.queue.run.claim import JobClaim
-from tests.models.queue import test_waits
-from tests.models.queue.test_waits import DAY, fail, settle, waits_of
+from tests.models.queue import queues
+from tests.models.queue.settling import DAY, Function, fail, settle, waits_of
 
-queue = test_waits.queue
+queue = queues.queue
 
 
 class Reason(Enum):
@@ -368,7 +368,7 @@ async def test_an_error_with_odd_insides_can_be_replayed_printed_and_pickled(
 # ---- retry()
 
 
-async def state_after_retry(queue: AsyncQueue, job: AsyncJob, run: test_waits.Function) -> str:
+async def state_after_retry(queue: AsyncQueue, job: AsyncJob, run: Function) -> str:
     await settle(queue, run, 2 * DAY)
     await job.refresh()
     assert job.status == "dead"

@@ -5,24 +5,13 @@ from datetime import timedelta
 import pytest
 
 import raftstate
-from raftstate.models.base.tuples import prefix_range
 from raftstate.models.queue.stored.schedules import fire
+from tests.models.queue.faults import back_up, restore
 from tests.models.queue.queues import clock  # noqa: F401
 from tests.models.queue.typed.running import A, run
 
 pytestmark = pytest.mark.gate
 HOUR = 3_600
-
-
-async def back_up(store):
-    return (await store.range(*prefix_range(("queue",)), limit=1_000)).kvs
-
-
-async def restore(store, backup, queue=()):
-    for row in (await store.range(*prefix_range(("queue", *queue)), limit=1_000)).kvs:
-        await store.delete(row.key)
-    for row in backup:
-        await store.put(row.key, row.value)
 
 
 def shop(keys):

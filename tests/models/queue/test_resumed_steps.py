@@ -10,10 +10,10 @@ import pytest
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue
 from raftstate.models.codec import codec
-from tests.models.queue import test_waits
-from tests.models.queue.test_waits import DAY, fail, settle
+from tests.models.queue import queues
+from tests.models.queue.settling import DAY, fail, settle
 
-queue = test_waits.queue
+queue = queues.queue
 
 
 @pytest.mark.gate

@@ -12,11 +12,11 @@ import pytest
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue
 from raftstate.models.base.steps.options import Options
-from tests.models.queue import test_waits
-from tests.models.queue.test_waits import DAY, fail, settle, waits_of
+from tests.models.queue import queues
+from tests.models.queue.settling import DAY, fail, settle, waits_of
 from tests.support.waiting import until
 
-queue = test_waits.queue
+queue = queues.queue
 
 
 @pytest.mark.parametrize(

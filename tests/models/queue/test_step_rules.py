@@ -20,12 +20,12 @@ import raftstate
 from raftstate.models import AsyncJob, AsyncQueue, AsyncWorkflowRun, Job
 from raftstate.models.base.steps import running
 from raftstate.models.queue.run.steps import JobSteps
-from tests.models.queue import test_waits
-from tests.models.queue.test_bad_jobs import end_leases
-from tests.models.queue.test_waits import DAY, settle
+from tests.models.queue import queues
+from tests.models.queue.faults import end_leases
+from tests.models.queue.settling import DAY, settle
 from tests.support.waiting import until
 
-queue = test_waits.queue
+queue = queues.queue
 
 
 def around_results(monkeypatch: pytest.MonkeyPatch, kind: type, hook: Callable[[], Any]) -> None:

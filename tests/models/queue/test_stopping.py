@@ -14,10 +14,10 @@ import pytest
 
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue
-from tests.models.queue import queues, test_waits
-from tests.models.queue.test_waits import DAY, fail, settle
+from tests.models.queue import queues
+from tests.models.queue.settling import DAY, fail, settle
 
-queue, clock = test_waits.queue, queues.clock
+queue, clock = queues.queue, queues.clock
 
 
 @pytest.mark.gate

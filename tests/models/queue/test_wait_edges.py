@@ -13,10 +13,10 @@ import pytest
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue, Job
 from raftstate.testing import JobDriver
-from tests.models.queue import test_waits
-from tests.models.queue.test_waits import DAY, fail, settle, waits_of
+from tests.models.queue import queues
+from tests.models.queue.settling import DAY, fail, settle, waits_of
 
-queue = test_waits.queue
+queue = queues.queue
 
 
 @pytest.mark.gate

@@ -16,12 +16,12 @@ from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.worker import lifecycle
 from raftstate.models.queue.worker.queue_loop import JobRunner
 from raftstate.supervisor import LocalCluster
+from tests.models.queue.faults import AWAY, fail_with
 from tests.support.etcd_server import EtcdMissingError, EtcdServer
 from tests.support.postgres_server import ON_POSTGRES, PostgresServer
 from tests.support.waiting import HANG_S, until, until_async
 
 WAITS = "the worker waits for its store"
-AWAY = raftstate.NoLeaderError("the store is away")
 TASKS = """
 import raftstate
 
@@ -43,18 +43,6 @@ async def plain_async(job):
 
 async def double(job):
     return 2 * job.data
-
-
-def fail_with(monkeypatch, owner, name, errors):
-    """Let a method raise these errors, one in each call, and then work again."""
-    method = getattr(owner, name)
-
-    async def failing(*arguments):
-        if errors:
-            raise errors.pop(0)
-        return await method(*arguments)
-
-    monkeypatch.setattr(owner, name, failing)
 
 
 @pytest.mark.parametrize(

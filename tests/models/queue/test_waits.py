@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
@@ -12,34 +11,10 @@ import pytest
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue
 from raftstate.models.queue.worker.recorder import Recorder
-from raftstate.testing import JobDriver
-from tests.models.queue import orders
+from tests.models.queue import orders, queues
+from tests.models.queue.settling import DAY, fail, ids, settle, waits_of
 
-DAY = timedelta(days=1)
-Function = Callable[[AsyncJob], Awaitable[object]]
-
-
-@pytest.fixture
-def queue(store: raftstate.AsyncClient) -> AsyncQueue:
-    return store.queue("q", retries=0, wait=0)
-
-
-async def settle(queue: AsyncQueue, function: Function, skip: float | timedelta = 0) -> None:
-    """Run jobs until all have ended or wait."""
-    await JobDriver().run_async({queue: function}, skip=skip)
-
-
-async def waits_of(job: AsyncJob) -> list[str]:
-    await job.refresh()
-    return [wait.name for wait in job.waiting_for]
-
-
-async def ids(queue: AsyncQueue, **filters: Any) -> list[str]:
-    return [job.id async for job in queue.jobs(**filters)]
-
-
-def fail(error: Exception) -> None:
-    raise error
+queue = queues.queue
 
 
 @pytest.mark.gate

@@ -15,7 +15,7 @@ import raftstate
 from raftstate.client.txn import TxnCommand
 from raftstate.models import AsyncJob, Job
 from tests.models.queue import queues
-from tests.models.queue.queues import Clock, echo
+from tests.models.queue.queues import Clock, Held, echo
 
 clock = queues.clock
 
@@ -23,21 +23,6 @@ clock = queues.clock
 class CardError(Exception):
     def __init__(self, card: str, *, code: int) -> None:
         super().__init__(f"{card}: {code}")
-
-
-class Held:
-    """A function that keeps its jobs until it is stopped."""
-
-    def __init__(self) -> None:
-        self.began: asyncio.Queue[AsyncJob] = asyncio.Queue()
-        self.stopped: asyncio.Queue[str] = asyncio.Queue()
-
-    async def __call__(self, job: AsyncJob) -> None:
-        self.began.put_nowait(job)
-        try:
-            await asyncio.Event().wait()
-        finally:
-            self.stopped.put_nowait(job.id)
 
 
 async def test_a_job_that_fails_runs_again_keeps_its_steps_and_dies(store: raftstate.AsyncClient) -> None:

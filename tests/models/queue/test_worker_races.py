@@ -16,8 +16,7 @@ from raftstate.client.txn import TxnCommand
 from raftstate.models import AsyncJob
 from raftstate.models.queue.stored import rows
 from tests.models.queue import queues
-from tests.models.queue.queues import Clock, echo
-from tests.models.queue.test_worker import Held
+from tests.models.queue.queues import Clock, Held, echo
 
 clock = queues.clock
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftstate.protocol.clocks import OFFSET_VARIABLE
-from tests.models.test_engines import engines  # noqa: F401 - a fixture
+from tests.models.engines import engines  # noqa: F401 - a fixture
 from tests.support.stores import emptied
 from tests.support.waiting import until
 

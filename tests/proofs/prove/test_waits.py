@@ -21,11 +21,11 @@ from raftstate.models.queue.worker.finder import JobFinder
 from raftstate.supervisor import LocalCluster
 from raftstate.testing import JobDriver
 from tests.models.queue.orders import order, pack
-from tests.proofs.prove import test_workers
-from tests.proofs.prove.test_workers import SCALE, python_of_release
+from tests.proofs.prove import workers
+from tests.proofs.prove.workers import SCALE, python_of_release
 
 pytestmark = [pytest.mark.prove, pytest.mark.timeout(900)]
-url = test_workers.url
+url = workers.url
 DAY = timedelta(days=1)
 
 

@@ -6,34 +6,25 @@ RAFTSTATE_PROOF_SCALE=0.1 runs them with a tenth of the jobs.
 from __future__ import annotations
 
 import asyncio
-import os
 import statistics
 import subprocess
 import sys
 import time
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 import raftstate
-from chaos.live.released import ROOT, released_command
+from chaos.live.released import ROOT
 from raftstate.models import AsyncJob, AsyncQueue
-from raftstate.supervisor import LocalCluster
 from tests.models.queue import bad_jobs
-from tests.proofs.prove.test_jobs import Workers
+from tests.proofs.prove import workers
+from tests.proofs.prove.workers import RELEASE, SCALE, Workers, python_of_release
 
+url = workers.url
 pytestmark = [pytest.mark.prove, pytest.mark.timeout(900)]
-SCALE = float(os.environ.get("RAFTSTATE_PROOF_SCALE", "1"))
-RELEASE = "05b4839f"
-
-
-@pytest.fixture
-def url(tmp_path: Path) -> Iterator[str]:
-    with LocalCluster(tmp_path / "nodes", nodes=1, port=0) as cluster:
-        yield cluster.url
 
 
 async def fill(queue: AsyncQueue, data: list[object], **named: object) -> None:
@@ -130,11 +121,6 @@ async def test_one_owner_s_backlog_does_not_hold_up_another(store: raftstate.Asy
         await single.result()
     print(f"\nbehind {int(10_000 * SCALE):,} jobs of another owner, it ran as number {ran.index('bob') + 1}")
     assert ran.index("bob") < 2
-
-
-def python_of_release(folder: Path) -> list[str]:
-    command = list(released_command(folder, RELEASE))
-    return command[: command.index("-m")]
 
 
 FILL = """

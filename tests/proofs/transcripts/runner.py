@@ -12,6 +12,8 @@ from typing import Protocol
 from tests.proofs.transcripts import confchange, quorum
 from tests.proofs.transcripts.datadriven import Directive, FormatError, comparable, parse, with_outputs
 
+OURS = Path(__file__).resolve().parent / "ours"
+
 
 class Environment(Protocol):
     """Runs the directives of one file."""

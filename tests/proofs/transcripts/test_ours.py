@@ -10,9 +10,8 @@ from pathlib import Path
 import pytest
 
 from raftstate.server.raft.log import RaftLog
-from tests.proofs.transcripts.runner import find_files, judge
+from tests.proofs.transcripts.runner import OURS, find_files, judge
 
-OURS = Path(__file__).resolve().parent / "ours"
 _FILES = [pytest.param(path, id=str(path.relative_to(OURS).with_suffix(""))) for path in find_files([OURS])]
 
 

@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.proofs.transcripts.runner import Failure, judge, rewrite
-from tests.proofs.transcripts.test_ours import OURS
+from tests.proofs.transcripts.runner import OURS, Failure, judge, rewrite
 from tests.transcripts import main
 
 OUTDATED = """\

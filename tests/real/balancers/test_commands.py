@@ -13,7 +13,7 @@ from cluster.interface import around
 from raftstate.cli.app import app
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.testing import LocalCluster
-from tests.cli.cluster.test_rights import ROWS, commands, fill
+from tests.cli.cluster.rights import ROWS, commands, fill
 from tests.real.balancers.support import behind, need
 from tests.support.waiting import until
 from tests.ui.serving import serving

@@ -9,7 +9,7 @@ import pytest
 
 from raftstate._connect import connect
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
-from tests.admin.backup.test_quirks import Site
+from tests.admin.backup.sites import Site
 from tests.real.buckets.servers import BUCKET, REGION, Minio, Seaweed, Server
 from tests.support.commands import Run
 from tests.support.waiting import until

@@ -14,7 +14,7 @@ from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain
 from raftstate.admin.backup.locations import RefusedError, open_place
 from raftstate.errors import StorageError
-from tests.admin.backup.test_quirks import Site
+from tests.admin.backup.sites import Site
 from tests.real.buckets.servers import ACTIONS, BUCKET, LIFECYCLE, Minio, Seaweed, Server
 from tests.support.waiting import until
 

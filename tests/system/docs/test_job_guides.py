@@ -13,7 +13,7 @@ import pytest
 import raftstate
 from raftstate.testing import JobDriver
 from tests.system.docs.pages import blocks, commands, words_of
-from tests.system.docs.test_programs import TIMEOUT_S, file_of
+from tests.system.docs.programs import TIMEOUT_S, file_of
 
 pytestmark = [pytest.mark.gate, pytest.mark.processes]
 

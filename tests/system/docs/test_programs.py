@@ -6,7 +6,6 @@ If a comment after an expression is a Python value, the expression must have tha
 
 from __future__ import annotations
 
-import ast
 import re
 import signal
 import subprocess
@@ -26,16 +25,7 @@ from raftstate.client.connection.url import URL_DEFAULT
 from raftstate.config.sources import load_settings
 from raftstate.supervisor import LocalCluster
 from tests.system.docs.pages import Block, blocks, commands, words_of
-
-
-def file_of(block: Block) -> str | None:
-    """Return the file name in the first line of a block, if there is one."""
-    match = re.match(r"# (\w+\.py)\n", block.text)
-    return match and match[1]
-
-
-def needs_a_framework(program: Block) -> bool:
-    return "raftstate.integrations" in program.text or "from fastapi" in program.text
+from tests.system.docs.programs import PROGRAMS, TIMEOUT_S, checked, file_of, needs_a_framework
 
 
 def id_of(program: Block) -> str:
@@ -45,9 +35,7 @@ def id_of(program: Block) -> str:
 
 GOES_ON = {"dev", "serve"}
 """These commands run until they are interrupted. tests/cli and tests/system/processes run them."""
-TIMEOUT_S = 60.0
 POSTGRES_URL = "postgresql://app@db/app"
-PROGRAMS = [block for block in blocks("python") if not file_of(block)]
 
 raftstate_url = testing.raftstate_url
 raftstate_store = testing.raftstate_store
@@ -67,30 +55,6 @@ def url(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> str:
         store.delete("", prefix=True)
     monkeypatch.setenv("RAFTSTATE_URL", cluster.url)
     return cluster.url
-
-
-def checked(code: str) -> tuple[str, list[str], int]:
-    """Return the code with its comments turned into assertions, the lines that it must print, and the number
-    of comments that were understood."""
-    printed: list[str] = []
-    values = 0
-    lines = code.splitlines()
-    for number, line in enumerate(lines):
-        match = re.fullmatch(r"(\s*)(\S.*?)  # (.+)", line)
-        if match is None:
-            continue
-        indent, expression, comment = match.groups()
-        if expression.startswith("print("):
-            printed.append(comment)
-            continue
-        try:
-            ast.parse(expression, mode="eval")
-            ast.literal_eval(comment)
-        except (SyntaxError, ValueError):
-            continue  # not an expression, or an ordinary comment
-        lines[number] = f"{indent}assert ({expression}) == ({comment}), ({expression})"
-        values += 1
-    return "\n".join(lines), printed, values + len(printed)
 
 
 def test_no_program_is_overlooked() -> None:

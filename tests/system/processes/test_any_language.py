@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftstate.supervisor import LocalCluster
-from tests.system.wire.test_plain_stubs import PROGRAM, generate, run
+from tests.system.wire.stubs import PROGRAM, generate, run
 
 pytestmark = pytest.mark.processes
 

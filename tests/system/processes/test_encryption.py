@@ -19,12 +19,11 @@ from raftstate.encryption import managing, migration
 from raftstate.encryption.key_rows import KEYS, Wrapped, decode
 from raftstate.encryption.keyring import new_master_key
 from raftstate.supervisor import LocalCluster
-from tests.admin.backup.test_keys import holding
+from tests.admin.backup.places import holding
 from tests.encryption.conftest import MASTERS, keyring
 from tests.encryption.things import add_without_owner, fill, seen
 from tests.support.etcd_server import EtcdServer, needs_etcd
-from tests.support.waiting import until
-from tests.system.processes.test_erase import files_with
+from tests.system.processes.erasing import files_with, until_erased
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -45,10 +44,6 @@ def memory_has(pid: int, wanted: tuple[bytes, ...]) -> set[bytes]:
                 content = memory.read(int(end, 16) - int(start, 16))
                 found |= {each for each in wanted if each in content}
     return found
-
-
-def until_erased(store, index):
-    until(lambda: all(member.state == "done" for member in store.erase_progress(index)))
 
 
 def wrapped_key(raw, store, name):

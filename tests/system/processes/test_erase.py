@@ -14,27 +14,13 @@ from raftstate.admin.offline.check import check as check_folder
 from raftstate.protocol.wrapped_keys import PREFIX
 from raftstate.supervisor import LocalCluster
 from tests.support.waiting import until_async
+from tests.system.processes.erasing import MARK, VALUE, files_with, secret, until_done, wrapped
 from tests.system.processes.load import Load, check
 
 pytestmark = pytest.mark.processes
 
-MARK = b"zQ7y-secret-"
 KEY = b"people/" + MARK * 3
 """The key is so long that the index of its past versions splits it into several parts."""
-VALUE = b"Vx3w-value-"
-"""Marks the values alone. An erase that keeps the history of others leaves the key's name there."""
-
-
-def files_with(directory: Path, wanted: bytes = MARK) -> set[str]:
-    """Return the files below a directory that have these bytes in their content or their name."""
-    found = set()
-    for path in directory.rglob("*"):
-        try:
-            if path.is_file() and (wanted in path.read_bytes() or wanted in path.name.encode()):
-                found.add(f"{path.parent.name}/{path.name}")
-        except FileNotFoundError:
-            continue  # removed meanwhile
-    return found
 
 
 def data(cluster: LocalCluster, name: str) -> Path:
@@ -56,19 +42,6 @@ async def fill(store: AsyncClient) -> None:
     await store.txn().then(Delete(KEY, prev_kv=True), Put("other", b"kept")).commit()
     await store.put(KEY, (VALUE + MARK) * 1_500, lease=lease)
     await store.put("kept", b"as it is")
-
-
-async def until_done(store: AsyncClient, erased: EraseResult, *, but: tuple[str, ...] = ()) -> dict[str, str]:
-    """Wait until all members except `but` have erased the key; return the state of each member."""
-    states: dict[str, str] = {}
-
-    async def is_done() -> bool:
-        nonlocal states
-        states = {each.name: each.state for each in await store.erase_progress(erased)}
-        return all(state == "done" for name, state in states.items() if name not in but)
-
-    await until_async(is_done, lambda: states)
-    return states
 
 
 @asynccontextmanager
@@ -159,14 +132,6 @@ async def test_nodes_that_are_killed_during_an_erase_finish_it_after_their_resta
 
 
 OWNERS = 10_000
-
-
-def wrapped(owner: int) -> bytes:
-    return PREFIX + b"%05d" % owner
-
-
-def secret(owner: int) -> bytes:
-    return VALUE + b"%05d" % owner
 
 
 @pytest.mark.slow

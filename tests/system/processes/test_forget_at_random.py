@@ -13,7 +13,7 @@ import pytest
 from raftstate import AsyncClient, Delete, EraseResult, NeededKeyMissingError, Put, connect_async, where
 from raftstate.admin.offline.check import check as check_folder
 from raftstate.supervisor import LocalCluster
-from tests.system.processes.test_erase import files_with, secret, until_done, wrapped
+from tests.system.processes.erasing import files_with, secret, until_done, wrapped
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
 

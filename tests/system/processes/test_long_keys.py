@@ -25,14 +25,13 @@ from raftstate.admin.backup.reader import select
 from raftstate.admin.offline.check import check
 from raftstate.server.node.watch.pending import WatchLimits
 from raftstate.supervisor import LocalCluster
-from tests.admin.backup.test_users import serving
+from tests.admin.backup.sites import serving
 from tests.admin.offline.folders import state_file, wipe
 from tests.support.commands import Run
 from tests.support.long_store import LONG, RAISED, check_pairs, fill, folder_format, raise_revision
 from tests.support.waiting import until
-from tests.system.processes.test_erase import MARK, files_with
-from tests.system.processes.test_snapshots import logged, with_short_logs
-from tests.system.processes.test_state_damage import scrub_fast
+from tests.system.processes.erasing import MARK, files_with
+from tests.system.processes.tuning import logged, scrub_fast, with_short_logs
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

@@ -7,7 +7,7 @@ import os
 import random
 import signal
 import sys
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
@@ -22,18 +22,9 @@ from tests.compat.releases import NEWEST
 from tests.support.children import children_of, is_running
 from tests.support.waiting import until_async
 from tests.system.processes.load import Load, check
+from tests.system.processes.tuning import MARGIN, logged, with_short_logs
 
 pytestmark = pytest.mark.processes
-
-MARGIN = 40
-
-
-def with_short_logs(tmp_path: Path, command: Sequence[str] = SERVE_COMMAND) -> LocalCluster:
-    cluster = LocalCluster(tmp_path / "cluster", nodes=3, port=0, command=command)
-    for node in cluster.nodes:
-        file = node.data / "node.toml"
-        file.write_text(f"log_margin_entries = {MARGIN}\nlog_margin_bytes = 1048576\n" + file.read_text())
-    return cluster
 
 
 @pytest.fixture
@@ -59,10 +50,6 @@ def paused(pid: int) -> Iterator[None]:
         yield
     finally:
         os.kill(pid, signal.SIGCONT)
-
-
-def logged(cluster: LocalCluster, name: str) -> str:
-    return cluster.node(name).log.read_text("utf-8", errors="replace")
 
 
 async def statuses(client: AsyncClient) -> list[NodeStatus]:

@@ -18,6 +18,7 @@ from raftstate.supervisor import LocalCluster
 from tests.server.storage.state_regions import flip, state_regions
 from tests.support.waiting import until_async
 from tests.system.processes.load import Load, check
+from tests.system.processes.tuning import scrub_fast
 
 pytestmark = pytest.mark.processes
 
@@ -125,12 +126,6 @@ def supervise(cluster: LocalCluster, name: str, *words: str) -> None:
         with contextlib.suppress(RaftstateError):
             cluster.kill(name)
     raise AssertionError(f"{name} has not repaired itself: {cluster.log_tail(name)}")
-
-
-def scrub_fast(cluster: LocalCluster) -> None:
-    for node in cluster.nodes:
-        path = node.data / "node.toml"
-        path.write_text(f"scrub_rate_bytes_per_s = {1 << 40}\n{path.read_text()}")
 
 
 async def damage_one(cluster: LocalCluster, client: AsyncClient, what: str, victim: str) -> tuple[Load, str]:

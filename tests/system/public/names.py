@@ -80,3 +80,15 @@ def public_functions() -> dict[str, Callable[..., Any]]:
             with suppress(NameError):  # a test reports it
                 waiting += _classes_in(typing.get_type_hints(function).get("return"))
     return found
+
+
+def short(name: str) -> str:
+    return ".".join(name.split(".")[-2:])
+
+
+def parameters_with(kind: type) -> Iterator[tuple[str, str]]:
+    """Yield each function and parameter that takes this type."""
+    for name, function in public_functions().items():
+        for parameter, hint in typing.get_type_hints(function).items():
+            if parameter != "return" and kind in (hint, *typing.get_args(hint)):
+                yield short(name), parameter

@@ -22,10 +22,8 @@ from raftstate import Client
 from raftstate.models import names
 from raftstate.testing import LocalCluster
 from tests.support.waiting import HANG_S, until
-from tests.system.public import test_timeouts
-from tests.system.public.names import public_functions
-from tests.system.public.test_signatures import short
-from tests.system.public.test_timeouts import BLOCKS, arguments, use
+from tests.system.public.calls import BLOCKS, OBJECTS, OBJECTS_FOR_ONE_CALL, arguments, use
+from tests.system.public.names import public_functions, short
 
 DAY_S, SHORT_S = 86_400, 0.2
 KEYS = raftstate.Keyring(lambda name: bytes(32), "k")
@@ -38,8 +36,8 @@ def attempt(store: Client, name: str) -> raftstate.Together:
 
 
 MAKERS: dict[str, Callable[[Client, str], Any]] = {
-    **test_timeouts.OBJECTS,
-    **test_timeouts.OBJECTS_FOR_ONE_CALL,
+    **OBJECTS,
+    **OBJECTS_FOR_ONE_CALL,
     "Together": attempt,
     "Watch": lambda store, name: store.watch(name).__enter__(),
     "Watch.begin": lambda store, name: store.watch(name),

@@ -16,13 +16,9 @@ import pytest
 
 import raftstate
 from raftstate._util.sync_wrapper import SyncWrapper
-from tests.system.public.names import methods_of, public_functions
+from tests.system.public.names import methods_of, parameters_with, public_functions, short
 
 pytestmark = pytest.mark.slow  # the first test imports all frameworks
-
-
-def short(name: str) -> str:
-    return ".".join(name.split(".")[-2:])
 
 
 def test_the_search_finds_methods_of_all_kinds() -> None:
@@ -49,14 +45,6 @@ def test_a_sync_method_is_annotated_with_the_sync_class() -> None:
 
 
 # ---- durations
-
-
-def parameters_with(kind: type) -> Iterator[tuple[str, str]]:
-    """Yield each function and parameter that takes this type."""
-    for name, function in public_functions().items():
-        for parameter, hint in typing.get_type_hints(function).items():
-            if parameter != "return" and kind in (hint, *typing.get_args(hint)):
-                yield short(name), parameter
 
 
 NO_DURATIONS = {"score", "relevance", "time", "now"}

@@ -17,12 +17,7 @@ from rich.console import Console
 
 from bench import agents, savers, slow_sync
 from bench.systems import UnavailableError, parse_peers
-from tests.tools.bench.test_bench import bench
-
-
-def skip_if(fault: str | None) -> None:
-    if fault:
-        pytest.skip(fault)
+from tests.tools.bench.running import bench, skip_if
 
 
 def test_only_whole_threads_are_timed_and_the_first_is_warm_up() -> None:

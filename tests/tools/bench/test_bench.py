@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import itertools
 import json
-import subprocess
-import sys
 from functools import partial
 from pathlib import Path
 
@@ -17,12 +15,7 @@ from bench.load import Keys, Measurement, UsageError, prefill, run_closed
 from bench.plots import LAG_PLOT, RATES_PLOT, RESULTS, is_drawn_from
 from bench.systems import PEERS, UnavailableError, missing, parse_peers, system
 from raftstate.pb.v1 import cluster_pb2, cluster_pb2_grpc
-
-
-def bench(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "bench", *arguments], capture_output=True, text=True, check=False
-    )
+from tests.tools.bench.running import bench
 
 
 def test_the_same_seed_gives_every_system_the_same_keys() -> None:

@@ -14,7 +14,7 @@ import pytest
 
 from bench import load
 from bench.processes import cpu_seconds
-from tests.tools.bench.test_bench import bench
+from tests.tools.bench.running import bench
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells another process's CPU time")
 

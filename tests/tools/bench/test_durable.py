@@ -10,8 +10,7 @@ import pytest
 from bench import savers
 from bench.output import commit
 from bench.workflows import STEPS
-from tests.tools.bench.test_agents import skip_if
-from tests.tools.bench.test_bench import bench
+from tests.tools.bench.running import bench, skip_if
 
 pytestmark = pytest.mark.processes
 FIGURES = ["lone_ms", "requests", "many_per_s", "exchange_7_ms", "plain_per_s"]

@@ -18,7 +18,7 @@ from bench.fleet import tables
 from bench.fleet.one_run import Result
 from bench.fleet.probe import Write, percentiles
 from bench.systems import UnavailableError
-from tests.tools.bench.test_published import measurements, stored
+from tests.tools.bench.published import measurements, stored
 
 
 def idle(cpu_pct: float, **others: float) -> Result:

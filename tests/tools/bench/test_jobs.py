@@ -15,8 +15,7 @@ from bench.processes import cpu_of_descendants
 from bench.queues import system
 from bench.systems import UnavailableError
 from tests.support.waiting import until_async
-from tests.tools.bench.test_agents import skip_if
-from tests.tools.bench.test_bench import bench
+from tests.tools.bench.running import bench, skip_if
 
 SYSTEMS = [
     "raftstate",

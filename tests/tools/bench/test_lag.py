@@ -20,8 +20,7 @@ from bench.load import without_garbage_collection
 from bench.processes import cpu_wait_seconds, on_cores
 from bench.systems import UnavailableError, etcd
 from raftstate import connect_async
-from tests.tools.bench.test_agents import skip_if
-from tests.tools.bench.test_bench import bench
+from tests.tools.bench.running import bench, skip_if
 
 
 def test_the_median_of_pairs_is_that_of_their_ratios() -> None:

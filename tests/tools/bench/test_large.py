@@ -19,9 +19,8 @@ from bench.large.raftstate import RaftstateCluster
 from bench.large.usage import ProcessTree
 from bench.processes import anonymous_bytes, cpu_with_reaped, device_bytes_written
 from bench.systems import UnavailableError
-from tests.tools.bench.test_agents import skip_if
-from tests.tools.bench.test_bench import bench
-from tests.tools.bench.test_published import measurements, stored
+from tests.tools.bench.published import measurements, stored
+from tests.tools.bench.running import bench, skip_if
 
 
 def a_run(keys: int = 300_000, memory: int | None = None, **ours: list[float]) -> dict[str, Any]:

@@ -8,7 +8,7 @@ import pytest
 
 from bench.overload import Run, pooled
 from chaos.live.overload import Overload
-from tests.tools.bench.test_bench import bench
+from tests.tools.bench.running import bench
 
 
 def test_runs_are_pooled_and_a_single_failed_read_shows() -> None:

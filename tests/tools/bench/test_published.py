@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import runpy
 from pathlib import Path
 from typing import Any
 
@@ -14,16 +12,9 @@ from bench.__main__ import parse_arguments
 from bench.output import ROOT
 from bench.systems import UnavailableError
 from chaos.live.overload import Overload
+from tests.tools.bench.published import measurements, readme, stored
 
-with pytest.MonkeyPatch.context() as patch:
-    patch.syspath_prepend(ROOT / "docs")  # the scripts import their neighbours
-    readme = runpy.run_path(str(ROOT / "docs" / "readme_figures.py"))["readme"]
-    measurements = runpy.run_path(str(ROOT / "docs" / "performance_page.py"))["measurements"]
 README = (ROOT / "README.md").read_text("utf-8")
-
-
-def stored() -> dict[str, Any]:
-    return json.loads(plots.RESULTS.read_text())
 
 
 def with_durable() -> dict[str, Any]:

@@ -18,7 +18,7 @@ from cluster.disks import delayed_syncs
 from cluster.interface import DiskReads
 from raftstate.errors import FailedPreconditionError
 from raftstate.pb.v1.cluster_pb2 import StatusResponse
-from tests.tools.chaos.test_verdict import S, good_run
+from tests.tools.chaos.good_runs import S, good_run
 
 AT_THE_LIMITS = Phase(
     name="hung leader",

@@ -20,7 +20,7 @@ from chaos.live.verdict import check_keys, judge, refused_but_stored
 from raftstate.pb.etcd import rpc_pb2 as pb
 from raftstate.supervisor import free_ports
 from tests.support.waiting import until_async
-from tests.tools.chaos.test_verdict import good_run
+from tests.tools.chaos.good_runs import good_run
 
 A, B, C = CHANGES = [Change(2, b"a", b"1"), Change(2, b"b", b"1"), Change(5, b"a", b"2")]
 

@@ -8,34 +8,12 @@ from pathlib import Path
 import pytest
 
 from chaos.__main__ import main
-from chaos.history import Operation
 from chaos.live.command import summary
 from chaos.live.freshness import NodeReads, Writes
-from chaos.live.readers import KINDS, READS_MIN, Watched
+from chaos.live.readers import KINDS, Watched
 from chaos.live.timeline import Answers, draw
-from chaos.live.verdict import Run, judge, judge_readers
-from tests.tools.chaos.test_report import MS, NODES, Page, one_cut, page_of, write
-
-
-def read(key: str, value: int | None, at_ms: int, bound_ms: int, kind: str, node: str = "n1") -> Operation:
-    return Operation(0, "read", key, value, at_ms * MS, (at_ms + 500) * MS, "ok", kind, node, bound_ms * MS)
-
-
-def read_run() -> Run:
-    """Return `one_cut` with readers. Its writes are acknowledged at 1005, 2800, 2954, 3504 and 4120 ms."""
-    run = one_cut()
-    run.reads = [
-        read("r1", 1, at_ms, 50, kind, node)
-        for at_ms in (3000, 5000)
-        for node in NODES
-        for kind in KINDS * READS_MIN
-    ]
-    cut_off, others = (1000, 4100, 4100, 4100, 4130), (1010, 2810, 2960, 3510, 4130)
-    run.watches = [
-        Watched(node, None, list(run.stored), [at * MS for at in (cut_off if node == "n1" else others)])
-        for node in NODES
-    ]
-    return run
+from chaos.live.verdict import judge, judge_readers
+from tests.tools.chaos.reports import MS, NODES, Page, page_of, read, read_run, write
 
 
 def test_a_node_that_falls_behind_without_hiding_it_is_valid() -> None:

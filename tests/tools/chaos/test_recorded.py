@@ -19,8 +19,8 @@ from chaos.live.verdict import judge
 from chaos.recorded import replace
 from raftstate.errors import NoLeaderError
 from raftstate.supervisor import LocalCluster
-from tests.tools.chaos.test_freshness import read_run
-from tests.tools.chaos.test_verdict import good_run
+from tests.tools.chaos.good_runs import good_run
+from tests.tools.chaos.reports import read_run
 
 ROOT = Path(__file__).resolve().parents[3]
 with pytest.MonkeyPatch.context() as patch:

@@ -17,10 +17,10 @@ from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import below
 from raftstate.models.queue.timeline.call_order import CallOrder
 from raftstate.protocol.operations import Delete
-from tests.models.queue import test_owners
-from tests.models.queue.test_waits import DAY, fail, settle, waits_of
+from tests.models.queue import encrypted
+from tests.models.queue.settling import DAY, fail, settle, waits_of
 
-sealed = test_owners.sealed
+sealed = encrypted.sealed
 
 
 @pytest.fixture

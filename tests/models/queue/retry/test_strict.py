@@ -12,7 +12,7 @@ import pytest
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue, Job
 from raftstate.models.queue.run import journal
-from tests.models.queue.test_waits import DAY, fail, settle
+from tests.models.queue.settling import DAY, fail, settle
 
 
 @pytest.fixture

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -11,6 +12,8 @@ import pytest
 
 import raftstate
 from raftstate.testing import JobDriver
+from tests.models.queue.typed import shop
+from tests.models.queue.typed.shop import APPROVAL, Order
 
 DAY = timedelta(days=1)
 A, B = raftstate.Topic("a", int), raftstate.Topic("b", int)
@@ -51,3 +54,37 @@ async def finished(store, definition, *others):
 
 async def kinds_of(job):
     return {event.kind for event in await job.timeline(limit=1_000)}
+
+
+class Flaky:
+    """Steps that note their calls. Each name in `failing` fails once."""
+
+    def __init__(self, *failing):
+        self.failing, self.calls = set(failing), Counter()
+
+    def __call__(self, name: str) -> str:
+        self.calls[name] += 1
+        if name in self.failing:
+            self.failing.remove(name)
+            raise ConnectionError(name)
+        return name
+
+
+ORDER_TOLD = [
+    ("packing", "", {"items": ["book"], "price": "9.90"}),
+    ("reset", "pack[0]/talk", None),
+    ("token", "pack[0]/talk", "packing a book "),
+    ("reset", "thanks", None),
+    ("token", "thanks", "thank you "),
+    ("question", "", {"name": "approval", "topic": "approval", "question": "Ship it?"}),
+    ("answered", "", {"name": "approval", "timed_out": False}),
+    ("end", "", "done"),
+]
+
+
+async def finished_order(store, **options):
+    job = await store.queue(shop.order).add(Order(("book",)), **options)
+    await run(store, shop.order, shop.pack)
+    await job.send(APPROVAL, True)
+    await run(store, shop.order, shop.pack)
+    return job

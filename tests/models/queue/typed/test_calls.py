@@ -9,21 +9,7 @@ import pytest
 
 import raftstate
 from raftstate import AsyncJobContext, JobContext
-from tests.models.queue.typed.running import DAY, failure_of, run
-
-
-class Flaky:
-    """Steps that note their calls. Each name in `failing` fails once."""
-
-    def __init__(self, *failing):
-        self.failing, self.calls = set(failing), Counter()
-
-    def __call__(self, name: str) -> str:
-        self.calls[name] += 1
-        if name in self.failing:
-            self.failing.remove(name)
-            raise ConnectionError(name)
-        return name
+from tests.models.queue.typed.running import DAY, Flaky, failure_of, run
 
 
 @pytest.mark.gate

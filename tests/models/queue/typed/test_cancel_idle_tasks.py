@@ -8,8 +8,7 @@ import pytest
 from raftstate import AsyncJobContext, JobCancelled
 from raftstate.models.queue.run.cancel import handlers
 from tests.models.queue.typed.cancelling import cancelled, ended, whole
-from tests.models.queue.typed.running import A, B
-from tests.models.queue.typed.test_calls import Flaky
+from tests.models.queue.typed.running import A, B, Flaky
 
 pytestmark = pytest.mark.gate
 

@@ -9,8 +9,7 @@ import raftstate
 from raftstate import AsyncJobContext, JobCancelled
 from raftstate.models.queue.run import slow_steps
 from tests.models.queue.typed.cancelling import ended
-from tests.models.queue.typed.running import A, B
-from tests.models.queue.typed.test_calls import Flaky
+from tests.models.queue.typed.running import A, B, Flaky
 from tests.support.waiting import until_async
 
 pytestmark = pytest.mark.gate

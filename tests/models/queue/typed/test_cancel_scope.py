@@ -13,8 +13,7 @@ from raftstate.models.queue.run import slow_steps
 from raftstate.models.queue.run.cancel import landing
 from raftstate.models.queue.timeline.history import History
 from tests.models.queue.typed.cancelling import cancelled, ended, whole
-from tests.models.queue.typed.running import A, B
-from tests.models.queue.typed.test_calls import Flaky
+from tests.models.queue.typed.running import A, B, Flaky
 from tests.support.waiting import until_async
 
 pytestmark = pytest.mark.gate

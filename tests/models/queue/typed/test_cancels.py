@@ -8,8 +8,7 @@ import pytest
 import raftstate
 from raftstate import AsyncJobContext
 from raftstate.testing import JobDriver
-from tests.models.queue.typed.running import DAY, A, B, finished, run
-from tests.models.queue.typed.test_calls import Flaky
+from tests.models.queue.typed.running import DAY, A, B, Flaky, finished, run
 
 
 @pytest.mark.gate

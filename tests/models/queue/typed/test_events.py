@@ -14,27 +14,7 @@ from raftstate import AsyncJobContext
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stream import tokens
 from tests.models.queue.typed import shop
-from tests.models.queue.typed.running import DAY, run, told
-from tests.models.queue.typed.shop import APPROVAL, Order
-
-ORDER_TOLD = [
-    ("packing", "", {"items": ["book"], "price": "9.90"}),
-    ("reset", "pack[0]/talk", None),
-    ("token", "pack[0]/talk", "packing a book "),
-    ("reset", "thanks", None),
-    ("token", "thanks", "thank you "),
-    ("question", "", {"name": "approval", "topic": "approval", "question": "Ship it?"}),
-    ("answered", "", {"name": "approval", "timed_out": False}),
-    ("end", "", "done"),
-]
-
-
-async def finished_order(store, **options):
-    job = await store.queue(shop.order).add(Order(("book",)), **options)
-    await run(store, shop.order, shop.pack)
-    await job.send(APPROVAL, True)
-    await run(store, shop.order, shop.pack)
-    return job
+from tests.models.queue.typed.running import DAY, ORDER_TOLD, finished_order, run, told
 
 
 @pytest.mark.gate

@@ -11,8 +11,7 @@ from raftstate import AsyncJobContext
 from raftstate.models.queue.run import journal
 from raftstate.models.queue.run.cancel import check
 from raftstate.testing import JobDriver
-from tests.models.queue.typed.running import DAY, A, B, finished, kinds_of, run
-from tests.models.queue.typed.test_calls import Flaky
+from tests.models.queue.typed.running import DAY, A, B, Flaky, finished, kinds_of, run
 from tests.support.waiting import until_async
 
 # ---- order

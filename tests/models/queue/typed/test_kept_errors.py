@@ -13,8 +13,7 @@ import raftstate
 from raftstate import AsyncJobContext, JobContext
 from raftstate.models.base.steps import threads
 from raftstate.models.queue.run import journal
-from tests.models.queue.typed.running import DAY, finished, kinds_of, run
-from tests.models.queue.typed.test_calls import Flaky
+from tests.models.queue.typed.running import DAY, Flaky, finished, kinds_of, run
 
 
 @pytest.mark.gate

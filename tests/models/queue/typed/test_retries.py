@@ -8,8 +8,7 @@ import pytest
 import raftstate
 from raftstate import AsyncJobContext
 from tests.models.queue.typed import shop
-from tests.models.queue.typed.running import DAY, run, told
-from tests.models.queue.typed.test_events import ORDER_TOLD, finished_order
+from tests.models.queue.typed.running import DAY, ORDER_TOLD, finished_order, run, told
 
 
 @pytest.mark.gate

@@ -1,7 +1,6 @@
 """However a job ends, it names the steps that it has not replayed. `tests/system/ledger` has more cases."""
 
 import asyncio
-import os
 import signal
 import subprocess
 import sys
@@ -18,8 +17,9 @@ from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX
 from raftstate.models.queue.stored.wait_record import RunningRecord
 from raftstate.protocol.operations import RevokeLease
 from tests.models.queue.typed.cancelling import ended
+from tests.models.queue.typed.crashes import crashing
 from tests.models.queue.typed.running import A, B
-from tests.support.waiting import until, until_async
+from tests.support.waiting import until_async
 
 TOLD = "'charge' may not have been undone"
 
@@ -237,22 +237,6 @@ async def test_a_loop_keeps_the_warning_of_a_round_for_a_while(store, caplog, mo
 # ---- processes that die
 
 
-def crash_once_shown(url, queue):
-    with raftstate.connect(url) as store:
-        job = store.queue(queue).job("only")
-        until(lambda: any(event.running for event in job.timeline()))
-        if queue == "cancelled":
-            job.cancel(tidy=True)
-    os.kill(os.getpid(), signal.SIGKILL)
-
-
-def crashing(job):
-    if job.tries == 1:
-        job.step("charge", crash_once_shown, job.data, job.queue)
-    job.step("charge card", int)
-    job.step("ship", int)
-
-
 @pytest.mark.gate
 @pytest.mark.sqlite
 @pytest.mark.parametrize("status", ["done", "dead", "cancelled"])
@@ -264,7 +248,7 @@ def test_a_step_that_was_running_at_a_crash_is_named(tmp_path, status, victim):
         added = queue.add(url, id="only")
         if victim == "worker":
             work = f"raftstate.connect({url!r}).queue({status!r}).work(crashing, ttl=5)"
-            code = f"import raftstate; from {__name__} import crashing; {work}"
+            code = f"import raftstate; from {crashing.__module__} import crashing; {work}"
             assert subprocess.run([sys.executable, "-c", code]).returncode == -signal.SIGKILL
         queue.work(crashing, processes=1, until_empty=True)
         added.refresh()

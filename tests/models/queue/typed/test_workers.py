@@ -12,9 +12,8 @@ import raftstate
 from raftstate import AsyncJobContext, JobContext
 from raftstate.testing import JobDriver
 from tests.models.queue.typed import shop
-from tests.models.queue.typed.running import told
+from tests.models.queue.typed.running import ORDER_TOLD, told
 from tests.models.queue.typed.shop import APPROVAL, Order
-from tests.models.queue.typed.test_events import ORDER_TOLD
 
 
 @pytest.mark.gate

@@ -1,0 +1,31 @@
+"""Runs jobs until they end or wait, and tells what they wait for."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
+from typing import Any
+
+from raftstate.models import AsyncJob, AsyncQueue
+from raftstate.testing import JobDriver
+
+DAY = timedelta(days=1)
+Function = Callable[[AsyncJob], Awaitable[object]]
+
+
+async def settle(queue: AsyncQueue, function: Function, skip: float | timedelta = 0) -> None:
+    """Run jobs until all have ended or wait."""
+    await JobDriver().run_async({queue: function}, skip=skip)
+
+
+async def waits_of(job: AsyncJob) -> list[str]:
+    await job.refresh()
+    return [wait.name for wait in job.waiting_for]
+
+
+async def ids(queue: AsyncQueue, **filters: Any) -> list[str]:
+    return [job.id async for job in queue.jobs(**filters)]
+
+
+def fail(error: Exception) -> None:
+    raise error
