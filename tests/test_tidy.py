@@ -111,6 +111,16 @@ ALWAYS_IN_A_TASK = {
 """These functions need no `need_task`. See `raftstate.server.node.eager`."""
 MODULES_IN_A_FOLDER_MAX = 25
 MODULES_AT_THE_TOP_MAX = 8
+IMPORT_OF_A_TEST = re.compile(
+    r"""
+    tests(?<![\w./]tests)(\.\w+)*\.test_\w+             # its full name, also in a string
+    | from\ [\w.]+\ import\ (\([^)]*|[\w, ]*)\btest_\w+  # from its package
+    | from\ \.*(\w+\.)*test_\w+ | import\ test_\w+       # from its own folder
+    """,
+    re.VERBOSE,
+)
+IMPORT_OF_ITSELF = re.compile(r'\{__name__\}:\w|(from|import) \{__name__\}|"-m", __name__')
+"""A module gives its own name to a command, which then imports it."""
 THIRD_PARTY_OF_CORE = {"msgspec"}
 IN_THE_ROOT = {
     ".gitignore",
@@ -406,6 +416,40 @@ def test_no_stray_file_is_in_the_repository() -> None:
     paths = tracked_files()
     assert [path for path in paths if not re.fullmatch(r"[\w./-]+", path)] == []
     assert {path for path in paths if "/" not in path} <= IN_THE_ROOT
+
+
+def imports_of_tests(name: str, text: str) -> list[str]:
+    """Return the places where a file names a test module for import. It reads text, to see strings too."""
+    patterns = [IMPORT_OF_A_TEST, IMPORT_OF_ITSELF] if Path(name).match("test_*.py") else [IMPORT_OF_A_TEST]
+    return [match[0] for pattern in patterns for match in pattern.finditer(text)]
+
+
+def test_nothing_imports_a_test_module() -> None:
+    found = [
+        f"{name}: {place}"
+        for name in tracked_files()
+        if (path := ROOT / name).is_file() and path != Path(__file__)
+        for place in imports_of_tests(name, path.read_text(errors="replace"))
+    ]
+    assert not found, "move what is shared into a support module:\n" + "\n".join(found)
+
+
+@pytest.mark.parametrize(
+    ("code", "is_seen"),
+    [
+        ("from tests.ui.test_login import log_in", True),
+        ("from tests.ui import shop, test_login", True),
+        ("from tests.ui import (\n    shop,\n    test_login,\n)", True),
+        ("from .test_login import log_in", True),
+        ("import test_login", True),
+        ("pytest_plugins = ['tests.ui.test_login']", True),
+        ("work(f'{__name__}:crash')", True),
+        ("from tests.ui import shop  # as in test_login", False),
+        ("run('--pyargs', 'etcd3gw.tests.test_etcd3gw', 'tests/ui/test_login.py')", False),
+    ],
+)
+def test_each_way_to_import_a_test_module_is_seen(code: str, is_seen: bool) -> None:
+    assert bool(imports_of_tests("tests/test_a.py", code)) == is_seen
 
 
 def test_the_project_names_no_machine_and_no_package_index() -> None:
