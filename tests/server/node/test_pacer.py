@@ -157,7 +157,7 @@ async def test_all_long_work_of_a_real_node_asks_the_pacer_that_gets_the_lag(
     monkeypatch.setattr(Pacer, "sleep_s", sleep_s)
     async with connect_async(f"embedded:{tmp_path / 'store'}", timeout=60) as store:
         for _ in range(2):
-            puts = await asyncio.gather(*(store.put(f"k{number}", "v") for number in range(2_000)))
+            puts = await asyncio.gather(*(store.put(f"k{number}", b"v") for number in range(2_000)))
         [(node, loop)] = nodes
         await until_async(lambda: told)
 
