@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
 
 from raftstate._util.logs import get_logger
 from raftstate.errors import RaftstateError
@@ -44,21 +43,30 @@ class _InterruptedError(Exception):
     """The time is over, or the node can't write."""
 
 
-@dataclass(eq=False, repr=False)
 class CatchUp:
-    """The periodic work of one started node that has no peers."""
+    """The periodic work of one started node that has no peers.
 
-    stores: Stores
-    driver: Driver
-    applier: StateApplier
-    eraser: Eraser
-    defragmenter: Defragmenter
+    Args:
+        stores, driver, applier, eraser, defragmenter: the parts of that node.
+    """
 
-    def __post_init__(self) -> None:
-        self._now_ns = self.driver.world.clock.monotonic_ns
+    def __init__(
+        self,
+        stores: Stores,
+        driver: Driver,
+        applier: StateApplier,
+        eraser: Eraser,
+        defragmenter: Defragmenter,
+    ) -> None:
+        self._stores = stores
+        self._driver = driver
+        self._applier = applier
+        self._eraser = eraser
+        self._defragmenter = defragmenter
+        self._now_ns = driver.world.clock.monotonic_ns
         self._end_ns = 0
         # Each start begins a term, and each checkpoint has the term of its run.
-        unfinished_runs = self.stores.log.last_hard_state.term - self.stores.machine.applied_term
+        unfinished_runs = stores.log.last_hard_state.term - stores.machine.applied_term
         self.is_overdue = unfinished_runs >= UNFINISHED_RUNS
         """Whether the last programs were all killed before their node did its work."""
 
@@ -76,18 +84,18 @@ class CatchUp:
     async def _until(self, is_done: Callable[[], bool]) -> None:
         """Wait until a condition holds. It is asked only while no thread uses the machine."""
         while True:
-            if not self.driver.running or self.applier.is_stalled:
+            if not self._driver.running or self._applier.is_stalled:
                 raise _InterruptedError("the node has halted")
-            if self.applier.full or self.driver.requests.gate.writes is Writes.NONE:
+            if self._applier.full or self._driver.requests.gate.writes is Writes.NONE:
                 raise _InterruptedError("the disk is full")
-            if not self.applier.is_busy and is_done():
+            if not self._applier.is_busy and is_done():
                 return
             if self._now_ns() > self._end_ns:
                 raise _InterruptedError(f"it has taken {TOTAL_NS / 1e9:.0f} s")
             await asyncio.sleep(POLL_S)
 
     async def _propose(self) -> None:
-        driver = self.driver
+        driver = self._driver
         await self._until(lambda: driver.raw.raft.state is Role.LEADER)
         await self._apply_log()
         driver.guard(driver.housekeeping.check_now, self._now_ns(), driver.applied_index)
@@ -97,47 +105,47 @@ class CatchUp:
         await self._until(lambda: not driver.housekeeping.is_ending_leases or self._now_ns() > end_ns)
 
     async def _apply_log(self) -> None:
-        last_index = self.driver.raw.raft.raft_log.last_index()
-        await self._until(lambda: self.driver.applied_index >= last_index)
+        last_index = self._driver.raw.raft.raft_log.last_index()
+        await self._until(lambda: self._driver.applied_index >= last_index)
 
     async def _sweep(self) -> None:
-        machine = self.stores.machine
+        machine = self._stores.machine
         end_ns, windows = self._now_ns() + STEP_NS, machine.swept_windows
 
         def is_done() -> bool:
             # The next program would begin the same window again.
             return not machine.sweep_pending or (self._now_ns() > end_ns and machine.swept_windows != windows)
 
-        with self.applier.sweep.hurrying():
+        with self._applier.sweep.hurrying():
             await self._until(is_done)
 
     async def _rewrite(self) -> None:
-        if not self.eraser.is_pending and not self.defragmenter.is_due():
+        if not self._eraser.is_pending and not self._defragmenter.is_due():
             return
-        with self.stores.state.read() as tables:
+        with self._stores.state.read() as tables:
             _, content_bytes = content_of(tables)
-        if content_bytes <= REWRITE_BYTES_MAX and not self.stores.machine.sweep_pending:
-            await self._until(lambda: not self.eraser.advance_now())
-            self.defragmenter.begin_if_due()
-            await self._until(lambda: not self.defragmenter.why)
-        if self.eraser.is_pending:
-            index = self.stores.machine.last_erase_index
+        if content_bytes <= REWRITE_BYTES_MAX and not self._stores.machine.sweep_pending:
+            await self._until(lambda: not self._eraser.advance_now())
+            self._defragmenter.begin_if_due()
+            await self._until(lambda: not self._defragmenter.why)
+        if self._eraser.is_pending:
+            index = self._stores.machine.last_erase_index
             advice = (
                 f"keep the folder open until it is gone, with `raftstate erase --progress {index} --wait`"
             )
             log.warning(
-                f"erased data is still in the folder's files: {self.eraser.obstacle or advice}",
-                folder=str(self.stores.directory.path),
+                f"erased data is still in the folder's files: {self._eraser.obstacle or advice}",
+                folder=str(self._stores.directory.path),
             )
 
     async def _cut_log(self) -> None:
-        checkpoints, cuts = self.applier.checkpoints, self.applier.log
+        checkpoints, cuts = self._applier.checkpoints, self._applier.log
         await self._until(lambda: not checkpoints.is_under_way)
-        if self.stores.state.dirtied_bytes:
-            self.applier.between_transactions(checkpoints.take)
+        if self._stores.state.dirtied_bytes:
+            self._applier.between_transactions(checkpoints.take)
             await self._until(lambda: not checkpoints.is_under_way)
         if cuts.due_index():
-            self.stores.log.hurry_verifying()
-            await self._until(lambda: self.stores.log.is_verified)
+            self._stores.log.hurry_verifying()
+            await self._until(lambda: self._stores.log.is_verified)
             cuts.cut()
             await self._until(lambda: not cuts.is_under_way)

@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Executor
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from math import inf
 from typing import TypeVar
@@ -66,7 +65,6 @@ class ShortRanges:
         self._taken = 0
 
 
-@dataclass(eq=False, repr=False)
 class LocalReader:
     """Reads one state, at one applied index.
 
@@ -83,16 +81,29 @@ class LocalReader:
         sleep_s: see `Throttle.sleep_s`. It paces the slices of a page.
     """
 
-    reader: Reader
-    bound_us: Callable[[], int | None]
-    lease_clock_ms: Callable[[], int]
-    executor: Executor
-    cold_executor: Executor
-    budget: WaitBudget
-    short_ranges: ShortRanges
-    require_may_read: Callable[[], None]
-    on_damage: Callable[[DataLossError], object]
-    sleep_s: Callable[[float], float] = lambda _: 0.0
+    def __init__(
+        self,
+        reader: Reader,
+        bound_us: Callable[[], int | None],
+        lease_clock_ms: Callable[[], int],
+        executor: Executor,
+        cold_executor: Executor,
+        budget: WaitBudget,
+        short_ranges: ShortRanges,
+        require_may_read: Callable[[], None],
+        on_damage: Callable[[DataLossError], object],
+        sleep_s: Callable[[float], float] = lambda _: 0.0,
+    ) -> None:
+        self.reader = reader
+        self._bound_us = bound_us
+        self._lease_clock_ms = lease_clock_ms
+        self._executor = executor
+        self._cold_executor = cold_executor
+        self._budget = budget
+        self._short_ranges = short_ranges
+        self._require_may_read = require_may_read
+        self._on_damage = on_damage
+        self._sleep_s = sleep_s
 
     @property
     def revision(self) -> int:
@@ -110,7 +121,7 @@ class LocalReader:
 
         Read this after the data.
         """
-        return self.bound_us()
+        return self._bound_us()
 
     async def get(self, key: bytes, *, revision: int = 0) -> KeyValue | None:
         """Return the pair under `key` at a revision (0: the latest), or None. It is a short read, because
@@ -128,7 +139,7 @@ class LocalReader:
         found = await self._short(lambda: self.reader.get_many(wanted, bytes_max, value_bytes_max))
         for each in found:
             if isinstance(each, DataLossError):
-                self.on_damage(each)
+                self._on_damage(each)
         return found
 
     async def revision_at(self, time_ms: int) -> TimeFound:
@@ -174,7 +185,7 @@ class LocalReader:
         if is_plain and skip_count:
             return await self._page_in_slices(partial(read, skip_count=True), limit, bytes_max, descending)
         read = partial(read, limit=limit, bytes_max=bytes_max)
-        if is_plain and not revision and self.short_ranges.take(0):
+        if is_plain and not revision and self._short_ranges.take(0):
             count = await self._short(lambda: self.reader.count_up_to(start, end, SHORT_RANGE_KEYS + 1))
             if count <= SHORT_RANGE_KEYS:
                 page = await self._short(lambda: read(skip_count=True))
@@ -211,12 +222,12 @@ class LocalReader:
                 return RangePage(kvs, page.more, count=0)
             last = kvs[-1].key
             read = partial(read, end=last) if descending else partial(read, start=last + b"\0")
-            await asyncio.sleep(self.sleep_s(_SLICE_COST * (time.thread_time() - began_s)))
+            await asyncio.sleep(self._sleep_s(_SLICE_COST * (time.thread_time() - began_s)))
 
     async def _slice(self, read: Callable[..., RangePage], left: int) -> tuple[RangePage, bool]:
         """Return the next pairs of a page, and whether they are all the rest. `left`: 0 means no limit."""
         limit = min(left or SHORT_RANGE_KEYS, SHORT_RANGE_KEYS)
-        if self.short_ranges.take(limit):
+        if self._short_ranges.take(limit):
             with suppress(LongReadError):
                 page = await self._short(lambda: read(limit=limit, rows_max=_SLICE_ROWS_MAX))
                 return page, limit == left or not page.more or len(page.kvs) < limit
@@ -226,7 +237,7 @@ class LocalReader:
         """Return a lease and its keys in order, up to `keys_bytes_max` bytes of them (0: none). None: no such
         lease.
         """
-        status = await self._short(lambda: self.reader.lease(lease_id, self.lease_clock_ms()))
+        status = await self._short(lambda: self.reader.lease(lease_id, self._lease_clock_ms()))
         if status is None:
             return None
         keys: list[bytes] = []
@@ -240,30 +251,30 @@ class LocalReader:
         """Return at most `limit` leases with an id above `above`, in order, and whether there are more.
         `owner`: only leases of this user; None: all.
         """
-        clock_ms = self.lease_clock_ms()
+        clock_ms = self._lease_clock_ms()
         return await self._on_thread(lambda: self.reader.leases(above, limit, clock_ms, owner))
 
     async def _short(self, call: Callable[[], T]) -> T:
         """Run the read at once on the loop, or on a thread if its pages are cold."""
-        if not self.budget.is_cold():
+        if not self._budget.is_cold():
             try:
                 found = call()
             except ColdError:
                 pass  # the thread reads it
             except DataLossError as error:
-                self.on_damage(error)
+                self._on_damage(error)
                 raise
             else:
-                self.require_may_read()
+                self._require_may_read()
                 return found
-        return await self._on_thread(call, self.cold_executor)
+        return await self._on_thread(call, self._cold_executor)
 
     async def _on_thread(self, call: Callable[[], T], executor: Executor | None = None) -> T:
         """Run the read on a thread; by default on the one for long reads.
 
         The transaction must outlive the read, so even a cancelled caller waits for it.
         """
-        job = (executor or self.executor).submit(call)
+        job = (executor or self._executor).submit(call)
         running = asyncio.wrap_future(job)
         try:
             found = await asyncio.shield(running)
@@ -274,7 +285,7 @@ class LocalReader:
                     await asyncio.wait([running])
             raise
         except DataLossError as error:
-            self.on_damage(error)
+            self._on_damage(error)
             raise
-        self.require_may_read()
+        self._require_may_read()
         return found

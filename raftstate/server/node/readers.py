@@ -6,7 +6,6 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
-from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -59,26 +58,36 @@ class _Read:
         self._end(self._tables)
 
 
-@dataclass(eq=False, repr=False)
 class Readers:
     """All reads of one node. Call everything on its event loop.
 
-    `error_of`: returns the error to raise for a refusal. For the other arguments, see `LocalService`.
+    Args:
+        error_of: returns the error to raise for a refusal.
+        on_damage, before_read, sleep_s: see `LocalService`.
     """
 
-    driver: Driver
-    log: LogStore
-    state: StateStore
-    freshness: Freshness
-    _: KW_ONLY
-    error_of: Callable[[Rejected], RaftstateError]
-    on_damage: Callable[[DataLossError], object]
-    before_read: Callable[[], None]
-    sleep_s: Callable[[float], float]
-
-    def __post_init__(self) -> None:
-        self._clock = self.driver.world.clock
-        self._committed_at_start = self.driver.committed_index
+    def __init__(
+        self,
+        driver: Driver,
+        log: LogStore,
+        state: StateStore,
+        freshness: Freshness,
+        *,
+        error_of: Callable[[Rejected], RaftstateError],
+        on_damage: Callable[[DataLossError], object],
+        before_read: Callable[[], None],
+        sleep_s: Callable[[float], float],
+    ) -> None:
+        self._driver = driver
+        self._log = log
+        self._state = state
+        self._freshness = freshness
+        self._error_of = error_of
+        self._on_damage = on_damage
+        self._before_read = before_read
+        self._sleep_s = sleep_s
+        self._clock = driver.world.clock
+        self._committed_at_start = driver.committed_index
         """The last index that this node knew to be committed at its start. No read returns an older state."""
         self.answered_index = 0
         """The last write that this node has answered through etcd's API. It may not be applied yet."""
@@ -116,8 +125,8 @@ class Readers:
     async def _begin(
         self, consistency: ReadConsistency, max_staleness_ms: int, timeout_s: float, min_applied_index: int
     ) -> tuple[LocalReader, ReadTransaction]:
-        self.before_read()  # it may halt the driver
-        if not self.driver.running:
+        self._before_read()  # it may halt the driver
+        if not self._driver.running:
             raise ClosedError("this node is not serving")
         self._require_may_read()
         self.require_state()
@@ -129,12 +138,12 @@ class Readers:
         tables = None
         try:
             self._require_may_read()
-            needed = self.driver.applied_index if confirmed is not None else min_applied_index
-            tables = self.state.read(self.budget)
+            needed = self._driver.applied_index if confirmed is not None else min_applied_index
+            tables = self._state.read(self.budget)
             try:
                 reader = Reader(tables, self.key_counter)
             except DataLossError as error:
-                self.on_damage(error)
+                self._on_damage(error)
                 raise
             if reader.applied_index < needed:
                 raise InvariantError(
@@ -146,14 +155,14 @@ class Readers:
         local_reader = LocalReader(
             reader,
             partial(self._bound_us, confirmed, consistency, max_staleness_ms),
-            self.driver.lease_clock_ms,
+            self._driver.lease_clock_ms,
             self._reads,
             self._cold_reads,
             self.budget,
             self._short_ranges,
             self._require_may_read,
-            self.on_damage,
-            self.sleep_s,
+            self._on_damage,
+            self._sleep_s,
         )
         return local_reader, tables
 
@@ -198,18 +207,18 @@ class Readers:
         A bounded read was within its bound when it arrived, however long it has taken since. That moment lies
         between the call and its answer, and a caller can't know more of any reported age.
         """
-        bound_us = None if confirmed is None else self.freshness.bound_us(confirmed)
+        bound_us = None if confirmed is None else self._freshness.bound_us(confirmed)
         if bound_us is None or consistency is not ReadConsistency.BOUNDED:
             return bound_us
         return min(bound_us, max_staleness_ms * 1_000)
 
     def _require_may_read(self) -> None:
-        if not self.driver.health.may_read:
+        if not self._driver.health.may_read:
             raise self.refusal()
 
     def refusal(self) -> DataLossError:
         """Return the error for a read while this node may not serve its data."""
-        return DataLossError(f"this node can't serve reads: {self.driver.health.why_not_read()}")
+        return DataLossError(f"this node can't serve reads: {self._driver.health.why_not_read()}")
 
     async def _wait_until_fresh(
         self, consistency: ReadConsistency, max_staleness_ms: int, timeout_s: float, min_applied_index: int
@@ -219,46 +228,46 @@ class Readers:
         deadline_ns = arrived_ns + int(timeout_s * 1e9)
         if consistency is ReadConsistency.LINEARIZABLE:
             # Its index usually also covers the requested one.
-            confirmed = await self.freshness.confirm(timeout_s)
+            confirmed = await self._freshness.confirm(timeout_s)
             if min_applied_index:
                 await self.wait_for(min_applied_index, deadline_ns)
             return confirmed
-        if self.answered_index > self.driver.applied_index:
-            self.driver.apply_now()
+        if self.answered_index > self._driver.applied_index:
+            self._driver.apply_now()
         index = max(min_applied_index, self._min_index_for_reads())
-        if consistency is ReadConsistency.BOUNDED and index > self.driver.applied_index:
-            self.freshness.prefetch(timeout_s)
+        if consistency is ReadConsistency.BOUNDED and index > self._driver.applied_index:
+            self._freshness.prefetch(timeout_s)
         await self.wait_for(index, deadline_ns)
         if consistency is ReadConsistency.BOUNDED:
-            return await self.freshness.within(max_staleness_ms, arrived_ns, deadline_ns)
-        return self.freshness.newest()
+            return await self._freshness.within(max_staleness_ms, arrived_ns, deadline_ns)
+        return self._freshness.newest()
 
     def _min_index_for_reads(self) -> int:
         """Return the index that must be applied before any read. Raises `DataLossError` if a damaged log
         record prevents that; other nodes are being asked for it.
         """
-        index, damaged = self._committed_at_start, self.log.first_damaged_index
-        if damaged is not None and self.driver.applied_index < damaged <= index:
+        index, damaged = self._committed_at_start, self._log.first_damaged_index
+        if damaged is not None and self._driver.applied_index < damaged <= index:
             raise DataLossError(
-                f"this node has applied {self.driver.applied_index} of the {index} entries that it knew to "
+                f"this node has applied {self._driver.applied_index} of the {index} entries that it knew to "
                 f"be committed, and entry {damaged} of its log is damaged; until it is mended, read elsewhere"
             )
         return index
 
     async def wait_for(self, index: int, deadline_ns: int) -> None:
         """Wait until this node has applied a log entry."""
-        if index <= self.driver.applied_index:
+        if index <= self._driver.applied_index:
             return
         waiting: Waiter[int | Rejected] = Waiter()
         timeout_ns = max(0, deadline_ns - self._clock.boot_ns())
-        self.driver.wait_for(index, timeout_ns, waiting.resolve)
+        self._driver.wait_for(index, timeout_ns, waiting.resolve)
         outcome = await waiting
         if isinstance(outcome, Rejected):
-            if self.driver.running:
+            if self._driver.running:
                 raise DeadlineError(outcome.fault.message)
-            raise self.error_of(outcome)
+            raise self._error_of(outcome)
 
     def require_state(self) -> None:
         """Raise `NoLeaderError` if this node is joining, because it has no data before its first snapshot."""
-        if self.driver.applied.is_blank:
+        if self._driver.applied.is_blank:
             raise NoLeaderError("this node is joining its cluster and has no data yet; ask another node")

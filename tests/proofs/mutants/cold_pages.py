@@ -10,8 +10,8 @@ MUTANTS = (
         "reads have no budget",
         Edit(
             "raftstate/server/node/readers.py",
-            "self.state.read(self.budget)",
-            "self.state.read()",
+            "self._state.read(self.budget)",
+            "self._state.read()",
         ),
         caught_by="test_cold_gets_go_to_threads_and_come_back_when_pages_are_warm",
     ),

@@ -43,8 +43,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "the log is cut up to the last applied entry, not up to the last durable checkpoint",
         Edit(
             "raftstate/server/node/files/log_compaction.py",
-            "        durable_index = self.state.durable_applied_index\n        margin_bytes",
-            "        durable_index = self.log_writer._log.last_hard_state.commit\n        margin_bytes",
+            "        durable_index = self._state.durable_applied_index\n        margin_bytes",
+            "        durable_index = self._log_writer._log.last_hard_state.commit\n        margin_bytes",
         ),
         caught_by="test_the_log_is_not_cut_beyond_a_checkpoint_that_is_not_durable_yet",
     ),
@@ -288,8 +288,8 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         Edit(
             "raftstate/server/node/files/state_swap.py",
-            "        term = self.log_store.term(meta.index)\n",
-            "        term = self.log_store.term(meta.index) if meta.index >= boundary else meta.term\n",
+            "        term = self._log_store.term(meta.index)\n",
+            "        term = self._log_store.term(meta.index) if meta.index >= boundary else meta.term\n",
         ),
         Edit(
             "raftstate/server/node/files/state_swap.py",

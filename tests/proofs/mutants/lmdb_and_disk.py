@@ -111,8 +111,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "apply never waits for a running checkpoint, however many pages are dirty",
         Edit(
             "raftstate/server/node/files/checkpoints.py",
-            "if self.state.dirtied_bytes <= WAIT_BYTES:",
-            "if self.is_under_way or self.state.dirtied_bytes <= WAIT_BYTES:",
+            "if self._state.dirtied_bytes <= WAIT_BYTES:",
+            "if self.is_under_way or self._state.dirtied_bytes <= WAIT_BYTES:",
         ),
         caught_by="test_apply_waits_while_too_much_is_dirtied_and_not_yet_durable",
     ),

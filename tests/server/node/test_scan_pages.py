@@ -111,10 +111,10 @@ async def test_a_long_page_asks_the_pacer_between_its_slices_and_a_short_one_doe
     rig = Rig()
     fill(rig, b"a", 1_000)
     state = local(rig.reader, thread)
-    state.sleep_s = Mock(return_value=0.0)
+    state._sleep_s = Mock(return_value=0.0)
     for limit, sleeps in ((reader_module.SHORT_RANGE_KEYS, 0), (1_000, 3)):
         assert (
             len((await state.range(b"", None, limit=limit, bytes_max=1 << 20, revision=0, **PAGE)).kvs)
             == limit
         )
-        assert state.sleep_s.call_count == sleeps
+        assert state._sleep_s.call_count == sleeps

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass
 
 from raftstate._util.logs import get_logger
 from raftstate._util.shortages import is_shortage
@@ -48,7 +47,6 @@ def log_behind_error() -> StorageError:
     )
 
 
-@dataclass(eq=False, repr=False)
 class Checkpoints:
     """Decides when a checkpoint is due, and takes one at a time. Use it within jobs of the queue.
 
@@ -63,20 +61,32 @@ class Checkpoints:
         on_halt: called with an error after which the node can't go on.
     """
 
-    machine: Machine
-    state: StateStore
-    clock: Clock
-    queue: StateQueue
-    thread: Thread
-    _: KW_ONLY
-    finished: Callable[[], None]
-    damaged: Callable[[DataLossError], None]
-    no_room: Callable[[BaseException], None]
-    is_logged: Callable[[int], bool]
-    is_cold: Callable[[], bool]
-    on_halt: Callable[[BaseException], None]
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        machine: Machine,
+        state: StateStore,
+        clock: Clock,
+        queue: StateQueue,
+        thread: Thread,
+        *,
+        finished: Callable[[], None],
+        damaged: Callable[[DataLossError], None],
+        no_room: Callable[[BaseException], None],
+        is_logged: Callable[[int], bool],
+        is_cold: Callable[[], bool],
+        on_halt: Callable[[BaseException], None],
+    ) -> None:
+        self._machine = machine
+        self._state = state
+        self._clock = clock
+        self._queue = queue
+        self._thread = thread
+        self._finished = finished
+        self._damaged = damaged
+        self._no_room = no_room
+        self._is_logged = is_logged
+        self._is_cold = is_cold
+        self._on_halt = on_halt
         self.is_under_way = False
         self._pending_switch: Job | None = None
         """The switch to another state. It waits for the checkpoint in progress, and no other one begins."""
@@ -84,7 +94,7 @@ class Checkpoints:
         self._is_postponed = False
         """Whether the next attempt waits for the timer, because each one flushes all buffered rows."""
         self._commands = 0
-        self._began_ns = self._durable_as_of_ns = self._applied_ns = self.clock.monotonic_ns()
+        self._began_ns = self._durable_as_of_ns = self._applied_ns = clock.monotonic_ns()
         self._was_slow = False
         self.state_sync = StateSync(None, 0, 0)
         self.seconds = Histogram()
@@ -94,16 +104,16 @@ class Checkpoints:
     def age_ns(self) -> int:
         """The longest time for which an applied entry can have been missing from the durable checkpoint. 0:
         none is missing."""
-        return self.clock.monotonic_ns() - self._durable_as_of_ns if self.state.dirtied_bytes else 0
+        return self._clock.monotonic_ns() - self._durable_as_of_ns if self._state.dirtied_bytes else 0
 
     def is_slow(self) -> bool:
         """Return whether the present checkpoint or the last one has taken long."""
-        return self._was_slow or (self.is_under_way and self.clock.monotonic_ns() - self._began_ns > SLOW_NS)
+        return self._was_slow or (self.is_under_way and self._clock.monotonic_ns() - self._began_ns > SLOW_NS)
 
     def may_write(self) -> bool:
         """Return whether a transaction may begin. If so much has changed since the last checkpoint that more
         writes would only pile up at the disk, they wait until the next one is finished."""
-        if self.state.dirtied_bytes <= WAIT_BYTES:
+        if self._state.dirtied_bytes <= WAIT_BYTES:
             return True
         self.take()
         return False
@@ -111,7 +121,7 @@ class Checkpoints:
     def applied(self, commands: int) -> None:
         """Take note that this many more commands were applied."""
         self._commands += commands
-        self._applied_ns = self.clock.monotonic_ns()
+        self._applied_ns = self._clock.monotonic_ns()
 
     def take_if_due(self) -> None:
         """Begin a checkpoint if `is_due`."""
@@ -120,11 +130,11 @@ class Checkpoints:
 
     def is_due(self) -> bool:
         """Return whether a checkpoint should begin. If not, look again later, even if nothing is applied."""
-        dirtied_bytes = self.state.dirtied_bytes
+        dirtied_bytes = self._state.dirtied_bytes
         if self.is_under_way or self._is_postponed or not dirtied_bytes:
             return False
         is_due = (
-            self.clock.monotonic_ns() - self._began_ns >= CHECKPOINT_NS
+            self._clock.monotonic_ns() - self._began_ns >= CHECKPOINT_NS
             or self._commands >= CHECKPOINT_COMMANDS
             or dirtied_bytes >= CHECKPOINT_BYTES
         )
@@ -135,31 +145,31 @@ class Checkpoints:
     def _check_later(self) -> None:
         def check() -> None:
             self._check_scheduled = self._is_postponed = False
-            self.queue.put(self.take_if_due)
+            self._queue.put(self.take_if_due)
 
         if not self._check_scheduled:
             self._check_scheduled = True
-            self.clock.call_later(CHECKPOINT_NS / 1e9, check)
+            self._clock.call_later(CHECKPOINT_NS / 1e9, check)
 
     def take(self) -> None:
         """Begin a checkpoint, unless one is in progress, the state is about to be replaced, or the node is
         stopping and will take the last one itself.
         """
-        if self.is_under_way or self._pending_switch is not None or self.queue.is_closed:
+        if self.is_under_way or self._pending_switch is not None or self._queue.is_closed:
             return
-        if not self.is_logged(self.machine.applied_index):
+        if not self._is_logged(self._machine.applied_index):
             self._handle_begin_error(log_behind_error())
             return
         self.is_under_way = True
-        if self._was_slow or self.is_cold() or self.clock.monotonic_ns() - self._applied_ns > QUIET_NS:
-            self.state_sync = self.state_sync._replace(since_ns=self.clock.monotonic_ns())
-            self.queue.end_on_thread(self._begin, self._begun)
+        if self._was_slow or self._is_cold() or self._clock.monotonic_ns() - self._applied_ns > QUIET_NS:
+            self.state_sync = self.state_sync._replace(since_ns=self._clock.monotonic_ns())
+            self._queue.end_on_thread(self._begin, self._begun)
         else:
             self._begun(self._begin())
 
     def _begin(self) -> Checkpoint | Exception:
         try:
-            return self.state.begin_checkpoint(self.machine.applied_index)
+            return self._state.begin_checkpoint(self._machine.applied_index)
         except Exception as error:  # noqa: BLE001 - not swallowed: it halts the node, or is tried again
             return error
 
@@ -168,36 +178,36 @@ class Checkpoints:
             self.is_under_way = False
             self.state_sync = self.state_sync._replace(since_ns=None)
             if self._pending_switch is not None:
-                self.queue.put(self._pending_switch)
+                self._queue.put(self._pending_switch)
             self._handle_begin_error(checkpoint)
             return
-        self._began_ns = self.clock.monotonic_ns()
+        self._began_ns = self._clock.monotonic_ns()
         self._commands = 0
         self._sync(checkpoint)
 
     def _handle_begin_error(self, error: BaseException) -> None:
-        if isinstance(error, ResourceExhaustedError) or (is_shortage(error) and self.state.failure is None):
+        if isinstance(error, ResourceExhaustedError) or (is_shortage(error) and self._state.failure is None):
             # No reader slot is free, or the disk has no room for the buffered rows. The log keeps everything
             # until a later checkpoint.
             log.warning("checkpoint postponed", reason=str(error))
             self._is_postponed = True
             self._check_later()
             if is_full(error):
-                self.no_room(error)
+                self._no_room(error)
         elif isinstance(error, DataLossError):
-            self.damaged(error)
+            self._damaged(error)
         else:
-            self.on_halt(error)
+            self._on_halt(error)
 
     def _sync(self, checkpoint: Checkpoint) -> None:
         ended_count = self.state_sync.ended_count
 
         def ended(error: BaseException | None) -> None:
             self.state_sync = StateSync(None, 0, ended_count + 1)
-            self.queue.put_end(lambda: self._synced(checkpoint, error))
+            self._queue.put_end(lambda: self._synced(checkpoint, error))
 
-        self.state_sync = StateSync(self.clock.monotonic_ns(), self.state.dirtied_bytes, ended_count)
-        self.thread.run(checkpoint.sync, ended)
+        self.state_sync = StateSync(self._clock.monotonic_ns(), self._state.dirtied_bytes, ended_count)
+        self._thread.run(checkpoint.sync, ended)
 
     def _synced(self, checkpoint: Checkpoint, error: BaseException | None) -> None:
         if error is not None:
@@ -206,37 +216,37 @@ class Checkpoints:
         try:
             checkpoint.finish()
         except Exception as failure:  # noqa: BLE001 - not swallowed: it halts the node
-            self.on_halt(failure)
+            self._on_halt(failure)
             return
         self.is_under_way = False
         self._durable_as_of_ns = self._began_ns
-        took_ns = self.clock.monotonic_ns() - self._began_ns
+        took_ns = self._clock.monotonic_ns() - self._began_ns
         self.seconds.observe_ns(took_ns)
         self._was_slow = took_ns > SLOW_NS
         if self._pending_switch is not None:
-            self.queue.put(self._pending_switch)
-        self.finished()
+            self._queue.put(self._pending_switch)
+        self._finished()
         self.take_if_due()
 
     def _sync_again_or_halt(self, checkpoint: Checkpoint, error: BaseException) -> None:
         """Handle a failed sync. If a shortage has hit the checkpoint's small file, write that again
         later. The checkpoint stays in progress until then. Otherwise halt."""
-        if not is_shortage(error) or self.state.failure is not None:
-            self.on_halt(error)
+        if not is_shortage(error) or self._state.failure is not None:
+            self._on_halt(error)
             return
         log.warning("checkpoint waits for room", reason=str(error))
-        self.clock.call_later(FULL_RETRY_S, lambda: self.queue.put(lambda: self._sync(checkpoint)))
+        self._clock.call_later(FULL_RETRY_S, lambda: self._queue.put(lambda: self._sync(checkpoint)))
         if is_full(error):
-            self.no_room(error)
+            self._no_room(error)
 
     def end(self, switch: Job) -> None:
         """Begin no more checkpoints of this state. Put `switch` into the queue when none is in progress."""
         self._pending_switch = switch
         if not self.is_under_way:
-            self.queue.put(switch)
+            self._queue.put(switch)
 
     def restart(self) -> None:
         """Continue with another state, which has a checkpoint."""
         self._pending_switch = None
-        self._began_ns = self.clock.monotonic_ns()
+        self._began_ns = self._clock.monotonic_ns()
         self._commands = 0

@@ -40,7 +40,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 
 from raftstate._util.logs import get_logger
@@ -241,7 +241,6 @@ class SpacePolicy:
         return None
 
 
-@dataclass(eq=False, repr=False)
 class DiskWatch(DriverPart):
     """Measures the room regularly, and sets what the driver, the gate and the applier may do. Use it on the
     event loop's thread.
@@ -256,19 +255,27 @@ class DiskWatch(DriverPart):
         path: the data directory.
     """
 
-    driver: Driver
-    log_store: LogStore
-    state: StateStore
-    log_writer: LogWriter
-    applier: StateApplier
-    reserve: Reserve
-    _: KW_ONLY
-    path: Path
-    settings: DiskSettings
-
-    def __post_init__(self) -> None:
-        self._clock = self.driver.world.clock
-        self._policy = SpacePolicy(self.settings)
+    def __init__(
+        self,
+        driver: Driver,
+        log_store: LogStore,
+        state: StateStore,
+        log_writer: LogWriter,
+        applier: StateApplier,
+        reserve: Reserve,
+        *,
+        path: Path,
+        settings: DiskSettings,
+    ) -> None:
+        self._driver = driver
+        self._log_store = log_store
+        self._state = state
+        self._log_writer = log_writer
+        self._applier = applier
+        self._reserve = reserve
+        self._path = path
+        self._clock = driver.world.clock
+        self._policy = SpacePolicy(settings)
         self._readers = OldReaders(self._clock.monotonic_ns)
         self._thread = Workers("raftstate-disk")
         self._timer: Timer | None = None
@@ -279,7 +286,7 @@ class DiskWatch(DriverPart):
         self._closed = False
         self.measured: Measured | None = None
         """The last measurement."""
-        self.driver.add(self)
+        driver.add(self)
 
     def start(self) -> None:
         """Measure at once, so that no write is taken before, and then regularly."""
@@ -294,13 +301,13 @@ class DiskWatch(DriverPart):
         """See `DriverPart.ticked`. A write without room must be known before it looks like a slow disk."""
         known = self.measured
         is_known = known is None or known.log_full or known.state_full
-        if not is_known and (self.log_writer.full or self.applier.full):
+        if not is_known and (self._log_writer.full or self._applier.full):
             self._measure_now()
 
     def leader_changed(self, leader: int) -> None:
         """See `DriverPart.leader_changed`. Reads wait for a new leader's first entry, so a write that can't
         fit must not join it. The gate measures before it takes the next one."""
-        self.driver.requests.gate.left_bytes = 0
+        self._driver.requests.gate.left_bytes = 0
 
     def _measure_now(self) -> Measured | None:
         """Measure on the event loop, because the result is needed at once."""
@@ -308,7 +315,7 @@ class DiskWatch(DriverPart):
             measured = self._measure()
         except RaftstateError as error:
             log.warning("room not measured", reason=str(error))
-            self.driver.requests.gate.left_bytes = CHECK_BYTES_MIN
+            self._driver.requests.gate.left_bytes = CHECK_BYTES_MIN
             return None
         self._enforce_limits(measured)
         return measured
@@ -355,17 +362,17 @@ class DiskWatch(DriverPart):
 
     def _measure(self) -> Measured:
         return Measured(
-            file_system(self.path),
-            self.log_store.space(),
+            file_system(self._path),
+            self._log_store.space(),
             self._state_space(),
-            self.log_writer.full,
-            self.applier.full,
+            self._log_writer.full,
+            self._applier.full,
             self._old_reader,
         )
 
     def _state_space(self) -> Space:
         try:
-            return self.state.space()
+            return self._state.space()
         except ResourceExhaustedError:
             # All reader slots are taken. The disk must still be watched, so the state's last figures must do.
             if self.measured is None:
@@ -377,23 +384,23 @@ class DiskWatch(DriverPart):
         if measured is None or limits is None:
             return
         if measured.state_full is not None:
-            self.reserve.release()
+            self._reserve.release()
             return
-        wanted = self.reserve.size_bytes + limits.hard_floor_bytes
-        if not self.reserve.held and measured.log_full is None and measured.disk.free_bytes > wanted:
-            self.reserve.make()
+        wanted = self._reserve.size_bytes + limits.hard_floor_bytes
+        if not self._reserve.held and measured.log_full is None and measured.disk.free_bytes > wanted:
+            self._reserve.make()
 
     def _check_readers(self) -> None:
-        cleared = self.state.clear_dead_readers()
+        cleared = self._state.clear_dead_readers()
         if cleared:
             log.warning("dead readers cleared", count=cleared)
-        self._old_reader = self._readers.check(*self.state.readers())
+        self._old_reader = self._readers.check(*self._state.readers())
 
     def _enforce_limits(self, measured: Measured) -> None:
         self.measured = measured
-        health = self.driver.health
+        health = self._driver.health
         verdicts = self._policy.judge(measured)
-        alone = len(self.driver.applied.conf_state.voters) == 1
+        alone = len(self._driver.applied.conf_state.voters) == 1
         for name in self._reported.keys() - verdicts.keys():
             log.info("enough room again", limit=name)
             health.lift(f"room: {name}")
@@ -407,14 +414,14 @@ class DiskWatch(DriverPart):
             kind = AlarmKind.NO_SPACE if verdict.writes is Writes.NONE else AlarmKind.LITTLE_SPACE
             health.limit(f"room: {name}", verdict.reason, may_lead=may_lead, as_last_resort=True, kind=kind)
         strictest = max(verdicts.values(), key=lambda verdict: verdict.writes, default=None)
-        raft, gate = self.driver.raw.raft, self.driver.requests.gate
+        raft, gate = self._driver.raw.raft, self._driver.requests.gate
         if strictest is None:
             # The measurement does not include entries that are still on their way to the disk.
             left_bytes = self._policy.left_bytes(measured) // ROOM_PER_BYTE - raft.uncommitted_bytes
             gate.set(Writes.ALL, "", max(left_bytes, CHECK_BYTES_MIN))
         else:
             gate.set(strictest.writes, f"node {raft.id}, the leader: {strictest.reason}", UNLIMITED)
-        self.applier.log.set_space_short(short="disk" in verdicts or "log" in verdicts)
+        self._applier.log.set_space_short(short="disk" in verdicts or "log" in verdicts)
         if measured.old_reader:
             health.limit("readers", measured.old_reader)
         else:

@@ -17,7 +17,6 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
@@ -141,7 +140,6 @@ class Replay:
             self._machine.apply(tables, entries, conf_states, answers_bytes_max=ANSWERS_BYTES_MAX)
 
 
-@dataclass(eq=False, repr=False)
 class StateRebuilder:
     """Replaces the state of one node, one replacement at a time. Use it on the node's event loop.
 
@@ -151,13 +149,19 @@ class StateRebuilder:
         on_halt: called with an error after which the node can't go on.
     """
 
-    state: StateStore
-    log_store: LogStore
-    applier: StateApplier
-    driver: Driver
-    on_halt: Callable[[BaseException], None]
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        state: StateStore,
+        log_store: LogStore,
+        applier: StateApplier,
+        driver: Driver,
+        on_halt: Callable[[BaseException], None],
+    ) -> None:
+        self._state = state
+        self._log_store = log_store
+        self._applier = applier
+        self._driver = driver
+        self._on_halt = on_halt
         self._thread = Workers("raftstate-rebuild")
         self._needed_from: dict[str, int] = {}
         """For each owner of a copy, the index from which the log must be kept."""
@@ -170,7 +174,7 @@ class StateRebuilder:
 
         If the log fills more than half of its map, copies no longer keep it. They may then fail, but the node
         need not refuse writes."""
-        if self._needed_from and self.log_store.size_bytes() > self.log_store.map_bytes // 2:
+        if self._needed_from and self._log_store.size_bytes() > self._log_store.map_bytes // 2:
             return None
         return min(self._needed_from.values(), default=None)
 
@@ -227,14 +231,14 @@ class StateRebuilder:
         check: Callable[[int, int], None],
         switched: Callable[[], None],
     ) -> None:
-        instead_of = self.state.path
+        instead_of = self._state.path
         try:
             replay = await self._verify_and_catch_up(prepared, check)
             await self._on_thread(
-                lambda: self.state.make_current(prepared, instead_of=instead_of, wait_s=ADOPT_S)
+                lambda: self._state.make_current(prepared, instead_of=instead_of, wait_s=ADOPT_S)
             )
             for _ in range(ROUNDS_MAX):
-                if self.driver.applied_index - replay.applied_index <= FEW_ENTRIES:
+                if self._driver.applied_index - replay.applied_index <= FEW_ENTRIES:
                     break
                 await self._replay(replay)
             await self._switch(prepared, replay, switched)
@@ -242,31 +246,31 @@ class StateRebuilder:
             if not prepared.is_offered:
                 await self._thread.call(prepared.discard)  # also while the node is closing
             elif isinstance(error, Exception) and not isinstance(error, ClosedError):
-                self.on_halt(error)  # the next start would use this generation, but this node can't
+                self._on_halt(error)  # the next start would use this generation, but this node can't
             raise
 
     async def _verify_and_catch_up(
         self, prepared: PreparedGeneration, check: Callable[[int, int], None]
     ) -> Replay:
         meta = prepared.meta
-        boundary = self.log_store.first_index() - 1
+        boundary = self._log_store.first_index() - 1
         if meta.index < boundary:
             raise FailedPreconditionError(
                 f"the copy of the state ends with entry {meta.index}, and the log begins behind {boundary}: "
                 "a newer copy is needed"
             )
         await self._wait_until_applied(meta.index)
-        if meta.index > self.log_store.last_index():
+        if meta.index > self._log_store.last_index():
             raise log_behind_error()
-        term = self.log_store.term(meta.index)
+        term = self._log_store.term(meta.index)
         if term != meta.term:
             raise DataLossError(
                 f"the copy of the state ends with entry {meta.index} of term {meta.term}, and the log holds "
                 f"that entry in term {term}: they are not of one history"
             )
-        replay: Replay = await self._on_thread(lambda: Replay(prepared, self.log_store))
+        replay: Replay = await self._on_thread(lambda: Replay(prepared, self._log_store))
         await self._replay(replay)
-        while self.driver.applied_index - replay.applied_index > FEW_ENTRIES:
+        while self._driver.applied_index - replay.applied_index > FEW_ENTRIES:
             await self._replay(replay)
         check(replay.applied_index, replay.digest)
         # A cut of the log may have begun before `hold_log`. It removes at most what the old state's last
@@ -275,22 +279,22 @@ class StateRebuilder:
         return replay
 
     async def _replay(self, replay: Replay) -> None:
-        to_index = self.driver.applied_index
+        to_index = self._driver.applied_index
         await self._on_thread(lambda: replay.run_paced(to_index, self._pause))
 
     async def _wait_until_applied(self, index: int) -> None:
         """Wait until this node has applied the entry `index`. If damage keeps it from applying, wait until
         its log has the entry and the entry is committed."""
         deadline_s = time.monotonic() + APPLY_WAIT_S
-        while self.driver.applied_index < index:
-            if self.applier.is_stalled:
-                known = min(self.driver.committed_index, self.log_store.last_index())
+        while self._driver.applied_index < index:
+            if self._applier.is_stalled:
+                known = min(self._driver.committed_index, self._log_store.last_index())
                 if known >= index:
                     return
             if time.monotonic() > deadline_s:
                 raise FailedPreconditionError(
                     f"the copy of the state ends with entry {index}, and this node has applied "
-                    f"{self.driver.applied_index} only, {APPLY_WAIT_S:g} s later"
+                    f"{self._driver.applied_index} only, {APPLY_WAIT_S:g} s later"
                 )
             self._require_open()
             await asyncio.sleep(POLL_S)
@@ -303,11 +307,11 @@ class StateRebuilder:
 
         def catch_up() -> None:
             # The node applies nothing meanwhile, so this index stays the last one.
-            replay.run(self.driver.applied_index)
+            replay.run(self._driver.applied_index)
 
         def done(error: BaseException | None) -> None:
             if error is None:
-                self.driver.state_rebuilt(replay.applied_index)
+                self._driver.state_rebuilt(replay.applied_index)
                 switched()
             if ended.done():
                 return
@@ -316,7 +320,7 @@ class StateRebuilder:
             else:
                 ended.set_exception(error)
 
-        self.applier.replace(lambda: adopt(self.state, prepared, self._thread), done, catch_up=catch_up)
+        self._applier.replace(lambda: adopt(self._state, prepared, self._thread), done, catch_up=catch_up)
         try:
             await ended
         finally:
@@ -332,7 +336,7 @@ class StateRebuilder:
         time.sleep(PAUSE_S)
 
     def _require_open(self) -> None:
-        if self._closing or not self.driver.running:
+        if self._closing or not self._driver.running:
             raise ClosedError("this node is stopping")
 
     def close(self) -> None:

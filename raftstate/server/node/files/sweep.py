@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import KW_ONLY, dataclass
 
 from raftstate._util.logs import get_logger
 from raftstate.server.machine.machine import Machine
@@ -50,7 +49,6 @@ FAR_BEHIND_STEPS = 30_000
 """If the sweep owes more although it doesn't pause, its slices get long."""
 
 
-@dataclass(eq=False, repr=False)
 class Sweep:
     """Sweeps one node's state. All methods and callbacks run on the node's event loop.
 
@@ -64,19 +62,30 @@ class Sweep:
         failed: called with the error if a slice fails. The sweep then pauses until `resume`.
     """
 
-    machine: Machine
-    state: StateStore
-    clock: Clock
-    queue: StateQueue
-    _: KW_ONLY
-    may_write: Callable[[], bool]
-    is_disk_slow: Callable[[], bool]
-    needs_before: Callable[[int], bool]
-    sleep_s: Callable[[float], float]
-    on_slice: Callable[[], None]
-    failed: Callable[[BaseException], None]
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        machine: Machine,
+        state: StateStore,
+        clock: Clock,
+        queue: StateQueue,
+        *,
+        may_write: Callable[[], bool],
+        is_disk_slow: Callable[[], bool],
+        needs_before: Callable[[int], bool],
+        sleep_s: Callable[[float], float],
+        on_slice: Callable[[], None],
+        failed: Callable[[BaseException], None],
+    ) -> None:
+        self._machine = machine
+        self._state = state
+        self._clock = clock
+        self._queue = queue
+        self._may_write = may_write
+        self._is_disk_slow = is_disk_slow
+        self._needs_before = needs_before
+        self._sleep_s = sleep_s
+        self._on_slice = on_slice
+        self._failed = failed
         self._is_scheduled = False
         self._changes = CHANGES
         self._budget = WaitBudget()
@@ -93,7 +102,7 @@ class Sweep:
     def applied(self) -> None:
         """Take note that entries were applied. They may have left something to sweep."""
         self._is_busy = True
-        if self._is_pending or self.machine.sweep_pending:
+        if self._is_pending or self._machine.sweep_pending:
             self.resume()
 
     def compacted(self) -> None:
@@ -114,47 +123,47 @@ class Sweep:
 
     def resume(self, *, must_pause: bool = False) -> None:
         """Schedule the next slice, if anything is left to sweep."""
-        self._is_pending = self.machine.sweep_pending
+        self._is_pending = self._machine.sweep_pending
         if not self._is_pending:
             self._steps_per_change, self._owed, self._rows = 0, 0, None
         elif not self._is_scheduled:
             pause_s = PAUSE_BUSY_S if self._is_busy else PAUSE_S
             is_urgent = self._owed > self._changes or (self._is_hurried and not must_pause)
-            pause_s = 0.0 if is_urgent else pause_s + self.sleep_s(pause_s)
+            pause_s = 0.0 if is_urgent else pause_s + self._sleep_s(pause_s)
             self._is_busy = False
             self._is_scheduled = True
-            self.clock.call_later(pause_s, self._put_slice)
+            self._clock.call_later(pause_s, self._put_slice)
 
     def _put_slice(self) -> None:
-        self.queue.put(self._make_slice)
+        self._queue.put(self._make_slice)
 
     def _make_slice(self) -> None:
         self._is_scheduled = False
-        if not self.machine.sweep_pending or not self.may_write():
+        if not self._machine.sweep_pending or not self._may_write():
             return  # another state may have replaced the one that was to be swept
-        if self.needs_before(self.machine.compacted_revision):
+        if self._needs_before(self._machine.compacted_revision):
             self._owed, self._rows = 0, None  # or it would ask again without a pause
             self.resume(must_pause=True)
             return
-        if self._is_cold or self.is_disk_slow():
+        if self._is_cold or self._is_disk_slow():
             self._sweep_on_thread(was_tried=False)
             return
-        began_ns = self.clock.monotonic_ns()
+        began_ns = self._clock.monotonic_ns()
         try:
             swept = self._sweep()
         except ColdError:
             self._is_cold, self._changes = True, min(self._changes, CHANGES)
             self._sweep_on_thread(was_tried=True)
         except Exception as error:  # noqa: BLE001 - not swallowed: it is passed on
-            self.failed(error)
+            self._failed(error)
         else:
             is_long = self._is_hurried or self._owed > FAR_BEHIND_STEPS
             self._finish(began_ns, LONG_SLICE_NS if is_long else SLICE_NS, swept)
 
     def _sweep(self) -> int:
-        with self.state.write(self._budget) as tables:
+        with self._state.write(self._budget) as tables:
             added = 0 if self._rows is None else tables.count(Table.CHANGES) - self._rows
-            swept = self.machine.sweep(tables, self._changes)
+            swept = self._machine.sweep(tables, self._changes)
             rows = tables.count(Table.CHANGES)
         charged = self._steps_per_change * max(0, min(added, CHARGED_CHANGES_MAX))
         self._owed, self._rows = max(0, self._owed + charged - swept), rows
@@ -163,22 +172,22 @@ class Sweep:
     def _sweep_on_thread(self, *, was_tried: bool) -> None:
         def sweep() -> int:
             if was_tried:
-                with self.state.read() as tables:
-                    self.machine.load(tables)
+                with self._state.read() as tables:
+                    self._machine.load(tables)
             return self._sweep()
 
-        began_ns = self.clock.monotonic_ns()
-        self.queue.end_on_thread(sweep, lambda swept: self._finish(began_ns, LONG_SLICE_NS, swept))
+        began_ns = self._clock.monotonic_ns()
+        self._queue.end_on_thread(sweep, lambda swept: self._finish(began_ns, LONG_SLICE_NS, swept))
 
     def _finish(self, began_ns: int, slice_ns: int, swept: int | BaseException) -> None:
         if isinstance(swept, BaseException):
-            self.failed(swept)
+            self._failed(swept)
             return
-        self._set_pace(swept, self.clock.monotonic_ns() - began_ns, slice_ns)
-        if not self.machine.sweep_pending:
+        self._set_pace(swept, self._clock.monotonic_ns() - began_ns, slice_ns)
+        if not self._machine.sweep_pending:
             self._is_cold = False
-            log.info("history deleted", compacted_revision=self.machine.compacted_revision)
-        self.on_slice()
+            log.info("history deleted", compacted_revision=self._machine.compacted_revision)
+        self._on_slice()
         self.resume()
 
     def _set_pace(self, swept: int, took_ns: int, slice_ns: int) -> None:

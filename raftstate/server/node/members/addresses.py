@@ -7,7 +7,6 @@ announced address may be needed to find one. So each node also remembers the ann
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 
 from raftstate._util.logs import get_logger
 from raftstate.server.machine.types import Member
@@ -29,7 +28,6 @@ the next entries show who the leader is.
 """
 
 
-@dataclass(eq=False, repr=False)
 class Addresses(DriverPart):
     """The addresses of a cluster's members, as one node knows them.
 
@@ -38,14 +36,19 @@ class Addresses(DriverPart):
         record: asks the leader to record addresses, if that is possible now. It is called again and again.
     """
 
-    driver: Driver
-    own: OwnMember
-    on_changed: Callable[[], None]
-    record: Callable[[UpdateMember], None]
-
-    def __post_init__(self) -> None:
-        self._network = self.driver.world.network
-        self._announcement = Announce(self.own.peer_address, self.own.client_address)
+    def __init__(
+        self,
+        driver: Driver,
+        own: OwnMember,
+        on_changed: Callable[[], None],
+        record: Callable[[UpdateMember], None],
+    ) -> None:
+        self._driver = driver
+        self._own = own
+        self._on_changed = on_changed
+        self._record = record
+        self._network = driver.world.network
+        self._announcement = Announce(own.peer_address, own.client_address)
         self.announced: dict[int, Announce] = {}
         """Addresses announced by members that differ from their records."""
         self._announce_due_ns = 0
@@ -54,16 +57,16 @@ class Addresses(DriverPart):
         self._unknown_leader_due_ns = 0
         """When to log that this node can't answer the leader; 0: it can."""
         self.handlers = {Announce: self._received}
-        self.driver.add(self)
+        driver.add(self)
 
     def present(self) -> Mapping[int, tuple[str, str]]:
         """Return the peer and client addresses that this node and others have announced."""
-        announced = {**self.announced, self.own.node_id: self._announcement}
+        announced = {**self.announced, self._own.node_id: self._announcement}
         return {id: (each.peer_address, each.client_address) for id, each in announced.items()}
 
     def ticked(self) -> None:
         """See `DriverPart.ticked`."""
-        now_ns = self.driver.ticked_ns
+        now_ns = self._driver.ticked_ns
         if now_ns >= self._announce_due_ns:
             self.announce()
             self._announce_to_silent()
@@ -74,7 +77,7 @@ class Addresses(DriverPart):
         the member turns out to have been removed. A member may announce itself before this node has its
         record.
         """
-        applied = self.driver.applied
+        applied = self._driver.applied
         for id, announced in list(self.announced.items()):
             old, new = before.member(id), applied.member(id)
             if new is None and id <= applied.last_member_id:
@@ -94,8 +97,8 @@ class Addresses(DriverPart):
         Without a leader, this node's knowledge of its record may be outdated: another address may have been
         recorded, at which it can't be reached.
         """
-        self._announce_due_ns = self.driver.world.clock.monotonic_ns() + ANNOUNCE_NS
-        own, applied, raft = self.own, self.driver.applied, self.driver.raw.raft
+        self._announce_due_ns = self._driver.world.clock.monotonic_ns() + ANNOUNCE_NS
+        own, applied, raft = self._own, self._driver.applied, self._driver.raw.raft
         if own.alone:
             return
         # A joining node without data has no record yet, and won't get one if the leader can't reach it.
@@ -113,15 +116,15 @@ class Addresses(DriverPart):
                 return
             self._announced_to = raft.lead
         if raft.state is Role.LEADER:
-            self.record(UpdateMember(own.node_id, own.peer_address, own.client_address))
+            self._record(UpdateMember(own.node_id, own.peer_address, own.client_address))
             return
         for peer in self._recipients():
             self._network.send(peer, self._announcement)
 
     def _recipients(self) -> list[int]:
         """Return the other members, and peers that this node has met before it knew the members."""
-        raft = self.driver.raw.raft
-        return sorted((self.driver.housekeeping.connected() | raft.tracker.progress.keys()) - {raft.id})
+        raft = self._driver.raw.raft
+        return sorted((self._driver.housekeeping.connected() | raft.tracker.progress.keys()) - {raft.id})
 
     def _announce_to_silent(self) -> None:
         """Send this leader's address to members whose answers don't arrive.
@@ -129,8 +132,8 @@ class Addresses(DriverPart):
         A member that was away while the leader moved would learn the address from the log, but it receives
         the log only after it has answered.
         """
-        raft = self.driver.raw.raft
-        if raft.state is not Role.LEADER or self.own.alone:
+        raft = self._driver.raw.raft
+        if raft.state is not Role.LEADER or self._own.alone:
             return
         if raft.election_elapsed == 0:
             return  # the core has just forgotten who answered
@@ -145,29 +148,29 @@ class Addresses(DriverPart):
         """Also connect to a member at an address that it has announced. `client_address`: its address for
         clients; empty: unchanged.
         """
-        record = self.driver.applied.member(id)
+        record = self._driver.applied.member(id)
         known = self.announced.get(id, Announce("", "") if record is None else _recorded_addresses(record))
         announced = Announce(peer_address, client_address or known.client_address)
         if announced != known:
             self.announced[id] = announced
             if announced.peer_address != known.peer_address:
-                self.on_changed()
+                self._on_changed()
 
     def _received(self, sender: int, body: Announce) -> None:
         self.reached_at(sender, body.peer_address, body.client_address)
-        raft, record = self.driver.raw.raft, self.driver.applied.member(sender)
+        raft, record = self._driver.raw.raft, self._driver.applied.member(sender)
         # If the leader has moved, too, neither node knows where the other one is.
         must_pass_on = (
             raft.lead not in (NONE, sender) and record is not None and _recorded_addresses(record) != body
         )
         if raft.state is Role.LEADER or must_pass_on:
-            self.record(UpdateMember(sender, body.peer_address, body.client_address))
+            self._record(UpdateMember(sender, body.peer_address, body.client_address))
 
     def _log_unknown_leader(self, now_ns: int) -> None:
         """Log what to do about a leader that was added while this node was away. This node can't answer the
         leader, because it does not know the address.
         """
-        leader, applied = self.driver.raw.raft.lead, self.driver.applied
+        leader, applied = self._driver.raw.raft.lead, self._driver.applied
         if (
             leader == NONE
             or applied.is_blank
@@ -183,7 +186,7 @@ class Addresses(DriverPart):
                 "this node can't answer the leader, because it has never heard of it. Hand leadership to a"
                 " member that this node knows (`raftstate transfer-leader`), and it catches up. If there is"
                 " none, or if this node has lost its disk, have this node replaced:"
-                f" `raftstate member replace {self.own.name} --out DIR`",
+                f" `raftstate member replace {self._own.name} --out DIR`",
                 leader=leader,
                 members=[member.name for member in applied.members],
             )

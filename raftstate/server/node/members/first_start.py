@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 
 from raftstate._util.logs import get_logger
 from raftstate._util.threads import Workers
@@ -176,18 +175,24 @@ async def ask_for_place(
         await thread.end()
 
 
-@dataclass(eq=False, repr=False)
 class _Asker:
     """Asks for a place, using the events of its links. See `ask_for_place`."""
 
-    local: LocalPeer
-    addresses: dict[int, Sequence[str]]
-    peer_address: str
-    id: int
-    founders: Founders | None
-    learn: Learn | None
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        local: LocalPeer,
+        addresses: dict[int, Sequence[str]],
+        peer_address: str,
+        id: int,
+        founders: Founders | None,
+        learn: Learn | None,
+    ) -> None:
+        self._local = local
+        self._addresses = addresses
+        self._peer_address = peer_address
+        self._id = id
+        self._founders = founders
+        self._learn = learn
         self._answer: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._has_news = asyncio.Event()
         self._answer.add_done_callback(lambda _answer: self._has_news.set())
@@ -211,20 +216,20 @@ class _Asker:
         report_due_s = loop.time() + REPORT_FIRST_S
         while not self._answer.done():
             self._has_news.clear()
-            links.set_peers(self.addresses)
-            founding = None if self.founders is None else await self.founders.store(thread)
+            links.set_peers(self._addresses)
+            founding = None if self._founders is None else await self._founders.store(thread)
             if self._answer.done():
                 break
             for peer in sorted(self._connected):
                 request = ReplaceRequest(
-                    self.local.incarnation, self.peer_address, self.id, peer in self._answered_by, founding
+                    self._local.incarnation, self._peer_address, self._id, peer in self._answered_by, founding
                 )
                 links.send(peer, request)
-                if self.founders is not None and self._announced_addresses.keys() - {peer}:
+                if self._founders is not None and self._announced_addresses.keys() - {peer}:
                     # If two nodes have both moved, they can only find each other through a third.
-                    links.send(peer, ReplaceReply(0, members=self._other_waiting_nodes(peer, self.founders)))
+                    links.send(peer, ReplaceReply(0, members=self._other_waiting_nodes(peer, self._founders)))
             if founding is not None and founding.is_founded:
-                return self.local.incarnation
+                return self._local.incarnation
             if loop.time() >= report_due_s:
                 report_due_s = loop.time() + REPORT_S
                 self._log_waiting()
@@ -250,11 +255,11 @@ class _Asker:
                 " Have the cluster replace it at its address: `raftstate member replace NAME"
                 " --address HOST:PORT --peer-address HOST:PORT --out DIR`",
                 members=silent,
-                peer_address=self.peer_address,
+                peer_address=self._peer_address,
             )
             return
-        if self.founders is not None:
-            self.founders.log_waiting()
+        if self._founders is not None:
+            self._founders.log_waiting()
         else:
             log.warning(
                 "no place in the cluster yet: no member that this node knows of answers. Start them, or have"
@@ -266,14 +271,14 @@ class _Asker:
         self._heard_s[sender] = asyncio.get_running_loop().time()
         if isinstance(body, ReplaceRequest):  # another waiting node
             self._hear_founding(body.founding)
-            if body.peer_address and self.learn is not None:
+            if body.peer_address and self._learn is not None:
                 # It may have moved since this node's settings were written.
                 self._announced_addresses[sender] = body.peer_address
-                self._add_addresses(self.learn((), {sender: Announce(body.peer_address, "")}))
+                self._add_addresses(self._learn((), {sender: Announce(body.peer_address, "")}))
             return
         if not isinstance(body, ReplaceReply):
             return  # meant for a running node
-        if body.id and body.id != self.id:
+        if body.id and body.id != self._id:
             return  # meant for another process, which may still be there
         if sender not in self._answered_by:
             self._answered_by.add(sender)
@@ -281,24 +286,24 @@ class _Asker:
         self._hear_founding(body.founding)
         if self._answer.done():
             return
-        if body.incarnation > self.local.incarnation:
+        if body.incarnation > self._local.incarnation:
             self._answer.set_result(body.incarnation)
         elif body.refusal:
             self._refusals[sender] = body.refusal
-        if body.members and self.learn is not None:
-            self._add_addresses(self.learn(body.members, {}))
+        if body.members and self._learn is not None:
+            self._add_addresses(self._learn(body.members, {}))
 
     def _add_addresses(self, addresses: Mapping[int, Sequence[str]]) -> None:
         for peer, reported in addresses.items():
-            known = self.addresses.get(peer, ())
+            known = self._addresses.get(peer, ())
             if not set(reported) <= set(known):
-                self.addresses[peer] = tuple(dict.fromkeys((*known, *reported)))
+                self._addresses[peer] = tuple(dict.fromkeys((*known, *reported)))
                 self._has_news.set()
 
     def _hear_founding(self, report: Founding | None) -> None:
-        if report is None or self.founders is None or self._answer.done():
+        if report is None or self._founders is None or self._answer.done():
             return
-        if self.founders.hear(report):
+        if self._founders.hear(report):
             self._has_news.set()
 
     def _link_made(self, peer: int, _version: int) -> None:
@@ -307,10 +312,10 @@ class _Asker:
         self._has_news.set()
 
     def _admit(self, hello: Hello) -> Welcome:
-        welcome = self.local.admit(hello)
+        welcome = self._local.admit(hello)
         if welcome.refusal:
             return welcome
-        is_later = self.founders is not None and hello.from_id not in self.founders.founding.members
+        is_later = self._founders is not None and hello.from_id not in self._founders.founding.members
         if is_later and not hello.wiped and not self._answer.done():
             self._answer.set_exception(
                 GrownError(
@@ -328,8 +333,8 @@ class _Asker:
             self._answer.set_exception(ReplacedError(message, welcome.incarnation))
         elif welcome.reason == Reason.REMOVED:
             self._removal_reported_by.add(peer)
-            others = self.addresses.keys() - {self.local.node_id}
-            if is_removal_certain(self.local.birth, welcome.birth, self._removal_reported_by, others):
+            others = self._addresses.keys() - {self._local.node_id}
+            if is_removal_certain(self._local.birth, welcome.birth, self._removal_reported_by, others):
                 self._answer.set_exception(GoneError(message))
             else:
                 self._refusals[peer] = welcome.refusal

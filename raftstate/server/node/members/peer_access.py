@@ -10,7 +10,6 @@ node's core knows to be a member.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import NamedTuple
 
 from raftstate.server.machine.machine import member_records
@@ -57,7 +56,6 @@ class OwnMember(NamedTuple):
     """The lowest id among its cluster's founders, if it knows them. Later members have higher ones."""
 
 
-@dataclass(eq=False, repr=False)
 class PeerAccess:
     """This node's knowledge about the identity of its peers.
 
@@ -70,16 +68,19 @@ class PeerAccess:
     Raises GoneError if the state says that this node is no longer a member.
     """
 
-    driver: Driver
-    own: OwnMember
-    leave: Callable[[str], None]
-    reached_at: Callable[[int, str], None]
-
-    def __post_init__(self) -> None:
-        self.identity = ClusterIdentity(
-            self.driver, self.own.name, self.own.birth, self.own.others, self.own.lowest_id
-        )
-        self._incarnations = {member.id: member.incarnation for member in self.driver.applied.members}
+    def __init__(
+        self,
+        driver: Driver,
+        own: OwnMember,
+        leave: Callable[[str], None],
+        reached_at: Callable[[int, str], None],
+    ) -> None:
+        self._driver = driver
+        self._own = own
+        self._leave = leave
+        self._reached_at = reached_at
+        self.identity = ClusterIdentity(driver, own.name, own.birth, own.others, own.lowest_id)
+        self._incarnations = {member.id: member.incarnation for member in driver.applied.members}
         """According to all committed entries, applied or not."""
         self._is_removal_reported = False
         reason = self.why_gone()
@@ -100,7 +101,7 @@ class PeerAccess:
 
     def state_installed(self) -> None:
         """Learn the incarnations from a snapshot, whose configuration the core now uses."""
-        for member in self.driver.applied.members:
+        for member in self._driver.applied.members:
             self._incarnations[member.id] = max(member.incarnation, self._incarnations.get(member.id, 0))
 
     def applied(self, applied: AppliedState) -> None:
@@ -110,7 +111,7 @@ class PeerAccess:
             # that, and a new incarnation would then count as the voter that it replaces.
             self._incarnations.setdefault(member.id, member.incarnation)
         for id in self._incarnations.keys() - {member.id for member in applied.members}:
-            if id not in self.driver.raw.raft.tracker.progress:
+            if id not in self._driver.raw.raft.tracker.progress:
                 del self._incarnations[id]
         self._note_whether_joined()
 
@@ -123,7 +124,7 @@ class PeerAccess:
         Unknown members are admitted, because this node may be behind, and all members that it knows may have
         left. `takes` decides which of their messages are accepted.
         """
-        own = self.own
+        own = self._own
         if hello.cluster_id != own.cluster_id:
             return Welcome(
                 f"this node is of cluster {own.cluster_id:016x}, the caller of {hello.cluster_id:016x}",
@@ -148,10 +149,10 @@ class PeerAccess:
                 f"node {hello.from_id} was removed from the cluster",
                 reason=self._final_reason_if_sure(Reason.REMOVED, hello),
             )
-        record = self.driver.applied.member(hello.from_id)
+        record = self._driver.applied.member(hello.from_id)
         # A replacement begins as a learner, and gets its vote after it has been heard from. The leader also
         # knows which learners have been.
-        progress = self.driver.raw.raft.tracker.progress.get(hello.from_id)
+        progress = self._driver.raw.raft.tracker.progress.get(hello.from_id)
         was_heard = progress is not None and progress.match > 0
         has_run = record is not None and record.incarnation == known and (not record.learner or was_heard)
         if hello.from_incarnation < known and (has_run or not hello.wiped):
@@ -162,13 +163,13 @@ class PeerAccess:
                 incarnation=known,
             )
         if not known and not hello.wiped and hello.peer_address:
-            self.reached_at(hello.from_id, hello.peer_address)  # it may lead, and wait for answers
+            self._reached_at(hello.from_id, hello.peer_address)  # it may lead, and wait for answers
         return Welcome(incarnation=known)
 
     def _final_reason_if_sure(self, reason: Reason, hello: Hello) -> Reason:
         """Return `reason`, which makes a running caller halt for good, or OTHER if this node is not sure."""
         # This node's state may be wrong, or it may be in the wrong cluster.
-        is_sure = self.driver.health.may_read and self.identity.may_judge(hello)
+        is_sure = self._driver.health.may_read and self.identity.may_judge(hello)
         return reason if is_sure or hello.wiped else Reason.OTHER
 
     def takes(self, peer: int, incarnation: int, body: PeerBody) -> bool:
@@ -202,15 +203,15 @@ class PeerAccess:
         if welcome.reason == Reason.REMOVED:
             self.note_removal(source)
         else:
-            self.leave(f"{_replaced_message(self.own, welcome.incarnation)} ({source})")
+            self._leave(f"{_replaced_message(self._own, welcome.incarnation)} ({source})")
 
     def note_removal(self, source: str) -> None:
         """Leave, because a peer has shown that this node was removed. `source`: how, as readable text."""
         self._is_removal_reported = True
-        self.leave(f"{_removed_message(self.own)} ({source})")
+        self._leave(f"{_removed_message(self._own)} ({source})")
 
     def _was_removed(self, id: int) -> bool:
-        applied = self.driver.applied
+        applied = self._driver.applied
         return bool(applied.members) and id <= applied.last_member_id and id not in self._incarnations
 
     # -- this node's membership
@@ -218,22 +219,22 @@ class PeerAccess:
     @property
     def joined(self) -> bool:
         """Whether this node has applied its own membership, in its current incarnation."""
-        record = self.driver.applied.member(self.own.node_id)
-        return record is not None and record.incarnation == self.own.incarnation
+        record = self._driver.applied.member(self._own.node_id)
+        return record is not None and record.incarnation == self._own.incarnation
 
     @property
     def is_removed(self) -> bool:
         """Whether this node knows that it was removed, from its state or from its peers."""
-        return self._is_removal_reported or self._was_removed(self.own.node_id)
+        return self._is_removal_reported or self._was_removed(self._own.node_id)
 
     def _note_whether_joined(self) -> None:
-        health = self.driver.health
+        health = self._driver.health
         if self.joined:
             health.lift("joining")
         elif not self.why_gone():
             health.limit(
                 "joining",
-                f"{self.own.name} is new to the cluster, and waits for the leader to send it the data",
+                f"{self._own.name} is new to the cluster, and waits for the leader to send it the data",
                 may_lead=False,
             )
 
@@ -241,8 +242,8 @@ class PeerAccess:
         """Return why this node no longer belongs to the cluster, according to the applied state; empty: it
         does, or may still join.
         """
-        own = self.own
-        applied = self.driver.applied
+        own = self._own
+        applied = self._driver.applied
         record = applied.member(own.node_id)
         if record is None:
             return _removed_message(own) if applied.members and own.node_id <= applied.last_member_id else ""

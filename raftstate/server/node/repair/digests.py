@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass
 from typing import NamedTuple
 
 from raftstate.server.machine.types import EntryResult
@@ -92,7 +91,6 @@ class _Compared(NamedTuple):
     equal: bool
 
 
-@dataclass(eq=False, repr=False)
 class DigestExchange:
     """Exchanges digests with peers, and compares them.
 
@@ -104,15 +102,22 @@ class DigestExchange:
         on_diverged: called when this node's state differs from a majority's. Only once until `replaced`.
     """
 
-    node_id: int
-    life: int
-    _: KW_ONLY
-    send: Callable[[int, Digests], bool]
-    peers: Callable[[], Sequence[int]]
-    conf_state: Callable[[], ConfState]
-    on_diverged: Callable[[Divergence], None]
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        node_id: int,
+        life: int,
+        *,
+        send: Callable[[int, Digests], bool],
+        peers: Callable[[], Sequence[int]],
+        conf_state: Callable[[], ConfState],
+        on_diverged: Callable[[Divergence], None],
+    ) -> None:
+        self._node_id = node_id
+        self._life = life
+        self._send = send
+        self._peers = peers
+        self._conf_state = conf_state
+        self._on_diverged = on_diverged
         self._theirs: dict[int, DigestHistory] = {}
         self._their_last_index = -1
         """No peer has sent a digest of a later index."""
@@ -121,11 +126,11 @@ class DigestExchange:
         """For each peer, the last index whose digest was sent to it."""
         self._compared: dict[int, _Compared] = {}
         self.by_peer = self._theirs, self._lives, self._last_sent, self._compared
-        self.replaced(self.life)
+        self.replaced(life)
 
     def replaced(self, life: int) -> None:
         """Drop this node's digests, because its state was replaced. `life`: a new random number."""
-        self.life = life
+        self._life = life
         self._own = DigestHistory(POINTS_MAX)
         self._recent = DigestHistory(RECENT_INDEXES)
         self._compared.clear()
@@ -173,21 +178,21 @@ class DigestExchange:
         there are few writes."""
         if self._recent.get(applied_index) != digest:
             self.note(applied_index, digest)
-        for peer in self.peers():
+        for peer in self._peers():
             last_sent = self._last_sent.get(peer, -1)
             if last_sent >= applied_index:
                 continue
             points = self._own.after(last_sent)[-SEND_POINTS_MAX:]
             if applied_index > (points[-1][0] if points else 0):
                 points.append((applied_index, digest))
-            if points and self.send(peer, Digests(self.life, points)):
+            if points and self._send(peer, Digests(self._life, points)):
                 self._last_sent[peer] = points[-1][0]
 
     # -- results
 
     def dispute(self) -> str:
         """Return a sentence about nodes whose states differ from this one's. Empty: no such node is known."""
-        members = self.conf_state().all_ids()
+        members = self._conf_state().all_ids()
         for peer, (index, equal) in self._compared.items():
             if equal or peer not in members:
                 continue
@@ -211,7 +216,7 @@ class DigestExchange:
         If `nodes` is empty, it is compared with this node's own digest. None: no digest is known there.
         """
         known = self._digests_at(index)
-        theirs = {known[node] for node in nodes or {self.node_id} if node in known}
+        theirs = {known[node] for node in nodes or {self._node_id} if node in known}
         return digest not in theirs if theirs else None
 
     def sources(self) -> list[int]:
@@ -224,7 +229,7 @@ class DigestExchange:
             if majority is not None:
                 found |= majority.nodes
                 break
-        return sorted((found & self.conf_state().all_ids()) - {self.node_id})
+        return sorted((found & self._conf_state().all_ids()) - {self._node_id})
 
     def _compare(self, peer: int, index: int, own: int, theirs: int) -> None:
         known = self._compared.get(peer)
@@ -237,7 +242,7 @@ class DigestExchange:
             self.agreed_index = max(self.agreed_index, index)
         elif not self._has_diverged:
             self._has_diverged = True
-            self.on_diverged(Divergence(index, majority.nodes))
+            self._on_diverged(Divergence(index, majority.nodes))
 
     def _own_digest_at(self, index: int) -> int | None:
         own = self._own.get(index)
@@ -245,7 +250,7 @@ class DigestExchange:
 
     def _digests_at(self, index: int) -> dict[int, int]:
         found = {peer: history.get(index) for peer, history in self._theirs.items()}
-        found[self.node_id] = self._own_digest_at(index)
+        found[self._node_id] = self._own_digest_at(index)
         return {node: digest for node, digest in found.items() if digest is not None}
 
     def _majority(self, digests: Mapping[int, int]) -> _Majority | None:
@@ -256,5 +261,5 @@ class DigestExchange:
         return None
 
     def _is_majority(self, nodes: Sequence[int] | frozenset[int]) -> bool:
-        state = self.conf_state()
+        state = self._conf_state()
         return bool(state.voters) and is_majority(state, nodes)

@@ -27,7 +27,6 @@ This module decides which peer to ask and which entries to accept. The log itsel
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import KW_ONLY, dataclass
 from typing import NamedTuple
 
 from raftstate._util.logs import get_logger
@@ -63,7 +62,6 @@ class _Wanted(NamedTuple):
     anchor_term: int
 
 
-@dataclass(eq=False, repr=False)
 class Refill(DriverPart):
     """Repairs the log of one node, and answers peers that repair theirs. Use it on the driver's thread.
 
@@ -74,15 +72,15 @@ class Refill(DriverPart):
             damaged index. It is called repeatedly as long as that is so.
     """
 
-    driver: Driver
-    _: KW_ONLY
-    durable_index: Callable[[], int]
-    need_snapshot: Callable[[int], None]
-
-    def __post_init__(self) -> None:
-        self._disk = self.driver.world.log_disk
-        self._network = self.driver.world.network
-        self._clock = self.driver.world.clock
+    def __init__(
+        self, driver: Driver, *, durable_index: Callable[[], int], need_snapshot: Callable[[int], None]
+    ) -> None:
+        self._driver = driver
+        self._durable_index = durable_index
+        self._need_snapshot = need_snapshot
+        self._disk = driver.world.log_disk
+        self._network = driver.world.network
+        self._clock = driver.world.clock
         self._wanted: _Wanted | None = None
         """The records that were requested from the peer `_asked`. None: no answer is awaited."""
         self._asked = NONE
@@ -99,7 +97,7 @@ class Refill(DriverPart):
         self._timer: Timer | None = None
         self._pause_s = PAUSE_S_MIN
         self.handlers = {RecordsRequest: self._receive_request, RecordsReply: self._receive_reply}
-        self.driver.add(self)
+        driver.add(self)
 
     # -- repairing this node's log
 
@@ -107,11 +105,11 @@ class Refill(DriverPart):
         """See `DriverPart.log_damaged`."""
         if not indexes:
             self._reset()
-            self.driver.health.lift(LIMIT)
-            self.driver.health.lift(LOST)
-            log.info("log mended", node=self.driver.raw.raft.id)
+            self._driver.health.lift(LIMIT)
+            self._driver.health.lift(LOST)
+            log.info("log mended", node=self._driver.raw.raft.id)
             return
-        self.driver.health.limit(LIMIT, self._reason(indexes), may_lead=False)
+        self._driver.health.limit(LIMIT, self._reason(indexes), may_lead=False)
         self._take_next_step()
 
     def _reason(self, damaged: Sequence[int]) -> str:
@@ -119,7 +117,7 @@ class Refill(DriverPart):
             f"{len(damaged)} of this node's log records are damaged, the first is entry {damaged[0]}: it "
             "does not lead, and acknowledges nothing from there on"
         )
-        if self.driver.raw.raft.peers:
+        if self._driver.raw.raft.peers:
             return f"{what}, until it has them again from the other nodes; nothing needs to be done"
         return (
             f"{what}. No other node holds them: stop this node, and go on without them by `raftstate recover "
@@ -147,7 +145,7 @@ class Refill(DriverPart):
         if self._wanted is not None:
             self._tried.add(self._asked)
             self._wanted = None
-        if self.driver.running:
+        if self._driver.running:
             self._take_next_step()
 
     def _take_next_step(self) -> None:
@@ -158,19 +156,19 @@ class Refill(DriverPart):
         if self._cut(damaged[-1]):
             return
         # Repair first the entries that are not durably applied. The others can then be compacted.
-        durable_index = self.durable_index()
+        durable_index = self._durable_index()
         wanted = self._first_damaged_range([index for index in damaged if index > durable_index] or damaged)
         peer = self._next_peer()
         if peer != NONE:
             request = RecordsRequest(*wanted)
             self._wanted, self._asked = wanted, peer
             self._network.send(peer, request)  # if this is lost, the timer makes this node ask another peer
-            self._wait(REPLY_S * self.driver.timing.stretch)
+            self._wait(REPLY_S * self._driver.timing.stretch)
             return
         # All peers were asked in vain. If each one that answered has compacted the entries, only a snapshot
         # can help. Either way, ask them all again after a pause.
         if self._compacted and not self._not_compacted:
-            self.need_snapshot(damaged[-1])
+            self._need_snapshot(damaged[-1])
         self._tried.clear()
         self._compacted.clear()
         self._not_compacted.clear()
@@ -186,9 +184,9 @@ class Refill(DriverPart):
         The log keeps the term of the last entry that it drops, so the compaction includes the intact entry
         after `last`, if there is one. All dropped entries must be durably applied.
         """
-        at_end = last == self.driver.raw.raft.raft_log.storage.last_index()
+        at_end = last == self._driver.raw.raft.raft_log.storage.last_index()
         boundary = last if at_end else last + 1
-        if boundary > self.durable_index():
+        if boundary > self._durable_index():
             return False
         log.warning("damaged log records were applied already; the log is cut", boundary=boundary)
         self._writing, self._damaged_before_write = True, self._disk.damaged
@@ -197,7 +195,7 @@ class Refill(DriverPart):
 
     def _first_damaged_range(self, damaged: Sequence[int]) -> _Wanted:
         """Return the first group of adjacent damaged records, and their anchor. All of these are durable."""
-        storage = self.driver.raw.raft.raft_log.storage
+        storage = self._driver.raw.raft.raft_log.storage
         first = last = damaged[0]
         for index in damaged[1:]:
             if index != last + 1:
@@ -212,12 +210,12 @@ class Refill(DriverPart):
 
     def _next_peer(self) -> int:
         """Return the next peer to ask, the leader first. NONE: all that are connected were tried."""
-        raft = self.driver.raw.raft
+        raft = self._driver.raw.raft
         # `version_of` is 0 for a peer that is not connected.
         untried = [
             peer
             for peer in raft.peers
-            if peer not in self._tried and self.driver.housekeeping.version_of(peer)
+            if peer not in self._tried and self._driver.housekeeping.version_of(peer)
         ]
         if raft.lead in untried:
             return raft.lead
@@ -256,32 +254,32 @@ class Refill(DriverPart):
                 return (), None
         if reply.anchor_term and reply.anchor_term == wanted.anchor_term:  # 0: the peer can't read it
             return entries, (wanted.anchor, wanted.anchor_term)
-        committed = min(self.driver.raw.raft.raft_log.committed, reply.commit)
+        committed = min(self._driver.raw.raft.raft_log.committed, reply.commit)
         return [entry for entry in entries if entry.index <= committed], None
 
     def _written(self, error: BaseException | None) -> None:
         """Go on after the disk has finished a refill or a compaction."""
         self._writing = False
-        if not self.driver.running:
+        if not self._driver.running:
             return
         if error is not None and is_shortage(error):
             self._pause()  # nothing was written; try again when there may be room
             return
         if error is not None:
-            self.driver.halt(error)
+            self._driver.halt(error)
             return
         # `damaged` is a new object after each change, so the same object means the same damage.
         if self._disk.damaged is self._damaged_before_write:
             self._pause()  # the log has changed meanwhile, so nothing was repaired
             return
         self._reset()
-        self.driver.check_log_damage()  # this continues with the remaining damage
+        self._driver.check_log_damage()  # this continues with the remaining damage
 
     # -- answering peers
 
     def _receive_request(self, sender: int, request: RecordsRequest) -> None:
         """Send a peer the entries that it asks for, if this log has them, and the term at its anchor."""
-        raft = self.driver.raw.raft
+        raft = self._driver.raw.raft
         raft_log = raft.raft_log
         entries: list[Entry] = []
         anchor_term = 0
@@ -293,7 +291,7 @@ class Refill(DriverPart):
         except Compacted:
             pass  # this log does not have the entries any more
         except Damaged as error:
-            self.driver.handle_damage(error)
+            self._driver.handle_damage(error)
         boundary = raft_log.first_index() - 1
         self._network.send(
             sender,
@@ -310,7 +308,7 @@ class Refill(DriverPart):
     def _overwrite_peer_entries(self, sender: int, request: RecordsRequest) -> None:
         """As leader, send a peer this log's entries from its first damaged record to its anchor. The peer has
         other entries there, which were never committed."""
-        raft = self.driver.raw.raft
+        raft = self._driver.raw.raft
         raft_log = raft.raft_log
         previous = request.first - 1
         try:

@@ -42,7 +42,6 @@ class _Offer:
     asked_ns: int
 
 
-@dataclass(eq=False, repr=False)
 class RepairSource:
     """Gives copies of this node's state to others.
 
@@ -51,13 +50,19 @@ class RepairSource:
         can_read: returns whether a peer's code can read this node's state.
     """
 
-    own: OwnSnapshots
-    network: Network
-    clock: Clock
-    may_read: Callable[[], bool]
-    can_read: Callable[[int], bool]
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        own: OwnSnapshots,
+        network: Network,
+        clock: Clock,
+        may_read: Callable[[], bool],
+        can_read: Callable[[int], bool],
+    ) -> None:
+        self._own = own
+        self._network = network
+        self._clock = clock
+        self._may_read = may_read
+        self._can_read = can_read
         self._offers: dict[int, _Offer] = {}
         """Offers by the id of the asking node."""
 
@@ -66,44 +71,44 @@ class RepairSource:
         self.tick()
         offer = self._offers.get(sender)
         if request.damaged_index:
-            self.own.retire_at(request.damaged_index)  # whatever is wrong, don't offer this snapshot again
+            self._own.retire_at(request.damaged_index)  # whatever is wrong, don't offer this snapshot again
         if offer is not None and (offer.id != request.id or offer.snapshot.index < request.min_index):
             self._drop(sender)
             offer = None
-        if not self.may_read():
+        if not self._may_read():
             # The refusal does not include this node's reason, which is in its own alarms. If two nodes quoted
             # each other's reasons, these would grow without end.
             self._refuse(sender, request.id, "it answers no reads itself")
             return
-        if not self.can_read(sender):
+        if not self._can_read(sender):
             self._refuse(sender, request.id, "the asking node seems to be of an older release")
             return
         if offer is None:
             snapshot = self._acquire_snapshot(request.min_index)
             if snapshot is None:
-                self.network.send(sender, RepairOffer(request.id))
+                self._network.send(sender, RepairOffer(request.id))
                 return
             offer = self._offers[sender] = self._begin(sender, request.id, snapshot)
             log.info("copy of the state offered", to=sender, index=snapshot.index)
-        offer.asked_ns = self.clock.monotonic_ns()
+        offer.asked_ns = self._clock.monotonic_ns()
         file = offer.snapshot.file
-        self.network.send(sender, RepairOffer(request.id, file.metadata, file.size_bytes, file.raw_bytes))
+        self._network.send(sender, RepairOffer(request.id, file.metadata, file.size_bytes, file.raw_bytes))
 
     def _acquire_snapshot(self, min_index: int) -> OwnSnapshot | None:
         """Return a snapshot of `min_index` or later, marked as in use. None: it is being made, or gone."""
         with suppress(SnapshotTemporarilyUnavailable):
-            snapshot = self.own.use(self.own.snapshot().metadata)
+            snapshot = self._own.use(self._own.snapshot().metadata)
             if snapshot is None or snapshot.index >= min_index:
                 return snapshot
-            self.own.retire(snapshot)
-            self.own.release(snapshot)
-            self.own.snapshot()  # this starts making the next one
+            self._own.retire(snapshot)
+            self._own.release(snapshot)
+            self._own.snapshot()  # this starts making the next one
         return None
 
     def _begin(self, sender: int, id: int, snapshot: OwnSnapshot) -> _Offer:
-        upload = self.own.upload(
+        upload = self._own.upload(
             snapshot,
-            lambda offset, data: self.network.send(sender, RepairChunk(id, offset, data)),
+            lambda offset, data: self._network.send(sender, RepairChunk(id, offset, data)),
             lambda error: self._refuse(sender, id, f"it can't be read: {error}"),
         )
         return _Offer(id, snapshot, upload, 0)
@@ -111,31 +116,30 @@ class RepairSource:
     def pulled(self, sender: int, pull: RepairPull) -> None:
         """Send a part of the copy that was offered."""
         offer = self._offers.get(sender)
-        if offer is None or offer.id != pull.id or not self.may_read():
-            self.network.send(sender, RepairOffer(pull.id, refusal="it is not offered any more"))
+        if offer is None or offer.id != pull.id or not self._may_read():
+            self._network.send(sender, RepairOffer(pull.id, refusal="it is not offered any more"))
             return
-        offer.asked_ns = self.clock.monotonic_ns()
+        offer.asked_ns = self._clock.monotonic_ns()
         offer.upload.pull(pull.offset, pull.size)
 
     def _refuse(self, sender: int, id: int, why: str) -> None:
         self._drop(sender)
-        self.network.send(sender, RepairOffer(id, refusal=why))
+        self._network.send(sender, RepairOffer(id, refusal=why))
 
     def _drop(self, sender: int) -> None:
         offer = self._offers.pop(sender, None)
         if offer is not None:
             offer.upload.stop()
-            self.own.release(offer.snapshot)
+            self._own.release(offer.snapshot)
 
     def tick(self) -> None:
         """Forget unused offers. Call this about once a second."""
-        now_ns = self.clock.monotonic_ns()
+        now_ns = self._clock.monotonic_ns()
         for sender, offer in list(self._offers.items()):
             if now_ns - offer.asked_ns > UNUSED_NS:
                 self._drop(sender)
 
 
-@dataclass(eq=False, repr=False)
 class RepairFetch:
     """Fetches a copy of another node's state, and builds the state here. One copy at a time.
 
@@ -145,15 +149,21 @@ class RepairFetch:
         first_id: a random number, so that ids are not the same as before a restart.
     """
 
-    build: Callable[[], SnapshotBuild]
-    why_no_room: Callable[[int], str]
-    network: Network
-    clock: Clock
-    cluster_id: int
-    first_id: int
-
-    def __post_init__(self) -> None:
-        self._id = self.first_id
+    def __init__(
+        self,
+        build: Callable[[], SnapshotBuild],
+        why_no_room: Callable[[int], str],
+        network: Network,
+        clock: Clock,
+        cluster_id: int,
+        first_id: int,
+    ) -> None:
+        self._build = build
+        self._why_no_room = why_no_room
+        self._network = network
+        self._clock = clock
+        self._cluster_id = cluster_id
+        self._id = first_id
         self._done: Callable[[PreparedState | BaseException], None] | None = None
         self._source = self._min_index = 0
         self._damaged = (0, 0)
@@ -174,7 +184,7 @@ class RepairFetch:
         self._id += 1
         self._done = done
         self._source, self._min_index = source, min_index
-        self._heard_ns = self.clock.monotonic_ns()
+        self._heard_ns = self._clock.monotonic_ns()
         self._poll(self._id)
 
     def cancel(self, why: str) -> None:
@@ -186,31 +196,31 @@ class RepairFetch:
         """Ask again for lost messages. Give up if the source does not answer."""
         if self._id != fetch_id or self._done is None:
             return
-        now_ns = self.clock.monotonic_ns()
+        now_ns = self._clock.monotonic_ns()
         if self._download is not None:
             self._download.tick(now_ns)
         elif now_ns - self._heard_ns > STALL_NS:
             self._end(NoCopyError(f"node {self._source} has said nothing for {STALL_NS // 10**9} s"))
         else:
             self._ask()
-        self.clock.call_later(ASK_S, lambda: self._poll(fetch_id))
+        self._clock.call_later(ASK_S, lambda: self._poll(fetch_id))
 
     def _ask(self) -> None:
         damaged_index = 0
         source, index = self._damaged
         if source == self._source:
             damaged_index, self._damaged = index, (0, 0)
-        self.network.send(self._source, RepairRequest(self._id, self._min_index, damaged_index))
+        self._network.send(self._source, RepairRequest(self._id, self._min_index, damaged_index))
 
     def offered(self, sender: int, offer: RepairOffer) -> None:
         """Handle the source's answer to a request."""
         if self._done is None or (sender, offer.id) != (self._source, self._id):
             return
-        self._heard_ns = self.clock.monotonic_ns()
+        self._heard_ns = self._clock.monotonic_ns()
         if offer.refusal:
             self._end(NoCopyError(f"node {sender} gives no copy of its state: {offer.refusal}"))
         elif self._download is None and offer.metadata is not None:
-            no_room = self.why_no_room(offer.raw_bytes)
+            no_room = self._why_no_room(offer.raw_bytes)
             if no_room:
                 self._end(NoCopyError(f"there is no room for a copy of the state: {no_room}"))
             else:
@@ -222,7 +232,7 @@ class RepairFetch:
 
         def pull(offset: int, size: int) -> None:
             if size:  # don't make the source keep its file and its log while this node verifies the copy
-                self.network.send(source, RepairPull(offer.id, offset, size))
+                self._network.send(source, RepairPull(offer.id, offset, size))
 
         def done(result: PreparedState | BaseException) -> None:
             if isinstance(result, DataLossError):
@@ -230,16 +240,16 @@ class RepairFetch:
             self._end(result)
 
         return Download(
-            self.build(),
+            self._build(),
             offer.size_bytes,
-            self.clock.monotonic_ns,
+            self._clock.monotonic_ns,
             pull=pull,
             why_not=lambda copy: self._why_not(copy, offered),
             done=done,
         )
 
     def _why_not(self, copy: PreparedState, offered: SnapshotMetadata) -> str:
-        other = why_other_state(copy, self.cluster_id, offered)
+        other = why_other_state(copy, self._cluster_id, offered)
         if other or offered.index >= self._min_index:
             return other
         return f"the copy ends with entry {offered.index}, {self._min_index} or later was asked for"

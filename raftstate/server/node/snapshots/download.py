@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass
 
 from raftstate.errors import DataLossError, RaftstateError
 from raftstate.server.node.environment import PreparedState, SnapshotBuild
@@ -40,7 +39,6 @@ class NoCopyError(RaftstateError):
     """No copy is available at the moment. There may be one soon, or at another node."""
 
 
-@dataclass(eq=False, repr=False)
 class Download:
     """Downloads one file. Times are monotonic, in ns.
 
@@ -54,15 +52,22 @@ class Download:
             arrived for too long. `DataLossError`: the bytes are wrong.
     """
 
-    build: SnapshotBuild
-    size_bytes: int
-    now_ns: Callable[[], int]
-    _: KW_ONLY
-    pull: Callable[[int, int], object]
-    why_not: Callable[[PreparedState], str]
-    done: Callable[[PreparedState | BaseException], None]
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        build: SnapshotBuild,
+        size_bytes: int,
+        now_ns: Callable[[], int],
+        *,
+        pull: Callable[[int, int], object],
+        why_not: Callable[[PreparedState], str],
+        done: Callable[[PreparedState | BaseException], None],
+    ) -> None:
+        self._build = build
+        self.size_bytes = size_bytes
+        self._now_ns = now_ns
+        self._pull = pull
+        self._why_not = why_not
+        self._done = done
         self.is_pulling = True
         """Whether more bytes are expected."""
         self.has_ended = False
@@ -76,23 +81,23 @@ class Download:
         """Offset -> bytes that arrived ahead of earlier ones."""
         self._recent: deque[tuple[int, int]] = deque()
         """(time, offset) of the chunks processed within `AHEAD_NS`."""
-        self._asked_ns = self._arrived_ns = self._progress_ns = self.now_ns()
+        self._asked_ns = self._arrived_ns = self._progress_ns = now_ns()
         self._pull_more()
 
     def _pull_more(self) -> None:
         """Request more bytes, within `AHEAD_BYTES` and `AHEAD_NS`."""
-        while self._recent and self.now_ns() - self._recent[0][0] > AHEAD_NS:
+        while self._recent and self._now_ns() - self._recent[0][0] > AHEAD_NS:
             self._recent.popleft()
         recent_bytes = self.processed_to - self._recent[0][1] if self._recent else 0
         last_offset = self.processed_to + min(AHEAD_BYTES - PULL_BYTES, recent_bytes)
         while self._pulled_to < self.size_bytes and self._pulled_to <= last_offset:
-            self.pull(self._pulled_to, PULL_BYTES)
+            self._pull(self._pulled_to, PULL_BYTES)
             self._pulled_to = min(self._pulled_to + PULL_BYTES, self.size_bytes)
-            self._asked_ns = self.now_ns()
+            self._asked_ns = self._now_ns()
 
     def chunk(self, offset: int, data: bytes) -> None:
         """Process some bytes of the file."""
-        self._arrived_ns = self.now_ns()
+        self._arrived_ns = self._now_ns()
         if (
             not self.is_pulling
             or not self._received_to <= offset < self._pulled_to
@@ -111,7 +116,7 @@ class Download:
             self._fail(DataLossError(f"more came than the {self.size_bytes} bytes offered"))
             return
         self._pulled_to = max(self._pulled_to, end)
-        self._progress_ns = self.now_ns()
+        self._progress_ns = self._now_ns()
 
         def processed(error: BaseException | None) -> None:
             if not self.is_pulling:
@@ -119,15 +124,15 @@ class Download:
             if error is not None:
                 self._fail(error)
                 return
-            self._recent.append((self.now_ns(), self.processed_to))
+            self._recent.append((self._now_ns(), self.processed_to))
             self.processed_to = end
-            self._progress_ns = self.now_ns()  # the time until now was spent on this node's disk
+            self._progress_ns = self._now_ns()  # the time until now was spent on this node's disk
             if end == self.size_bytes:
                 self._verify()
             else:
                 self._pull_more()
 
-        self.build.feed(data, processed)
+        self._build.feed(data, processed)
 
     def _verify(self) -> None:
         self.is_pulling = False
@@ -141,19 +146,19 @@ class Download:
             if self.has_ended:
                 result.discard()
                 return
-            why_not = self.why_not(result)
+            why_not = self._why_not(result)
             if why_not:
                 result.discard()
                 self._fail(DataLossError(why_not))
                 return
             self.has_ended = True
-            self.done(result)
+            self._done(result)
 
-        self.build.finish(verified)
+        self._build.finish(verified)
 
     def _send_keepalive(self) -> None:
-        self._asked_ns = self.now_ns()
-        self.pull(self.size_bytes, 0)
+        self._asked_ns = self._now_ns()
+        self._pull(self.size_bytes, 0)
 
     def tick(self, now_ns: int) -> None:
         """Request lost bytes again, and fail if nothing arrives for too long."""
@@ -168,17 +173,17 @@ class Download:
             self._fail(NoCopyError(f"no byte came in {STALL_NS // 1_000_000_000} s"))
         elif now_ns - max(self._asked_ns, self._arrived_ns, self._progress_ns) > PULL_AGAIN_NS:
             self._asked_ns = now_ns
-            self.pull(self._received_to, min(PULL_BYTES, self._pulled_to - self._received_to))
+            self._pull(self._received_to, min(PULL_BYTES, self._pulled_to - self._received_to))
 
     def _fail(self, error: BaseException) -> None:
         self.cancel()
-        self.done(error)
+        self._done(error)
 
     def cancel(self) -> None:
         """Cancel the download, unless it is over. `done` is not called any more."""
         if not self.has_ended:
             self.has_ended, self.is_pulling = True, False
-            self.build.discard()
+            self._build.discard()
 
 
 def why_other_state(state: PreparedState, cluster_id: int, offered: SnapshotMetadata) -> str:

@@ -11,7 +11,7 @@ the log after installing it.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import dataclass
 
 from raftstate._util.logs import get_logger
 from raftstate.errors import RaftstateError
@@ -51,7 +51,6 @@ class OwnSnapshot:
         return self.file.metadata.index
 
 
-@dataclass(eq=False, repr=False)
 class OwnSnapshots:
     """Makes and keeps the snapshots of this node.
 
@@ -62,16 +61,21 @@ class OwnSnapshots:
         why_not: returns why this node has no state to offer; empty: it has one.
     """
 
-    world: World
-    health: Health
-    _: KW_ONLY
-    applied_index: Callable[[], int]
-    log_boundary: Callable[[], int]
-    why_not: Callable[[], str]
-
-    def __post_init__(self) -> None:
-        self._disk = self.world.snapshot_disk
-        self._now_ns = self.world.clock.monotonic_ns
+    def __init__(
+        self,
+        world: World,
+        health: Health,
+        *,
+        applied_index: Callable[[], int],
+        log_boundary: Callable[[], int],
+        why_not: Callable[[], str],
+    ) -> None:
+        self._health = health
+        self._applied_index = applied_index
+        self._log_boundary = log_boundary
+        self._why_not = why_not
+        self._disk = world.snapshot_disk
+        self._now_ns = world.clock.monotonic_ns
         self._newest: OwnSnapshot | None = None
         self._retired: list[OwnSnapshot] = []
         self._cancel: Callable[[], None] | None = None
@@ -92,7 +96,7 @@ class OwnSnapshots:
             SnapshotTemporarilyUnavailable: there is none yet. One is being made, unless this node may not
                 serve its data.
         """
-        why_not = self.why_not() or self.health.why_not_read()
+        why_not = self._why_not() or self._health.why_not_read()
         if why_not:
             raise SnapshotTemporarilyUnavailable(f"this node offers no snapshot: {why_not}")
         self._retire_if_stale()
@@ -136,7 +140,7 @@ class OwnSnapshots:
     def _make(self, now_ns: int) -> None:
         if self._cancel is not None or now_ns < self._retry_ns or self._stopped:
             return
-        self._made_from = self.applied_index()
+        self._made_from = self._applied_index()
         log.info("snapshot begun", applied=self._made_from)
         self._cancel = self._disk.make(self._made)
 
@@ -148,18 +152,18 @@ class OwnSnapshots:
             # continues.
             self._retry_ns = now_ns + RETRY_NS
             log.error("snapshot failed", error=str(made))
-            self.health.limit(ALARM, f"no snapshot can be made for followers that are behind: {made}")
+            self._health.limit(ALARM, f"no snapshot can be made for followers that are behind: {made}")
             return
         if isinstance(made, BaseException):
             raise made
-        self.health.lift(ALARM)
+        self._health.lift(ALARM)
         log.info("snapshot made", index=made.metadata.index, bytes=made.size_bytes)
         self._newest = OwnSnapshot(made, now_ns)
         self._retire_if_stale()
 
     def _retire_if_stale(self) -> None:
         newest = self._newest
-        if newest is not None and newest.index < max(self.log_boundary(), self._index_min):
+        if newest is not None and newest.index < max(self._log_boundary(), self._index_min):
             self.retire(newest)
 
     def retire(self, snapshot: OwnSnapshot) -> None:
@@ -198,7 +202,7 @@ class OwnSnapshots:
         """Retire the newest file, and lift the alarm, if nobody has needed a snapshot for a while."""
         if self._cancel is None and 0 < self._retry_ns < now_ns - UNUSED_NS:
             self._retry_ns = 0
-            self.health.lift(ALARM)
+            self._health.lift(ALARM)
         newest = self._newest
         if newest is not None and not newest.users and now_ns - newest.asked_ns > UNUSED_NS:
             self.retire(newest)

@@ -64,7 +64,6 @@ def _metadata(offer: SnapshotOffer) -> SnapshotMetadata:
     return SnapshotMetadata() if snapshot is None else snapshot.metadata
 
 
-@dataclass(eq=False, repr=False)
 class SnapshotReceiver:
     """Receives the snapshots that this node is offered.
 
@@ -73,16 +72,16 @@ class SnapshotReceiver:
         step: gives the core a message, and takes a turn.
     """
 
-    raw: RawNode
-    world: World
-    health: Health
-    cluster_id: int
-    step: Callable[[Message], None]
-
-    def __post_init__(self) -> None:
-        self._network = self.world.network
-        self._disk = self.world.snapshot_disk
-        self._now_ns = self.world.clock.monotonic_ns
+    def __init__(
+        self, raw: RawNode, world: World, health: Health, cluster_id: int, step: Callable[[Message], None]
+    ) -> None:
+        self._raw = raw
+        self._health = health
+        self._cluster_id = cluster_id
+        self._step = step
+        self._network = world.network
+        self._disk = world.snapshot_disk
+        self._now_ns = world.clock.monotonic_ns
         self._incoming: _Incoming | None = None
         self._answered: tuple[int, SnapshotFinished] | None = None
         """(sender, last answer). The answer may get lost, so it is repeated if the offer is."""
@@ -112,7 +111,7 @@ class SnapshotReceiver:
     def offered(self, sender: int, offer: SnapshotOffer) -> None:
         """Handle the offer of a snapshot."""
         message = offer.message
-        raft = self.raw.raft
+        raft = self._raw.raft
         if (
             message.type is not MessageType.SNAP
             or message.from_ != sender
@@ -141,7 +140,7 @@ class SnapshotReceiver:
             return
         if not self._needs_bytes(_metadata(offer)):
             # The core answers the leader with the end of this node's log.
-            self.step(message)
+            self._step(message)
             self._answer(sender, offer)
             return
         self._begin(sender, offer)
@@ -174,18 +173,18 @@ class SnapshotReceiver:
         return ""
 
     def _needs_bytes(self, metadata: SnapshotMetadata) -> bool:
-        raft_log = self.raw.raft.raft_log
+        raft_log = self._raw.raft.raft_log
         return metadata.index > raft_log.committed and not raft_log.match_term(metadata.index, metadata.term)
 
     def _begin(self, sender: int, offer: SnapshotOffer) -> None:
         conf_state = _metadata(offer).conf_state
-        own = self.raw.raft.id
+        own = self._raw.raft.id
         if own not in (*conf_state.voters, *conf_state.learners, *conf_state.voters_outgoing):
             self._answer(sender, offer, f"node {own} is no member in it")
             return
         why_not = self._disk.why_no_room(offer.raw_bytes)
         if why_not:
-            self.health.limit(
+            self._health.limit(
                 ALARM, f"this node is behind, and can't take the snapshot that it needs: {why_not}"
             )
             self._answer(sender, offer, why_not)
@@ -203,7 +202,7 @@ class SnapshotReceiver:
             offer.size_bytes,
             self._now_ns,
             pull=lambda offset, size: self._network.send(sender, SnapshotPull(offer.id, offset, size)),
-            why_not=lambda state: why_other_state(state, self.cluster_id, _metadata(offer)),
+            why_not=lambda state: why_other_state(state, self._cluster_id, _metadata(offer)),
             done=done,
         )
         incoming = self._incoming = _Incoming(sender, offer, download, self._now_ns())
@@ -229,15 +228,15 @@ class SnapshotReceiver:
     def _prepared(self, incoming: _Incoming, prepared: PreparedState) -> None:
         offered = incoming.metadata
         incoming.prepared = prepared
-        self.step(incoming.offer.message)
-        pending = self.raw.raft.raft_log.unstable.snapshot
+        self._step(incoming.offer.message)
+        pending = self._raw.raft.raft_log.unstable.snapshot
         if self._incoming is not incoming:
             return  # the node halted
         if pending is None or pending.metadata != offered:
             # The snapshot or its leader is out of date by now.
             self._incoming = None
             prepared.discard()
-            committed = self.raw.raft.raft_log.committed
+            committed = self._raw.raft.raft_log.committed
             log.info("snapshot not needed", index=offered.index, committed=committed)
             refusal = "" if committed >= offered.index else "it came too late: another leader was elected"
             self._answer(incoming.sender, incoming.offer, refusal)
@@ -262,7 +261,7 @@ class SnapshotReceiver:
         took_s = (self._now_ns() - incoming.began_ns) / 1e9
         self.installed_seconds.observe(took_s)
         log.info("snapshot installed", index=incoming.metadata.index, seconds=round(took_s, 2))
-        self.health.lift(ALARM)
+        self._health.lift(ALARM)
         self._answer(incoming.sender, incoming.offer)
 
     # -- ending a transfer
@@ -270,7 +269,7 @@ class SnapshotReceiver:
     def _failed(self, incoming: _Incoming, error: BaseException) -> None:
         reason = str(error) or type(error).__name__
         if not isinstance(error, NoCopyError):
-            self.health.limit(ALARM, f"this node is behind, and could not take the snapshot: {reason}")
+            self._health.limit(ALARM, f"this node is behind, and could not take the snapshot: {reason}")
         self._give_up(incoming, reason, damaged=isinstance(error, DataLossError))
         if not isinstance(error, RaftstateError):
             raise error
@@ -306,7 +305,7 @@ class SnapshotReceiver:
             return
         if incoming.download.is_pulling:
             unknown = self._why_unknown(incoming.metadata)
-            if self.raw.raft.term > incoming.term:
+            if self._raw.raft.term > incoming.term:
                 self._give_up(incoming, "another leader was elected")
             elif unknown:
                 self._give_up(incoming, unknown, damaged=True)

@@ -14,7 +14,6 @@ after the other.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from enum import Enum, auto
 
 from raftstate._util.logs import get_logger
@@ -84,7 +83,6 @@ class _Transfer:
         """The match index of the follower's log, while it catches up."""
 
 
-@dataclass(eq=False, repr=False)
 class SnapshotSender:
     """Sends a leader's snapshots.
 
@@ -93,16 +91,21 @@ class SnapshotSender:
         on_damaged: see `DriverPart.snapshot_damaged`.
     """
 
-    raw: RawNode
-    world: World
-    own: OwnSnapshots
-    can_read: Callable[[int], bool]
-    on_damaged: Callable[[], None]
-
-    def __post_init__(self) -> None:
-        self._network = self.world.network
-        self._now_ns = self.world.clock.monotonic_ns
-        self._next_id = self.world.random.getrandbits(62)  # a restart must not repeat ids
+    def __init__(
+        self,
+        raw: RawNode,
+        world: World,
+        own: OwnSnapshots,
+        can_read: Callable[[int], bool],
+        on_damaged: Callable[[], None],
+    ) -> None:
+        self._raw = raw
+        self._own = own
+        self._can_read = can_read
+        self._on_damaged = on_damaged
+        self._network = world.network
+        self._now_ns = world.clock.monotonic_ns
+        self._next_id = world.random.getrandbits(62)  # a restart must not repeat ids
         self._transfers: dict[int, _Transfer] = {}
         """By follower."""
         self._taken: dict[int, tuple[int, int]] = {}
@@ -133,9 +136,9 @@ class SnapshotSender:
         peer = message.to
         if peer in self._transfers:
             self._end(self._transfers[peer], "another one is sent")
-        snapshot = self.own.use(message.snapshot.metadata) if message.snapshot is not None else None
+        snapshot = self._own.use(message.snapshot.metadata) if message.snapshot is not None else None
         if snapshot is None:
-            self.raw.report_snapshot(peer, ok=False)  # it was removed after the core had chosen it
+            self._raw.report_snapshot(peer, ok=False)  # it was removed after the core had chosen it
             return
         now_ns = self._now_ns()
         transfer = self._transfers[peer] = self._begin(message, snapshot, now_ns)
@@ -143,8 +146,8 @@ class SnapshotSender:
         if snapshot.index <= taken_index and now_ns - taken_ns < AGAIN_NS:
             # The follower's log has a gap before the entries after this snapshot's end. Only a later snapshot
             # helps.
-            if snapshot.index < self.raw.raft.raft_log.applied:
-                self.own.retire(snapshot)
+            if snapshot.index < self._raw.raft.raft_log.applied:
+                self._own.retire(snapshot)
             self._fail(transfer, f"node {peer} can't go on from it", notify_peer=False)
             return
         log.info("snapshot offered", to=peer, index=snapshot.index, bytes=snapshot.file.size_bytes)
@@ -153,7 +156,7 @@ class SnapshotSender:
     def _begin(self, message: Message, snapshot: OwnSnapshot, now_ns: int) -> _Transfer:
         id, peer = self._next_id, message.to
         self._next_id += 1
-        upload = self.own.upload(
+        upload = self._own.upload(
             snapshot,
             lambda offset, data: self._network.send(peer, SnapshotChunk(id, offset, data)),
             lambda error: self._fail(transfer, f"its file can't be read: {error}"),
@@ -164,7 +167,7 @@ class SnapshotSender:
     def _offer(self, transfer: _Transfer, now_ns: int) -> None:
         transfer.offered_ns = now_ns
         # If the peer is not upgraded in time, the transfer fails.
-        if self.can_read(transfer.peer):
+        if self._can_read(transfer.peer):
             file = transfer.snapshot.file
             offer = SnapshotOffer(transfer.id, transfer.message, file.size_bytes, file.raw_bytes)
             self._network.send(transfer.peer, offer)
@@ -197,21 +200,21 @@ class SnapshotSender:
             return
         if finished.ok:
             self._taken[peer] = transfer.snapshot.index, self._now_ns()
-            self.raw.report_snapshot(peer, ok=True)
+            self._raw.report_snapshot(peer, ok=True)
             self._catch_up(transfer)
             return
         if finished.damaged:
             # Retire the file, so that the next transfer gets a new one.
-            self.own.retire(transfer.snapshot)
+            self._own.retire(transfer.snapshot)
             if transfer.upload.asked_to:  # otherwise the damage is in the follower's own log
-                self.on_damaged()
+                self._on_damaged()
         self._fail(transfer, f"node {peer} refuses it: {finished.reason}", notify_peer=False)
 
     # -- time
 
     def tick(self, now_ns: int) -> None:
         """Check the progress of all transfers."""
-        raft = self.raw.raft
+        raft = self._raw.raft
         for transfer in list(self._transfers.values()):
             progress = raft.tracker.progress.get(transfer.peer)
             if raft.state is not Role.LEADER or raft.term != transfer.message.term or progress is None:
@@ -219,7 +222,7 @@ class SnapshotSender:
             elif transfer.phase is _Phase.FAILED:
                 if now_ns - transfer.progress_ns >= FAILED_NS:
                     self._end(transfer, "")
-                    self.raw.report_snapshot(transfer.peer, ok=False)
+                    self._raw.report_snapshot(transfer.peer, ok=False)
             elif transfer.phase is _Phase.CATCHING_UP:
                 self._check_match(transfer, progress.match, now_ns)
             elif (
@@ -236,8 +239,8 @@ class SnapshotSender:
                 self._check_transfer(transfer, now_ns)
 
     def _check_transfer(self, transfer: _Transfer, now_ns: int) -> None:
-        if transfer.snapshot.index < self.raw.raft.raft_log.first_index() - 1:
-            self.own.retire(transfer.snapshot)
+        if transfer.snapshot.index < self._raw.raft.raft_log.first_index() - 1:
+            self._own.retire(transfer.snapshot)
             self._fail(transfer, "the log was cut behind it meanwhile")
         elif transfer.complete_ns is not None:
             mib = transfer.snapshot.file.raw_bytes >> 20
@@ -246,7 +249,7 @@ class SnapshotSender:
                 self._fail(transfer, "it was not installed in time")
         elif now_ns - transfer.progress_ns > STALL_NS:
             reason = f"nothing more was asked for in {STALL_NS // 1_000_000_000} s"
-            if not self.can_read(transfer.peer):
+            if not self._can_read(transfer.peer):
                 reason = (
                     f"node {transfer.peer} is not connected, or of an older release: start it with this one"
                 )
@@ -258,7 +261,7 @@ class SnapshotSender:
     def _check_match(self, transfer: _Transfer, match: int, now_ns: int) -> None:
         if match > transfer.match:
             transfer.match, transfer.progress_ns = match, now_ns
-        behind = self.raw.raft.raft_log.committed - max(match, transfer.snapshot.index)
+        behind = self._raw.raft.raft_log.committed - max(match, transfer.snapshot.index)
         if behind <= CAUGHT_UP_ENTRIES or now_ns - transfer.progress_ns > STALL_NS:
             took_s = (now_ns - transfer.began_ns) / 1e9
             log.info("follower caught up", node=transfer.peer, behind=behind, seconds=round(took_s, 2))
@@ -284,7 +287,7 @@ class SnapshotSender:
         transfer.upload.stop()
         if transfer.phase is _Phase.OFFERED and reason:
             self._network.send(transfer.peer, SnapshotWithdrawn(transfer.id, reason))
-        self.own.release(transfer.snapshot)
+        self._own.release(transfer.snapshot)
 
     def log_needed_from(self) -> int | None:
         """Return the index after which the log is needed by followers that are receiving a snapshot or

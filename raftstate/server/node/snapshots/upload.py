@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 
 from raftstate.server.node.environment import SnapshotDisk, SnapshotFile
 
@@ -16,7 +15,6 @@ PULLS_MAX = 4
 """The maximum number of a node's waiting requests. The node repeats those that are dropped."""
 
 
-@dataclass(eq=False, repr=False)
 class Upload:
     """Sends one file to one node.
 
@@ -27,12 +25,17 @@ class Upload:
         failed: called if the file can't be read.
     """
 
-    disk: SnapshotDisk
-    file: SnapshotFile
-    send: Callable[[int, bytes], bool]
-    failed: Callable[[BaseException], None]
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        disk: SnapshotDisk,
+        file: SnapshotFile,
+        send: Callable[[int, bytes], bool],
+        failed: Callable[[BaseException], None],
+    ) -> None:
+        self._disk = disk
+        self.file = file
+        self._send = send
+        self._failed = failed
         self.asked_to = 0
         """All bytes before this offset were requested."""
         self._pulls: deque[tuple[int, int]] = deque()
@@ -59,14 +62,14 @@ class Upload:
             if self._is_stopped:
                 return
             if isinstance(data, BaseException):
-                self.failed(data)
+                self._failed(data)
                 return
             for at in range(0, len(data), CHUNK_BYTES):
-                if not self.send(offset + at, data[at : at + CHUNK_BYTES]):
+                if not self._send(offset + at, data[at : at + CHUNK_BYTES]):
                     break  # the node will request it again
             self._read_next()
 
-        self.disk.read(self.file, offset, size_bytes, read)
+        self._disk.read(self.file, offset, size_bytes, read)
 
     def stop(self) -> None:
         """Send nothing more."""

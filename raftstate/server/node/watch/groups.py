@@ -17,7 +17,7 @@ stream that has held events for the longest, and that no client is reading, drop
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from raftstate.errors import DataLossError, InvariantError, OutOfRangeError, RaftstateError
 from raftstate.server.machine.rows.hot_rows import Meta
@@ -41,7 +41,6 @@ _ENDED: Position = (0, 0)
 """The cursor of a group that has ended."""
 
 
-@dataclass(eq=False, repr=False)
 class Groups:
     """The groups of a node's watches.
 
@@ -52,13 +51,19 @@ class Groups:
         on_damage: called with the error, on a later turn of the loop, when a change turns out to be damaged.
     """
 
-    streams: Collection[Stream]
-    memory: PendingMemory
-    limits: WatchLimits
-    clock: Clock
-    on_damage: Callable[[DataLossError], object]
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        streams: Collection[Stream],
+        memory: PendingMemory,
+        limits: WatchLimits,
+        clock: Clock,
+        on_damage: Callable[[DataLossError], object],
+    ) -> None:
+        self._streams = streams
+        self._memory = memory
+        self._limits = limits
+        self._clock = clock
+        self._on_damage = on_damage
         self.tail: Position = _FIRST
         self.applied_index = 0
         """Applied index of the last state whose changes were all read."""
@@ -151,12 +156,12 @@ class Groups:
     def read_old(self, tables: ReadTables, meta: Meta) -> bool:
         """Give a slice of changes just before the tail to groups that are behind. Return whether others wait
         for such a slice."""
-        limits = self.limits.on_loop
+        limits = self._limits.on_loop
         near = self.tail[0] - limits.changes
         start = self._waiting.first_from(near)
         if start is None:
             return False
-        groups = self._waiting.take(start, limits.changes, self.limits.groups)
+        groups = self._waiting.take(start, limits.changes, self._limits.groups)
         try:
             self.give_old(groups, read_slice(tables, meta, start, self.tail, finder(groups), limits))
         except ColdError:
@@ -169,11 +174,11 @@ class Groups:
         """Return where to read a slice of changes far before the tail, and for which groups: those that have
         waited the longest. The caller then calls `give_old`, or `settle` or `end` for each group. None: no
         group is that far behind."""
-        before = self.tail[0] + 1 if also_near else self.tail[0] - self.limits.on_loop.changes
+        before = self.tail[0] + 1 if also_near else self.tail[0] - self._limits.on_loop.changes
         start = self._waiting.longest_before(before)
         if start is None:
             return None
-        return start, self._waiting.take(start, self.limits.on_thread.changes, self.limits.groups)
+        return start, self._waiting.take(start, self._limits.on_thread.changes, self._limits.groups)
 
     def give_old(self, groups: list[Group], old: Slice[Group]) -> None:
         """Give groups that are behind the changes that were read for them, and move their cursors."""
@@ -205,7 +210,7 @@ class Groups:
             stream.end_watch(WatchEnd(spec.watch_id, refusal, meta.compacted_revision))
             return False
         kind = replace(spec, watch_id=0, start_revision=0)
-        group = Group(stream, kind, first, [spec.watch_id], self.clock.monotonic_ns())
+        group = Group(stream, kind, first, [spec.watch_id], self._clock.monotonic_ns())
         stream.begun(group)
         cursor = max((first, 0), _FIRST)
         if cursor >= self.tail:
@@ -284,7 +289,7 @@ class Groups:
             return
         stream = group.stream
         while not stream.is_full:
-            blocking = self.memory.blocking_stream(stream, held)
+            blocking = self._memory.blocking_stream(stream, held)
             if blocking is None:
                 break
             if blocking is stream:
@@ -326,7 +331,7 @@ class Groups:
         if compacted_revision <= self._compacted_revision:
             return
         self._compacted_revision = compacted_revision
-        for stream in list(self.streams):
+        for stream in list(self._streams):
             for group in list(stream.behind):
                 if group.cursor is not None and group.cursor[0] < compacted_revision:
                     self.end(group, _compacted_error(group.cursor[0], compacted_revision))
@@ -341,14 +346,14 @@ class Groups:
 
     def _end_up_to_date(self, error: RaftstateError, last_revision: int) -> None:
         """End groups that are up to date and want changes at or before `last_revision`."""
-        for stream in list(self.streams):
+        for stream in list(self._streams):
             for group in list(stream.up_to_date):
                 if group.first_revision <= last_revision:
                     self.end(group, error)
 
     def end_all(self, error: RaftstateError) -> None:
         """End all groups."""
-        for stream in list(self.streams):
+        for stream in list(self._streams):
             for group in [*stream.behind, *stream.up_to_date]:
                 self.end(group, error)
 
@@ -357,7 +362,7 @@ class Groups:
         if isinstance(error, DataLossError):
             # This runs before the client hears of the end. If the node then closes all streams because of the
             # damage, the client goes on at another node instead of seeing its watch end.
-            self.clock.call_soon(lambda: self.on_damage(error))
+            self._clock.call_soon(lambda: self._on_damage(error))
         compacted = self._compacted_revision if isinstance(error, OutOfRangeError) else 0
         for watch_id in group.ids:
             group.stream.end_watch(WatchEnd(watch_id, error, compacted))
@@ -367,11 +372,11 @@ class Groups:
 
     def _check_notes_later(self) -> None:
         if self._notes_timer is None and self._wanting_progress:
-            self._notes_timer = self.clock.call_later(_NOTES_NS / 1e9, self._check_notes)
+            self._notes_timer = self._clock.call_later(_NOTES_NS / 1e9, self._check_notes)
 
     def _check_notes(self) -> None:
         self._notes_timer = None
-        due_ns = self.clock.monotonic_ns() - PROGRESS_NS
+        due_ns = self._clock.monotonic_ns() - PROGRESS_NS
         for group in self._wanting_progress:
             if group.notified_ns <= due_ns and not group.events:
                 group.stream.note(group)

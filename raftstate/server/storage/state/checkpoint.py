@@ -22,7 +22,7 @@ from __future__ import annotations
 import os
 import struct
 from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from threading import get_ident
 
@@ -153,31 +153,37 @@ class Pin:
         self._transaction.abort()
 
 
-@dataclass(eq=False, repr=False)
 class Checkpoint:
-    """A checkpoint in progress, made by `StateStore.begin_checkpoint`. Call `sync`, then `finish`."""
+    """A checkpoint in progress, made by `StateStore.begin_checkpoint`. Call `sync`, then `finish`.
 
-    environment: lmdb.Environment
-    generation: Generation
-    pin: Pin
-    applied_index: int
-    _: KW_ONLY
-    paced_fd: int | None
-    stop: Callable[[StorageError], None]
-    finished: Callable[[Checkpoint], None]
+    Args:
+        environment: the state's.
+        generation: the environment's generation.
+        pin: the result of steps 1 and 2.
+        applied_index: the last log entry in the pinned commit.
+        paced_fd: the data file, if so much was written that it should go to the disk in pieces.
+        stop: called on the thread of `sync` if nothing more may be written to the environment.
+        finished: called by `finish`.
+    """
 
-    def __post_init__(self) -> None:
-        """Only `StateStore` calls this.
-
-        Args:
-            environment: the state's.
-            generation: the environment's generation.
-            pin: the result of steps 1 and 2.
-            applied_index: the last log entry in the pinned commit.
-            paced_fd: the data file, if so much was written that it should go to the disk in pieces.
-            stop: called on the thread of `sync` if nothing more may be written to the environment.
-            finished: called by `finish`.
-        """
+    def __init__(
+        self,
+        environment: lmdb.Environment,
+        generation: Generation,
+        pin: Pin,
+        applied_index: int,
+        *,
+        paced_fd: int | None,
+        stop: Callable[[StorageError], None],
+        finished: Callable[[Checkpoint], None],
+    ) -> None:
+        self._environment = environment
+        self._generation = generation
+        self.pin = pin
+        self.applied_index = applied_index
+        self._paced_fd = paced_fd
+        self._stop = stop
+        self._finished = finished
         self._synced = False
         self._published = False
 
@@ -191,12 +197,12 @@ class Checkpoint:
                 has hit the file `checkpoint`. In the second case the state continues, and you can call this
                 again: both P's are still held, so a crash may find either file.
         """
-        path = self.generation.path
+        path = self._generation.path
         if not self._synced:
             try:
-                if self.paced_fd is not None:
-                    write_back(self.paced_fd)
-                sync_data(self.environment)
+                if self._paced_fd is not None:
+                    write_back(self._paced_fd)
+                sync_data(self._environment)
             except (lmdb.Error, OSError) as error:
                 failure = disk_failure("syncing the state", path, error)
                 self._stop_for_good(failure)
@@ -204,7 +210,7 @@ class Checkpoint:
             self._synced = True
         if not self.pin.is_registered():
             failure = lost_slot_error(path)
-            self.stop(failure)
+            self._stop(failure)
             raise failure
         try:
             self._publish()
@@ -215,7 +221,7 @@ class Checkpoint:
         self._published = True
 
     def _publish(self) -> None:
-        file = self.generation.checkpoint_file
+        file = self._generation.checkpoint_file
         content = CheckpointRecord(self.applied_index, self.pin.meta).to_bytes()
         if read_if_there(file) == content:
             # A start without a commit since the last checkpoint. It writes nothing, so that a node can also
@@ -235,7 +241,7 @@ class Checkpoint:
             raise InvariantError(
                 f"the checkpoint at index {self.applied_index} is finished before it is published"
             )
-        self.finished(self)
+        self._finished(self)
 
     def _stop_for_good(self, failure: StorageError) -> None:
         """Stop, and make sure that this file is never synced again.
@@ -244,10 +250,10 @@ class Checkpoint:
         al., "Can Applications Recover from fsync Failures?", ATC 2020). So any failure is final, whatever its
         error number.
         """
-        self.stop(failure)
+        self._stop(failure)
         try:
-            with mark_unsynced_on_failure(self.generation.eio_marker):
-                durable_write(self.generation.eio_marker, b"")
+            with mark_unsynced_on_failure(self._generation.eio_marker):
+                durable_write(self._generation.eio_marker, b"")
         except StorageError as mark_error:
             failure.detail["distrust"] = "state"
             failure.add_note(f"nor could this be noted for the next start: {mark_error}")

@@ -467,7 +467,7 @@ async def test_the_log_drops_its_first_entry_at_once_but_no_entry_that_is_still_
     rig.events.log_needed_from = lambda: needed[0]
     await rig.apply(rig.entry(rig.puts(["a"], b"v")))
     await until_async(lambda: rig.log.first_index() == 2)
-    rig.applier.log.margin_entries = 1
+    rig.applier.log._margin_entries = 1
     for _ in range(8):
         await rig.apply(rig.entry(rig.puts(["a"], b"v")))
     await checkpointed(rig)

@@ -153,7 +153,7 @@ def test_a_switch_to_another_state_waits_for_a_checkpoint_and_no_other_begins() 
 def test_jobs_wait_for_one_that_ends_on_the_thread_and_a_checkpoint_ends_before_them() -> None:
     rig = CheckpointRig()
     thread = HeldThread()
-    queue = rig.checkpoints.queue = StateQueue(thread)
+    queue = rig.checkpoints._queue = StateQueue(thread)
     order: list[str] = []
 
     def begin() -> None:

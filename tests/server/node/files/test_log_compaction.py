@@ -60,7 +60,7 @@ async def test_a_cut_is_overdue_at_twice_the_margin(rig: Rig, sizes: list[int], 
 
 @pytest.mark.gate
 async def test_a_node_keeps_no_memory_for_the_writes_that_its_log_has_dropped(rig: Rig) -> None:
-    rig.applier.log.margin_entries = 10
+    rig.applier.log._margin_entries = 10
     blocks = []
     for _ in range(3):
         for _ in range(500):

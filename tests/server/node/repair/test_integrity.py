@@ -471,7 +471,7 @@ def test_a_node_that_stops_discards_an_unfinished_copy(monkeypatch: pytest.Monke
     write_keys(cluster, prefix="after")
     fetch = odd.integrity._fetch
     cluster.run_until(lambda: fetch._download is not None, 10)
-    build = fetch._download.build
+    build = fetch._download._build
     discarded: list[object] = []
     monkeypatch.setattr(type(build), "discard", lambda build: discarded.append(build))
     odd.driver.stop()
