@@ -41,7 +41,8 @@ def connect(
     embedded store is opened at once, so this also raises if its folder can't be used.
     """
     parsed = parse_url(url, cluster)
-    make_async, open_store = _client_factory(keys), None
+    make_async = _client_factory(keys)
+    open_store = None
     if engine_of(parsed.endpoints) is EMBEDDED:
         from raftstate.engines.embedded import open_node
 

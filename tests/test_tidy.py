@@ -137,7 +137,7 @@ def modules() -> list[Path]:
 def nodes_of(path: Path) -> list[ast.AST]:
     """Return the nodes of a module's syntax tree that the rules are about."""
     kinds = (ast.Import, ast.ImportFrom, ast.Call, ast.Attribute, ast.Expr, ast.ExceptHandler, ast.ClassDef)
-    return [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, kinds)]
+    return [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, (*kinds, ast.Assign))]
 
 
 def name_of(path: Path) -> str:
@@ -296,6 +296,19 @@ def test_no_module_sets_a_constant_twice() -> None:
         lines = re.findall(r"(?m)^([A-Z_][A-Z_0-9, ]*)(?::[^=\n]+)? = ", path.read_text())
         counts = Counter(name for line in lines for name in line.split(", "))
         assert [name for name, count in counts.items() if count > 1] == [], path
+
+
+def test_no_module_sets_several_constants_in_one_statement() -> None:
+    """On a line of its own, a constant stands next to its value and can have its own docstring."""
+    found = []
+    for path in modules():
+        for node in nodes_of(path):
+            if isinstance(node, ast.Assign):
+                parts = [part for target in node.targets for part in ast.walk(target)]
+                names = [p.id for p in parts if isinstance(p, ast.Name) and isinstance(p.ctx, ast.Store)]
+                if sum(name.isupper() for name in names) > 1:
+                    found.append(f"{name_of(path)}: {', '.join(names)}")
+    assert found == []
 
 
 def test_the_core_needs_nothing_but_msgspec() -> None:

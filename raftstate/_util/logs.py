@@ -86,11 +86,13 @@ def _hide_in_record(record: logging.LogRecord) -> bool:
         trace = logging.Formatter().formatException(record.exc_info) if record.exc_info else ""
         safe_trace = hide_secrets(trace)
         if safe_trace != trace:
-            record.exc_info, record.exc_text = None, safe_trace
+            record.exc_info = None
+            record.exc_text = safe_trace
         message = record.getMessage()
         safe_message = hide_secrets(message)
         if safe_message != message:
-            record.msg, record.args = safe_message, ()
+            record.msg = safe_message
+            record.args = ()
     return True
 
 
@@ -167,7 +169,9 @@ class _ThreadedHandler(logging.Handler):
         super().__init__()
         self._stream = stream
         self._thread = Workers("raftstate-stderr")
-        self._submitted = self._written = self._dropped = 0
+        self._submitted = 0
+        self._written = 0
+        self._dropped = 0
 
     def emit(self, record: logging.LogRecord) -> None:
         """Pass a record to the thread. `logging` holds the handler's lock."""
@@ -183,7 +187,8 @@ class _ThreadedHandler(logging.Handler):
         if self._dropped:
             note = logging.LogRecord("raftstate.logs", logging.WARNING, "", 0, "log lines dropped", (), None)
             note.values = {"count": self._dropped}
-            text, self._dropped = f"{self.format(note)}\n{text}", 0
+            text = f"{self.format(note)}\n{text}"
+            self._dropped = 0
         self._submitted += 1
         writing = self._thread.submit(self._write, record, text)
         if not waiting:
@@ -227,7 +232,8 @@ class _Seen:
     """A warning that was logged. `skipped`: how often since it was last printed, at `printed_s`."""
 
     def __init__(self, now_s: float) -> None:
-        self.latest_s = self.printed_s = now_s
+        self.latest_s = now_s
+        self.printed_s = now_s
         self.skipped = 0
 
 

@@ -16,7 +16,8 @@ class LoopLock:
 
     def here(self) -> asyncio.Lock:
         """Return the lock for the running loop."""
-        current, loop = self._current, asyncio.get_running_loop()
+        current = self._current
+        loop = asyncio.get_running_loop()
         lock_loop, lock = current or (None, None)
         if lock is None or lock_loop is not loop:
             lock = asyncio.Lock()

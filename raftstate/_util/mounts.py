@@ -68,7 +68,8 @@ def parse_mounts(lines: Iterable[str]) -> list[Mount]:
     mounts = []
     for line in lines:
         left, _, right = line.partition(" - ")
-        fields, rest = left.split(), right.split()
+        fields = left.split()
+        rest = right.split()
         point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), fields[4])
         options = {*fields[5].split(","), *(rest[2].split(",") if len(rest) > 2 else ())}
         mounts.append(Mount(Path(point), rest[0], frozenset(options)))

@@ -82,7 +82,8 @@ def inherit_owner(*paths: Path | str) -> None:
     if not is_root():
         return
     for path in paths:
-        status, parent_status = os.lstat(path), Path(path).parent.stat()
+        status = os.lstat(path)
+        parent_status = Path(path).parent.stat()
         # A hard link could point to any of root's files, so its owner must not change.
         is_linked = status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode)
         if status.st_uid == 0 and parent_status.st_uid != 0 and not is_linked:
@@ -156,7 +157,8 @@ def require_access(folder: Path, *, write: bool = True) -> None:
     if os.statvfs(nearest).f_flag & os.ST_RDONLY and os.access(nearest, wanted & ~os.W_OK):
         return  # not a matter of permissions; the first write reports the problem
     found = nearest.stat()
-    user, owner = _name(os.getuid()), _name(found.st_uid)
+    user = _name(os.getuid())
+    owner = _name(found.st_uid)
     if user == owner:
         advice = f"allow it by `chmod {'-R u+rwX' if nearest == folder else 'u+rwx'} {quoted(nearest)}`"
     elif nearest == folder and found.st_uid == 0:

@@ -113,7 +113,8 @@ class Workers(Executor):
         if self._threads:
             self._jobs.put(job)
         else:
-            before, _here.is_in_place = in_place_of_thread(), True
+            before = in_place_of_thread()
+            _here.is_in_place = True
             try:
                 job.run()
             finally:

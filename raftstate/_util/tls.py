@@ -32,16 +32,22 @@ T = TypeVar("T")
 
 log = get_logger("raftstate.tls")
 
-CA_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.crt", "tls.crt", "tls.key"
+CA_FILE = "ca.crt"
+CERTIFICATE_FILE = "tls.crt"
+KEY_FILE = "tls.key"
 TLS_VARIABLE = "RAFTSTATE_TLS"
 """The environment variable with the path of the certificates. Nodes read it, too, as their setting `tls`."""
 LOOK_S = 1.0
 """How often to check whether the files have changed, and to try invalid ones again."""
 
-_EXPIRED, _NOT_YET_VALID, _WRONG_HOST, _WRONG_IP, _WRONG_PURPOSE = 10, 9, 62, 64, 26
-"""Error codes of OpenSSL's verification (X509_V_ERR_...). Nearly all others mean that another authority
-signed the certificate.
-"""
+# Error codes of OpenSSL's verification (X509_V_ERR_...). Nearly all others mean that another authority signed
+# the certificate.
+_EXPIRED = 10
+_NOT_YET_VALID = 9
+_WRONG_HOST = 62
+_WRONG_IP = 64
+_WRONG_PURPOSE = 26
+
 _NOT_ASCII = bytes((0, *range(128, 256)))
 _KUBERNETES = "..data"
 """Kubernetes puts this link into each folder where it mounts a secret."""
@@ -142,7 +148,8 @@ class Certificates:
     def _files(self) -> tuple[Path, Path | None, Path | None]:
         if not self.path.is_dir():
             return self.path, None, None
-        certificate, key = self.path / CERTIFICATE_FILE, self.path / KEY_FILE
+        certificate = self.path / CERTIFICATE_FILE
+        key = self.path / KEY_FILE
         if not self._is_node and not certificate.exists() and not key.exists():
             return self.path / CA_FILE, None, None
         return self.path / CA_FILE, certificate, key
@@ -163,14 +170,16 @@ class Certificates:
                     f"{self.path} is not a folder with {CA_FILE}, {CERTIFICATE_FILE} and {KEY_FILE}"
                 )
             return Loaded(ca, None, None, None, None, client, expires_s)
-        certificate, key = _read(certificate_file), _read(key_file)
+        certificate = _read(certificate_file)
+        key = _read(key_file)
         _check_mode(key_file)
         mutual_server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         open_server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         _trust(mutual_server, ca, ca_file)
         mutual_server.verify_mode = ssl.CERT_REQUIRED
         # Our clients resume no TLS session, and making its tickets takes longer than the handshake.
-        mutual_server.num_tickets = open_server.num_tickets = 0
+        mutual_server.num_tickets = 0
+        open_server.num_tickets = 0
         for context in (client, mutual_server, open_server):
             _load_certificate(context, certificate_file, key_file)
         own = _verify_own(certificate_file, key_file, ca, ca_file, is_node=self._is_node)
@@ -309,7 +318,8 @@ def is_for_host(loaded: Loaded, host: str) -> bool:
 
 def _handshake(client: ssl.SSLContext, server: ssl.SSLContext, host: str | None = None) -> ssl.SSLObject:
     """Connect two ends in memory, and return the server's."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     client_end = client.wrap_bio(to_client, to_server, server_hostname=host)
     server_end = server.wrap_bio(to_server, to_client, server_side=True)
     for _ in range(3):

@@ -91,7 +91,8 @@ async def probe(
         return due_s, perf_counter(), revision
 
     pauses = random.Random(SEED)
-    began_s, planned_s = perf_counter(), 0.0
+    began_s = perf_counter()
+    planned_s = 0.0
     sent = []
     async with asyncio.TaskGroup() as group:
         reading = [group.create_task(each.follow(READ_EVERY_S * len(readers))) for each in readers]
@@ -116,7 +117,8 @@ async def write_at(
     Returns how many were acknowledged; how many were refused, or not sent because `UNDER_WAY_MAX` were under
     way; and the seconds until the last answer.
     """
-    acknowledged = due = 0
+    acknowledged = 0
+    due = 0
     under_way: set[asyncio.Task[None]] = set()
 
     async def write() -> None:

@@ -95,9 +95,11 @@ def _with_leader(leader: NodeStatus, nodes_up: list[NodeStatus]) -> tuple[bool |
     working = connected - stalled
     count = f"{len(working)} of {len(voters)} voters"
     if len(connected) <= len(voters) // 2:
-        serves, verdict = None, f"may not serve: {leader.name} claims to lead, but no majority confirms it"
+        serves = None
+        verdict = f"may not serve: {leader.name} claims to lead, but no majority confirms it"
     elif len(working) <= len(voters) // 2:
-        serves, verdict = False, f"does not serve writes: only {count} can store them in time"
+        serves = False
+        verdict = f"does not serve writes: only {count} can store them in time"
     else:
         # A restricted status withholds the alarms.
         serves, state = (None, "has a leader") if leader.restricted else (True, "serves")

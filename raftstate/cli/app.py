@@ -166,7 +166,8 @@ def _for_typer(command: Any) -> Any:
 
 def _option(parameter: inspect.Parameter, help: str | None) -> Any:
     """Return the annotation with which Typer makes an argument or option of a parameter. A bool is a flag."""
-    kind, info = parameter.annotation, None
+    kind = parameter.annotation
+    info = None
     if get_origin(kind) is Annotated:
         kind, info = get_args(kind)
     if info is None:

@@ -345,7 +345,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             IndefiniteError: the answer to the commit was lost, and its outcome could not be found out.
             RaftstateError: otherwise as `put`.
         """
-        attempts, loan = count(), Loan(self)
+        attempts = count()
+        loan = Loan(self)
         transaction = None if connection is None else joinable(self).join(connection, loan, None)
         while True:
             attempt = AsyncTogether(self, timeout, guard_lists)

@@ -67,7 +67,8 @@ class AsyncScan:
             self._client._in_session(request, self._consistency)  # it needs the event loop
         page, header = await self._client._page(request, self._timeout)
         if self.revision is None:
-            self.revision = request.revision = header.revision
+            self.revision = header.revision
+            request.revision = header.revision
         if self._consistency is not None:
             self._consistency = None
             request.consistency = common_pb2.CONSISTENCY_LOCAL

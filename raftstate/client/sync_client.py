@@ -116,7 +116,8 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
         """
         with self._starting:
             self._closed, self._may_reopen = True, False
-            finalizer, thread = self._finalizer, self._thread
+            finalizer = self._finalizer
+            thread = self._thread
         if thread is not None and finalizer is not None and finalizer.detach() is not None:
             thread.stop(self._async)
 
@@ -193,7 +194,8 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
                 "together() got a coroutine function; only a client of `raftstate.connect_async` takes those",
                 field="function",
             )
-        attempts, loan = count(), Loan(self._async)
+        attempts = count()
+        loan = Loan(self._async)
         with closing(CallerThread(loan, self._finish)) as caller:
             transaction = (
                 None if connection is None else joinable(self._async).join(connection, loan, caller.call)

@@ -80,7 +80,8 @@ _next_step = itertools.count(1).__next__
 _GUARDS_AT_ONCE = 500
 """How many compares go into one command, if it only guards an application's commit."""
 _MARKS = b"\x07together\x00"
-_DAY_MS, _DAYS_KEPT = 86_400_000, 3
+_DAY_MS = 86_400_000
+_DAYS_KEPT = 3
 
 
 class OutdatedError(Exception):
@@ -217,7 +218,8 @@ class AsyncTogether(ModelCalls):
         `AsyncClient.together`. Without `skip_count`, the keys behind `limit` count as read, too.
         """
         query = Range(start, end, prefix=prefix, limit=limit).query
-        first, last = query.key, None if query.range_end == limits.ALL_KEYS else query.range_end
+        first = query.key
+        last = None if query.range_end == limits.ALL_KEYS else query.range_end
         options: dict[str, Any] = {"keys_only": keys_only, "skip_count": skip_count, "timeout": timeout}
         if self._delegates(revision):
             past = _real_revision(revision)
@@ -232,7 +234,8 @@ class AsyncTogether(ModelCalls):
         rows: dict[bytes, KeyValue | None] = {row.key: row for row in page.kvs}
         rows |= {key: row for key, row in buffered.items() if not page.more or key <= page.kvs[-1].key}
         found = [row for _, row in sorted(rows.items()) if row is not None]
-        kvs, more = tuple(found[:limit]), page.more or len(found) > len(found[:limit])
+        kvs = tuple(found[:limit])
+        more = page.more or len(found) > len(found[:limit])
         if more and not kvs:  # this function has deleted all that fit into a reply
             return await self.range(page.kvs[-1].key + b"\x00", last, limit=limit, **options)
         if not last or first < last:
@@ -373,7 +376,8 @@ class AsyncTogether(ModelCalls):
             row = await self.get(key)
             return [] if row is None else [row]
         rows: list[KeyValue] = []
-        end, more = None if range_end == limits.ALL_KEYS else range_end, True
+        end = None if range_end == limits.ALL_KEYS else range_end
+        more = True
         while more:
             page = await self.range(rows[-1].key + b"\x00" if rows else key, end, skip_count=True)
             rows += page.kvs
@@ -405,7 +409,8 @@ class AsyncTogether(ModelCalls):
         if not query.by_key or query.count_only:
             _refuse("sort a range, or ask only for its count")
         end = None if query.range_end == limits.ALL_KEYS else query.range_end
-        limit, past = query.limit or None, query.revision or None
+        limit = query.limit or None
+        past = query.revision or None
         return await self.range(query.key, end, limit=limit, revision=past, keys_only=query.keys_only)
 
     # ---- for the client
@@ -420,7 +425,8 @@ class AsyncTogether(ModelCalls):
         if attempt:
             log.debug("together runs again", attempt=attempt + 1)
             await asyncio.sleep(random.uniform(0, min(_PAUSE_S_MAX, 0.001 * 2**attempt)))
-        client, self._transaction = self._client, transaction
+        client = self._client
+        self._transaction = transaction
         if transaction is None:
             await client._compare_clocks_once(self._timeout)
             page = await client.range(_MARKS, _MARKS + b"\x00", skip_count=True, timeout=self._timeout)
@@ -434,7 +440,9 @@ class AsyncTogether(ModelCalls):
 
     def continue_after(self, earlier: Written) -> None:
         """Let the function see what earlier calls have added to the application's transaction."""
-        self._written, self._steps, self._is_joined = ChainMap({}, earlier), _next_step(), True
+        self._written = ChainMap({}, earlier)
+        self._steps = _next_step()
+        self._is_joined = True
 
     async def as_command(self) -> tuple[TxnCommand, Written] | None:
         """End the function's part. Return the arguments for `Transaction.add`; None: it has written nothing.
@@ -444,14 +452,16 @@ class AsyncTogether(ModelCalls):
         self._is_open = False
         if self.is_outdated:
             raise OutdatedError
-        self._is_committed, written = True, dict(self._written.maps[0])
+        self._is_committed = True
+        written = dict(self._written.maps[0])
         if not written:
             return None
         return await self._as_sent(self._compares(), *self._writes()), written
 
     def end(self) -> None:
         """End the attempt."""
-        self._is_open, self._transaction = False, None
+        self._is_open = False
+        self._transaction = None
 
     async def commit(self) -> bool:
         """Write everything in one step, or add it to the application's transaction. Return False if something
@@ -504,10 +514,12 @@ class AsyncTogether(ModelCalls):
     async def _commit(self, *guards: Compare) -> bool:
         # Deleting a mark that is in use could make its commit run twice, so both clocks must agree to that.
         today, oldest = (ms(self._client) // _DAY_MS for ms in (records.later_ms, records.earlier_ms))
-        free, origin = _free_marks.setdefault(self._client, []), (os.getpid(), today)
+        free = _free_marks.setdefault(self._client, [])
+        origin = (os.getpid(), today)
         free[:] = [mark for mark in free if mark.origin == origin]
         mark = free.pop() if free else _Mark(_day_prefix(today) + token_bytes(12), 0, origin)
-        token, unchanged = token_bytes(8), where(mark.key).mod_revision == mark.revision
+        token = token_bytes(8)
+        unchanged = where(mark.key).mod_revision == mark.revision
         txn = self._client.txn().when(unchanged, *self._compares()).when(*guards)
         txn.then(Put(mark.key, token), *self._writes())
         past_days = _MARKS, _day_prefix(oldest - _DAYS_KEPT)
@@ -538,7 +550,8 @@ class AsyncTogether(ModelCalls):
         seen = [
             where(key).mod_revision == (row.mod_revision if row else 0) for key, row in self._reads.items()
         ]
-        parts, newer = self._spans(), self._revision + 1
+        parts = self._spans()
+        newer = self._revision + 1
         return seen + [Compare(*part, "mod_revision", txn_pb2.Compare.RESULT_LESS, newer) for part in parts]
 
     def _spans(self) -> list[Span]:
@@ -588,7 +601,8 @@ def _day_prefix(day: int) -> bytes:
 
 def _without_marks(start: bytes, end: bytes) -> list[Span]:
     """Return the parts of an interval before and after the marks."""
-    after, is_open = _MARKS + b"\xff", end == limits.ALL_KEYS
+    after = _MARKS + b"\xff"
+    is_open = end == limits.ALL_KEYS
     parts = [(start, _MARKS if is_open else min(end, _MARKS))] if start < _MARKS else []
     return parts + ([(max(start, after), end)] if is_open or end > after else [])
 

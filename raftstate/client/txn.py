@@ -62,7 +62,8 @@ class TxnCommand:
         """See `Operation.fill`."""
         txn = command.txn
         txn.SetInParent()  # marks the command as a transaction, even if it is empty
-        add_compare, add_operation = txn.compares.add, txn.success.add
+        add_compare = txn.compares.add
+        add_operation = txn.success.add
         for compare in self.compares:
             compare.fill(add_compare())
         for operation in self.success:
@@ -76,8 +77,10 @@ class TxnCommand:
 
     def result(self, answer: pipeline_pb2.Answer) -> TxnResult:
         """See `Operation.result`."""
-        txn, revision = answer.txn, answer.revision
-        succeeded, answered = txn.succeeded, txn.responses[:]
+        txn = answer.txn
+        revision = answer.revision
+        succeeded = txn.succeeded
+        answered = txn.responses[:]
         branch = self.success if succeeded else self.failure
         if len(branch) != len(answered):
             raise IndefiniteError(

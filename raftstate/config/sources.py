@@ -92,7 +92,8 @@ def environment(skipped: Collection[str] = ()) -> dict[str, Any]:
             field = ClusterConfig.model_fields.get(key) if name == "cluster" else None
         value = _from_json(variable, text) if field and _is_collection(field) else text
         if field and field.annotation in (Path, Path | None):
-            value = text = os.path.expanduser(text)  # no shell does that for a service or a .env file
+            text = os.path.expanduser(text)  # no shell does that for a service or a .env file
+            value = text
         if field and field.annotation == (Path | None):
             # As for commands that read the same variable. `data_dir`, which is never None, is relative to the
             # TOML file even here: the first release had it so, and upgraded nodes must find their data.
@@ -159,7 +160,8 @@ def _config_error(error: ValidationError, file: Path | None, arguments: Mapping[
             location.append(item["ctx"]["key"])
             got = str(item["ctx"]["got"])
         elif item["type"] == "missing":
-            got, allowed = "nothing", "it must be given"
+            got = "nothing"
+            allowed = "it must be given"
         elif item["type"] in ("bool_parsing", "bool_type"):
             allowed = "true or false"
         elif item["type"] == "tuple_type":

@@ -22,7 +22,8 @@ from raftstate.protocol.operations import Delete, Get, Put
 from raftstate.protocol.types import KeyValue, Timeout, TxnResult
 
 _ATTEMPTS_MAX = 200
-_REMEMBERED_MAX, _REMEMBERED_BYTES_MAX = 10_000, 1_000
+_REMEMBERED_MAX = 10_000
+_REMEMBERED_BYTES_MAX = 1_000
 
 _Rows = dict[bytes, KeyValue | None]
 

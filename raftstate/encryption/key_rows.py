@@ -33,10 +33,14 @@ from raftstate.protocol.wrapped_keys import PREFIX
 
 T = TypeVar("T")
 
-ROOT, KEYS, FORGOTTEN = PREFIX + b"root", PREFIX + b"key/", PREFIX + b"forgotten/"
+ROOT = PREFIX + b"root"
+KEYS = PREFIX + b"key/"
+FORGOTTEN = PREFIX + b"forgotten/"
 SWEPT = PREFIX[:-1] + b"\x01swept"
-START, END = PREFIX, PREFIX[:-1] + b"\x02"
-"""The interval of all these rows. Clients with keys neither show it nor write to it."""
+START = PREFIX
+"""The start of the interval of all these rows. Clients with keys neither show it nor write to it."""
+END = PREFIX[:-1] + b"\x02"
+"""The end of that interval."""
 HASH_BYTES = 10
 
 Phase = Literal["announced", "moving", "encrypted"]
@@ -89,7 +93,8 @@ class Wrapped(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
 async def wrap(keyring: Keyring, master: str, key: bytes, content: Root | StoredKey) -> bytes:
     """Return the value of a row, wrapped by a master key. Raises `ConfigError`."""
-    secret, nonce = await _master(keyring, master), urandom(NONCE_BYTES)
+    secret = await _master(keyring, master)
+    nonce = urandom(NONCE_BYTES)
     ciphertext = AESGCM(derive_key(secret, b"wrap")).encrypt(nonce, msgspec.msgpack.encode(content), key)
     return msgspec.msgpack.encode(Wrapped(master, _fingerprint(secret), nonce, ciphertext))
 

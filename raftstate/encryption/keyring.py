@@ -21,7 +21,8 @@ from zlib import crc32
 from raftstate._util.textfile import decoded, read_limited
 from raftstate.errors import ConfigError, InvalidArgumentError
 
-KEYS_VARIABLE, KEYS_FILE_VARIABLE = "RAFTSTATE_KEYS", "RAFTSTATE_KEYS_FILE"
+KEYS_VARIABLE = "RAFTSTATE_KEYS"
+KEYS_FILE_VARIABLE = "RAFTSTATE_KEYS_FILE"
 KEY_BYTES = 32
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,40}")
 _TEXT = re.compile(r"[A-Za-z0-9_-]{48}")

@@ -101,7 +101,8 @@ class KeyCache:
 
     def open(self, row: KeyValue) -> KeyValue | None:
         """Return a row with its value in clear; None: it is not to be shown. Raises `DataLossError`."""
-        key, value = row.key, row.value
+        key = row.key
+        value = row.value
         if is_unsealed(key):
             return None if START <= key < END else row
         if not is_sealed(value):
@@ -148,7 +149,8 @@ class Keys:
         """The cached keys. They may be outdated; see `trusted` and `fresh`."""
         self.may_begin = True
         """Whether an empty store gets its first keys. Otherwise it is read with keys that are not stored."""
-        self._renew_ns = self._trusted_ns = 0
+        self._renew_ns = 0
+        self._trusted_ns = 0
         self._progress = 0, 0
         """The highest `Root.progress` that this client has seen."""
         self._turns: WeakValueDictionary[Hashable, _TurnLock] = WeakValueDictionary()
@@ -271,7 +273,8 @@ class Keys:
 
     async def begin(self, phase: Phase, timeout: Timeout) -> None:
         """Give a store its first keys, unless it has some. Only an empty store can begin as "encrypted"."""
-        root, master = Root(token_bytes(KEY_BYTES), token_bytes(ID_BYTES), phase), self.keyring.name
+        root = Root(token_bytes(KEY_BYTES), token_bytes(ID_BYTES), phase)
+        master = self.keyring.name
         puts = [
             Put(ROOT, await key_rows.wrap(self.keyring, master, ROOT, root)),
             await self._new_key(master, root.store_key_id, ""),
@@ -327,7 +330,8 @@ class Keys:
             key = await self._unwrap_key(row)
             if key.owner != owner:
                 raise DataLossError(f"the row of keys for owner {owner!r:.80} holds the key of somebody else")
-            cache.by_name[owner] = cache.by_id[key.owner.key_id] = key
+            cache.by_name[owner] = key
+            cache.by_id[key.owner.key_id] = key
             return key
         return None
 
@@ -347,7 +351,8 @@ class Keys:
             if await self.raw.get(FORGOTTEN + id, timeout=timeout) is None:
                 raise _missing_key_error(id, "a value's key")
             self._renew_ns = 0  # the root row may have changed, too
-        key = cache.by_id[id] = None if row is None else await self._unwrap_key(row)
+        key = None if row is None else await self._unwrap_key(row)
+        cache.by_id[id] = key
         return key
 
     async def _unwrap_key(self, row: KeyValue) -> OwnerKey:

@@ -137,7 +137,8 @@ async def _one_pass(
     async for page in pages(client.encryption.raw, None, None, None):
         rows = [row for row in page if not is_unsealed(row.key)]
         results = await gather_in_batches(write, rows, _AT_ONCE)
-        written, waiting = done.written + results.count(True), done.waiting + results.count(None)
+        written = done.written + results.count(True)
+        waiting = done.waiting + results.count(None)
         done = Progress(done.passes, done.read + len(results), written, waiting)
         report(done)
     return done

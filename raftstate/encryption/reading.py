@@ -64,7 +64,8 @@ async def read_page(
         sent.keys_only = request.keys_only and cache.is_swept
         first, header = await keys.raw._page(sent, timeout, if_stale)
         sent.revision = request.revision or first.revision
-        sent.consistency, sent.min_applied_index = common_pb2.CONSISTENCY_LOCAL, header.applied_index
+        sent.consistency = common_pb2.CONSISTENCY_LOCAL
+        sent.min_applied_index = header.applied_index
         try:
             return await fill_page(keys, sent, first, request.keys_only, timeout), header
         except OutOfRangeError:
@@ -79,7 +80,9 @@ async def fill_page(
 
     `request`: reads the same range at the same revision.
     """
-    count, limit, has_values = first.count, request.limit, not request.keys_only
+    count = first.count
+    limit = request.limit
+    has_values = not request.keys_only
     hidden = key_rows_within(request.key, request.range_end)
     if count and hidden:
         counting = copy(request)
@@ -92,7 +95,8 @@ async def fill_page(
     # Rows were hidden, or the page has values that the caller didn't ask for. Both can leave it too short.
     if len(rows) < len(first.kvs) or (keys_only and has_values):
         while page.more and page.kvs and len(rows) < (limit or 1):
-            request.limit, request.skip_count = min(2 * len(page.kvs), limits.PAGE_PAIRS_MAX), True
+            request.limit = min(2 * len(page.kvs), limits.PAGE_PAIRS_MAX)
+            request.skip_count = True
             before = page.kvs
             if first.by_key:
                 request.key = END if _is_key_row(before[-1]) else before[-1].key + b"\x00"
@@ -101,9 +105,11 @@ async def fill_page(
                 keys, page.kvs, keys_only=keys_only, has_values=has_values, timeout=timeout
             )
             if first.by_key:
-                rows, forgotten = rows + more, forgotten + _count_forgotten(page, more)
+                rows = rows + more
+                forgotten = forgotten + _count_forgotten(page, more)
             elif len(page.kvs) > len(before):  # a sorted range starts over, with a higher limit
-                rows, forgotten = more, _count_forgotten(page, more)
+                rows = more
+                forgotten = _count_forgotten(page, more)
             elif rows:
                 break
             else:

@@ -23,7 +23,9 @@ from raftstate.protocol.sealed import MARK, Owner
 ID_BYTES = 16
 ID = slice(len(MARK), len(MARK) + ID_BYTES)
 _GENERATION = slice(ID.stop, ID.stop + 2)
-_SALT_BYTES, NONCE_BYTES, _TAG_BYTES = 4, 12, 16
+_SALT_BYTES = 4
+NONCE_BYTES = 12
+_TAG_BYTES = 16
 HEADER_BYTES = _GENERATION.stop + _SALT_BYTES
 CIPHERTEXT_START = HEADER_BYTES + NONCE_BYTES
 OVERHEAD_BYTES = CIPHERTEXT_START + _TAG_BYTES
@@ -70,7 +72,8 @@ class OwnerKey:
             self._encrypt = AESGCM(derive_key(self.secrets[-1], self._header)).encrypt
             self._seals_left = SEALS_PER_SALT
         self._seals_left -= 1
-        header, nonce = self._header, urandom(NONCE_BYTES)
+        header = self._header
+        nonce = urandom(NONCE_BYTES)
         return header + nonce + self._encrypt(nonce, value, header + key)
 
     def cipher(self, header: bytes) -> AESGCM | None:

@@ -61,7 +61,8 @@ def seal(put: Put, key: OwnerKey) -> Put:
         refuse_key_row(put.key)
         if put.key.startswith(backup_note.PREFIX):
             return put
-    put.value, put.needs = key.seal(put.key, put.value), key.row
+    put.value = key.seal(put.key, put.value)
+    put.needs = key.row
     put.size_bytes += OVERHEAD_BYTES + len(key.row)
     return put
 
@@ -111,7 +112,8 @@ async def commit(
     branch, sent = (success, then) if done.succeeded else (failure, otherwise)
     if all(type(each) is Put and not each.prev_kv for each in branch):
         return done
-    answers, responses = iter(done.responses), list[Response]()
+    answers = iter(done.responses)
+    responses = list[Response]()
     writes = any(isinstance(each, Put | Delete) for each in branch)
     with _after_write(done.revision if writes else 0):
         for operation, parts in zip(branch, sent, strict=True):
@@ -144,7 +146,8 @@ async def _prepare(
     if isinstance(operation, Put):
         return (await prepare_put(keys, cache, operation, timeout),)
     if isinstance(operation, Delete):
-        start, end = operation.key, operation.range_end
+        start = operation.key
+        end = operation.range_end
         if not end:
             refuse_key_row(start)
         elif reading.key_rows_within(start, end):

@@ -112,7 +112,8 @@ class SessionMiddleware:
         if scope["type"] not in ("http", "websocket"):
             await self._app(scope, receive, send)
             return
-        session = scope["session"] = await self._session(scope["headers"])
+        session = await self._session(scope["headers"])
+        scope["session"] = session
         cookie_id = session.id if session.stored else None
         had_values = bool(session)
 

@@ -75,7 +75,8 @@ class RaftSessionStore:
         items: list[tuple[str | None, bytes]],
     ) -> None:
         append: Append
-        log, row_key = transcript.log, transcript.summary_key
+        log = transcript.log
+        row_key = transcript.summary_key
         id, text = items[0]
         large = text if len(text) > PART_BYTES else b""
         if large:  # `parts` puts a large entry into a part of its own

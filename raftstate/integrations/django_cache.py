@@ -20,8 +20,10 @@ from raftstate.models.maintenance.cache_rows import CacheEntry, CacheRows
 
 _Make = Callable[[CacheEntry | None], CacheEntry | None]
 """Gets a key's entry, and returns the one to store. None stands for no entry, so returning it deletes."""
-_NEVER_MS, _EXPIRED_MS = 0, 1
-"""Special deadlines of an entry: it never expires, or it has expired already by every machine's clock."""
+_NEVER_MS = 0
+"""The deadline of an entry that never expires."""
+_EXPIRED_MS = 1
+"""The deadline of an entry that has expired already, by every machine's clock."""
 
 
 class _Plain:
@@ -54,7 +56,8 @@ class RaftCache(BaseCache):
         name = params.get("OPTIONS", {}).get("SERIALIZER")
         try:
             serializer: Any = _Plain if name is None else pkgutil.resolve_name(name)
-            self._dumps, self._loads = serializer.dumps, serializer.loads
+            self._dumps = serializer.dumps
+            self._loads = serializer.loads
         except (AttributeError, ImportError, TypeError, ValueError) as error:
             raise ImproperlyConfigured(
                 f"the cache's SERIALIZER must name something with dumps and loads, got {name!r}: {error}"
@@ -90,7 +93,8 @@ class RaftCache(BaseCache):
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Let a key live for `timeout` seconds from now. Return whether it has a value."""
-        id, until_ms = self.make_and_validate_key(key, version), self._until_ms(timeout)
+        id = self.make_and_validate_key(key, version)
+        until_ms = self._until_ms(timeout)
         before, _ = self._update(id, lambda old: replace(old, until_ms=until_ms) if old else None)
         return before is not None
 

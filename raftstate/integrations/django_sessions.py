@@ -147,7 +147,8 @@ class SessionStore(SessionBase):
         return values
 
     def _save(self, values: _Values) -> bool:
-        session_request, user = values.session_request, values.get(_USER)
+        session_request = values.session_request
+        user = values.get(_USER)
         session_request.owner = None if user is None else str(user)
         session_request.keep_ms = round(self.get_expiry_age() * 1_000)
         session_request.has_fixed_end = isinstance(values.get("_session_expiry"), str)

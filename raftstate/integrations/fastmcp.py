@@ -99,7 +99,8 @@ class RaftKeyValue(HoldsClient, BaseCullStore, BaseDestroyCollectionStore):
         return None if row is None else self._entry(row)
 
     async def _put_managed_entry(self, *, collection: str, key: str, managed_entry: Any) -> None:
-        row_key, read = _row_key(collection, key), _read.get()
+        row_key = _row_key(collection, key)
+        read = _read.get()
         put = raftstate.Put(row_key, self._encode(managed_entry))
         if read is None or (read.store, read.key) != (self._store, row_key):
             await self._store.txn().then(put).commit()
@@ -113,7 +114,8 @@ class RaftKeyValue(HoldsClient, BaseCullStore, BaseDestroyCollectionStore):
     async def _put_session(self, read: _Read, put: raftstate.Put, managed_entry: Any) -> None:
         """Store a session that this task has read, and merge it with what others have written since."""
         row_key = read.key
-        before, newest = self._value(read.row), read.row
+        before = self._value(read.row)
+        newest = read.row
         while True:
             if (await self._store.txn().when(unmoved(row_key, newest)).then(put).commit()).succeeded:
                 break
@@ -168,7 +170,9 @@ def _merge_sessions(before: Any, theirs: Any, ours: Any) -> Any:
 
     None: the session has ended meanwhile.
     """
-    old, new, others = _state(before), _state(ours), _state(theirs)
+    old = _state(before)
+    new = _state(ours)
+    others = _state(theirs)
     if new is None or others is None:
         return ours if old is None else None
     old = old or {}

@@ -133,7 +133,8 @@ class Sample(NamedTuple):
 
         `asked_s`: `boot_s` before the request.
         """
-        told_s, python_s = wall_clock_ms / 1_000, time.time()
+        told_s = wall_clock_ms / 1_000
+        python_s = time.time()
         # A node within a test's process tells the time that the test has set.
         is_faked = abs(told_s - python_s) <= _RESOLUTION_S < abs(python_s - system_time_s())
         if not wall_clock_ms or is_faked:
@@ -168,7 +169,8 @@ class Clocks:
         """The median of the nodes' clocks. It is only off in a direction if most of them are."""
         self._half: Sample | None = None
         """The same, but a tie counts as off."""
-        self._compared_s = self._booted_s = -math.inf
+        self._compared_s = -math.inf
+        self._booted_s = -math.inf
 
     def note(self, node_id: int, sample: Sample, members: Collection[int] = ()) -> None:
         """Take the time that a node has told. `members`: the ids of all nodes; empty: unknown."""
@@ -177,15 +179,18 @@ class Clocks:
             for id, noted in self._nodes.items()
             if self._count - noted[0] <= _MISSED_MAX and (id in members or not members)
         }
-        self._nodes = nodes = nodes | {node_id: (self._count, sample)}
+        nodes = nodes | {node_id: (self._count, sample)}
+        self._nodes = nodes
         lows, highs = (sorted(each) for each in zip(*(sample for _, sample in nodes.values()), strict=True))
-        lower, upper = (len(nodes) - 1) // 2, len(nodes) // 2
+        lower = (len(nodes) - 1) // 2
+        upper = len(nodes) // 2
         self._most, self._half = Sample(lows[lower], highs[upper]), Sample(lows[upper], highs[lower])
 
     def note_compared(self) -> None:
         """Take note that enough nodes have answered."""
         self._compared_s, self._booted_s = boot_s(), booted_at_s()
-        self.is_compared, self._count = True, self._count + 1
+        self.is_compared = True
+        self._count = self._count + 1
 
     @property
     def is_known(self) -> bool:

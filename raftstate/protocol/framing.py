@@ -46,8 +46,10 @@ _READ_AHEAD_BYTES = 1 << 20
 """The maximum size of received frames that nobody has taken yet. Then the connection is not read further."""
 LARGE_BYTES = (1 << 20) + (64 << 10)
 """A larger frame may have to wait for its memory: see `Frames.before_large`. A full batch is smaller."""
-_TURN_BYTES, _TURN_FRAMES = 16 << 10, 8
-"""A sender gives other tasks a turn after this much, because a fast reader would never make it wait."""
+_TURN_BYTES = 16 << 10
+"""A sender gives other tasks a turn after this many bytes, because a fast reader would never make it wait."""
+_TURN_FRAMES = 8
+"""It also does so after this many frames."""
 OPENING_BYTES_MAX = 16 << 10
 """The maximum size of the frame that opens a stream. gRPC accepts no longer tokens, either."""
 _SILENT_S = 10
@@ -177,7 +179,8 @@ class Frames(asyncio.Protocol):
             if self._large_bytes and self.before_large is not None:
                 await self.before_large(self._large_bytes)
                 # The frame may have become whole meanwhile. Then the next one must ask again.
-                self._large_bytes, self._takes_large = 0, self._large_bytes > 0
+                self._takes_large = self._large_bytes > 0
+                self._large_bytes = 0
                 self._resume_reading()
                 continue
             self._reader = self._loop.create_future()
@@ -235,7 +238,8 @@ class Frames(asyncio.Protocol):
 
     def abort(self) -> None:
         """Close the connection at once, and drop what has arrived of the next frame."""
-        self._is_ignored, self._received = True, bytearray()
+        self._is_ignored = True
+        self._received = bytearray()
         if self._transport is not None:
             self._transport.abort()
 
@@ -259,7 +263,8 @@ class Frames(asyncio.Protocol):
                 return
         received = self._received
         received += data
-        start, end = 0, len(received)
+        start = 0
+        end = len(received)
         bytes_max = self._body_bytes_max if self._is_admitted else OPENING_BYTES_MAX
         while end - start >= _HEAD.size:
             kind, length = _HEAD.unpack_from(received, start)
@@ -275,7 +280,9 @@ class Frames(asyncio.Protocol):
                     self._large_bytes = length
                     self._stop_reading()
                 break
-            start, self._takes_large, self._large_bytes = body + length, False, 0
+            start = body + length
+            self._takes_large = False
+            self._large_bytes = 0
             self._frames.append(Frame(kind, bytes(received[body:start])))
             self._waiting_bytes += _HEAD.size + length
             if not self._is_admitted:

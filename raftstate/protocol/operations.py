@@ -100,11 +100,14 @@ class Put:
         needs: Key | None = None,
         owner: str | None = None,
     ) -> None:
-        self.key = key = limits.encode_key(key)
-        self.value = value = limits.encode_value(value)
+        key = limits.encode_key(key)
+        self.key = key
+        value = limits.encode_value(value)
+        self.value = value
         self.lease = limits.lease_id(lease) if lease != 0 else 0
         self.prev_kv = prev_kv if prev_kv is False else limits.check_flag(prev_kv, "prev_kv")
-        self.needs = needs = b"" if needs is None else limits.encode_key(needs, "needs")
+        needs = b"" if needs is None else limits.encode_key(needs, "needs")
+        self.needs = needs
         self.owner = None if owner is None else checked_owner(owner)
         self.size_bytes = len(key) + len(value) + len(needs) + _COMMAND_BYTES
 
@@ -157,7 +160,8 @@ class Delete(_Command):
         self, key: Key, *, range_end: Key | None = None, prefix: bool = False, prev_kv: bool = False
     ) -> None:
         if range_end is None and prefix is False:
-            self.key, self.range_end = limits.encode_key(key), b""
+            self.key = limits.encode_key(key)
+            self.range_end = b""
         else:
             self.key, self.range_end = requests.interval_to_delete(key, range_end, prefix)
         self.prev_kv = prev_kv if prev_kv is False else limits.check_flag(prev_kv, "prev_kv")

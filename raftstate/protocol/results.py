@@ -32,7 +32,8 @@ def pair_read(reply: kv_pb2.GetResponse) -> KeyValue | None:
     """Return the pair from a get, with its age; None: the key does not exist."""
     if not reply.HasField("kv"):
         return None
-    kv, age_ms = reply.kv, _staleness_ms(reply.header)
+    kv = reply.kv
+    age_ms = _staleness_ms(reply.header)
     return KeyValue(
         kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease, staleness_ms=age_ms
     )
@@ -65,7 +66,8 @@ def member_statuses(members: Iterable[cluster_pb2.Member]) -> tuple[MemberStatus
 
 def member_list(reply: cluster_pb2.MemberListResponse) -> MemberList:
     """Return the members of a cluster."""
-    members, progress = member_statuses(reply.members), _progress(reply.progress)
+    members = member_statuses(reply.members)
+    progress = _progress(reply.progress)
     return MemberList(members, reply.leader_id, reply.commit_index, progress, reply.header.cluster_id)
 
 

@@ -28,7 +28,8 @@ class _Reporting(partial[Any]):
     """A method's function that reports its calls. `inspect` sees a coroutine function through a `partial`."""
 
     def __call__(self, thing: object, /, *args: Any, **kwargs: Any) -> Any:
-        method, check = MethodType(self.func, thing), vars(thing).get(_CHECK)
+        method = MethodType(self.func, thing)
+        check = vars(thing).get(_CHECK)
         return method(*args, **kwargs) if check is None else check.call(method, args, kwargs)
 
 
@@ -112,7 +113,8 @@ class AwaitCheck:
         if _opens(method):
             method(*args, **kwargs).close()  # this runs nothing, but raises for a wrong argument
             call: Any = self._watch_result(partial(method, *args, **kwargs))
-            call.__name__, call.__qualname__ = method.__name__, method.__qualname__
+            call.__name__ = method.__name__
+            call.__qualname__ = method.__qualname__
         else:
             call = method(*args, **kwargs)
         if self._is_open:
@@ -133,7 +135,8 @@ class AwaitCheck:
             except IndexError:  # a step's thread may make calls, too, so a check before would not do
                 return None
             if inspect.getcoroutinestate(call) == inspect.CORO_CREATED:
-                name, reference = call.__name__, weakref.ref(call)
+                name = call.__name__
+                reference = weakref.ref(call)
                 del call
                 kept = reference()
                 if kept is not None:

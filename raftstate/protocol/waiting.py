@@ -35,7 +35,8 @@ def limiting_requests(timeout: Timeout) -> Iterator[None]:
     if not timeout:
         yield
         return
-    before, limits_s = _limits_s.get(), [as_seconds(timeout)]
+    before = _limits_s.get()
+    limits_s = [as_seconds(timeout)]
     _limits_s.set(limits_s)
     try:
         yield

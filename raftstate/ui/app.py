@@ -120,7 +120,8 @@ class Site:
         return pages.Frame(visitor, tab, self._guard.page_token(request), self._guard.is_logged_in(request))
 
     async def _page(self, name: str, request: Request) -> Response:
-        visitor, view = await self._guard.visitor(request), VIEWS[name]
+        visitor = await self._guard.visitor(request)
+        view = VIEWS[name]
         arguments = checked(in_query(request), arguments_of(view.read))
         shown = await view.read(visitor, **asdict(arguments))
         return HTMLResponse(pages.view(name, shown, arguments, self._frame(request, visitor, view.tab)))
@@ -135,8 +136,10 @@ class Site:
         return RedirectResponse(pages.tab(next(iter(tabs), "home")), 303)
 
     async def _live(self, name: str, request: Request) -> Response:
-        visitor, (read, tab, live) = await self._guard.visitor(request), VIEWS[name]
-        arguments, frame = checked(in_query(request), arguments_of(read)), self._frame(request, visitor, tab)
+        visitor = await self._guard.visitor(request)
+        read, tab, live = VIEWS[name]
+        arguments = checked(in_query(request), arguments_of(read))
+        frame = self._frame(request, visitor, tab)
         assert live is not None
 
         async def changed() -> AsyncGenerator[Sent]:
@@ -154,17 +157,21 @@ class Site:
         return self._stream(request, visitor, changed(), needs_nodes=name != "home")
 
     async def _confirmation_page(self, kind: type[Action], request: Request) -> Response:
-        visitor, action = await self._guard.visitor(request), checked(in_query(request), kind)
+        visitor = await self._guard.visitor(request)
+        action = checked(in_query(request), kind)
         frame = self._frame(request, visitor, VIEWS[action.subject.view].tab)
-        plan, inputs = await action.plan(visitor), await action.form(visitor)
+        plan = await action.plan(visitor)
+        inputs = await action.form(visitor)
         variants = await action.variants(visitor)
-        path, given = request.url.path.removeprefix("/"), in_query(request)
+        path = request.url.path.removeprefix("/")
+        given = in_query(request)
         links = {words: link(path, **given | dict(more)) for words, more in variants.items()}
         values = {"step": action, "plan": plan, "inputs": inputs, "variants": links}
         return HTMLResponse(pages.render("question", frame, action=_current_url(request), **values))
 
     async def _submit_action(self, kind: type[Action], request: Request) -> Response:
-        visitor, typed = await self._guard.visitor(request), await in_form(request)
+        visitor = await self._guard.visitor(request)
+        typed = await in_form(request)
         self._guard.check_change(request, typed.pop("page_token", ""))
         allow_making(visitor.client, True)
         given = in_query(request)
@@ -182,7 +189,8 @@ class Site:
         return HTMLResponse(pages.render("login", frame, onward=_next_url(request), error=error), status)
 
     async def _log_in(self, request: Request) -> Response:
-        typed, response = await in_form(request), RedirectResponse(_next_url(request), 303)
+        typed = await in_form(request)
+        response = RedirectResponse(_next_url(request), 303)
         self._guard.check_login(request, typed.get("page_token", ""))
         try:
             await self._guard.log_in(request, typed.get("token", "").strip(), response)
@@ -240,7 +248,8 @@ class Site:
         return visitor
 
     async def _follow(self, follow: Function, request: Request) -> Response:
-        visitor, given = await self._guard.visitor(request), in_query(request)
+        visitor = await self._guard.visitor(request)
+        given = in_query(request)
         # A browser that connects again repeats the URL, whose `after` is then out of date.
         if last := request.headers.get("last-event-id"):
             given["after"] = last

@@ -66,7 +66,8 @@ class Fence:
 
         prefix = Headers(scope=scope).get("x-forwarded-prefix", "").rstrip("/")
         base_path.set(prefix if _BASE_PATH.fullmatch(prefix) else "")
-        app, is_app = self._app, scope["path"].startswith(f"{APP_PATH}/")
+        app = self._app
+        is_app = scope["path"].startswith(f"{APP_PATH}/")
         if self._local_only and not _is_local(Headers(scope=scope).get("host", "")):
             app = PlainTextResponse(
                 "This server answers only to localhost, 127.0.0.1 and [::1]. For other names, start it with"
@@ -135,7 +136,8 @@ class Guard:
         self._visitors.log_out(request.cookies.get(self._cookie, ""))
         # A proxy says so. A caller that lies here only keeps its own cookie from being sent.
         outermost = request.headers.get("x-forwarded-proto", "").partition(",")[0].strip().lower()
-        is_https, path = "https" in (request.url.scheme, outermost), base_path.get() or "/"
+        is_https = "https" in (request.url.scheme, outermost)
+        path = base_path.get() or "/"
         response.set_cookie(
             self._cookie, secret, LOGIN_S, path=path, secure=is_https, httponly=True, samesite="strict"
         )

@@ -68,7 +68,8 @@ def watched(spans_of: Callable[[Visitor, Any], Sequence[Span]], patch: Patch | N
                     for start, end in visitor.readable(span)
                 ]
                 view: T | None = await read()
-                read_at, earned_pause_s = time.monotonic(), _pause_after(began)
+                read_at = time.monotonic()
+                earned_pause_s = _pause_after(began)
                 pause_until = max(pause_until, read_at - _CREDIT_S) + earned_pause_s
                 while view is not None:
                     shown = view

@@ -19,7 +19,8 @@ from raftstate.ui.views.audit_log import Note
 from raftstate.ui.views.keys import Change
 
 _REF = "#/components/schemas/{name}"
-_JSON, _EVENTS = "application/json", "text/event-stream"
+_JSON = "application/json"
+_EVENTS = "text/event-stream"
 
 
 class Me(msgspec.Struct, frozen=True):

@@ -63,7 +63,8 @@ def view(name: str, shown: object, arguments: msgspec.Struct, frame: Frame, layo
     fields = msgspec.structs.fields(arguments)
     given = {each.name: value for each in fields if (value := getattr(arguments, each.name)) != each.default}
     live = VIEWS[name].live and formats.link(f"live/{name}", **given)
-    here, api = formats.linker(name, **given), formats.link(f"api/{name}", **given)
+    here = formats.linker(name, **given)
+    api = formats.link(f"api/{name}", **given)
     template = name.replace("/", "_")
     return render(template, frame, layout=layout, v=shown, a=arguments, here=here, live=live, api=api)
 

@@ -55,7 +55,9 @@ class StatusPoller:
 
     async def ask(self) -> None:
         """Ask all nodes once."""
-        before, revision, asked_ms = self.look, self._revision(), now_ms()
+        before = self.look
+        revision = self._revision()
+        asked_ms = now_ms()
         try:
             nodes = await self._store.status()
         except RaftstateError as error:

@@ -73,17 +73,21 @@ class BaseReader:
 
     async def _read_parts(self) -> None:
         records: list[BackupRecord] = []
-        size, limit, has_more = 0, _PAGE_PAIRS_FIRST, True
+        size = 0
+        limit = _PAGE_PAIRS_FIRST
+        has_more = True
         try:
             while has_more:
                 reply = await self._page
-                pairs, has_more = reply.kvs[:], reply.more
+                pairs = reply.kvs[:]
+                has_more = reply.more
                 if has_more:
                     self._page = self._ask(pairs[-1].key, limit)
                     await asyncio.wait([self._page], timeout=_SEND_S)
                 page_bytes = 1
                 for pair in pairs:
-                    key, value = pair.key, pair.value
+                    key = pair.key
+                    value = pair.value
                     pair_bytes = memory_bytes(len(key) + len(value), 1)
                     page_bytes += pair_bytes
                     if key.startswith(wrapped_keys.PREFIX):
@@ -96,7 +100,8 @@ class BaseReader:
                     size += pair_bytes
                     if size >= self._part_bytes:
                         await self._hand_over(records)
-                        records, size = [], 0
+                        records = []
+                        size = 0
                 limit = max(1, min(PAGE_PAIRS_MAX, PAGE_BYTES * len(pairs) // page_bytes))
             if records:
                 await self._hand_over(records)

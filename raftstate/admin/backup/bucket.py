@@ -98,7 +98,8 @@ _RETRY_S = _REQUEST_S + 60
 """A request that was throttled or timed out is sent again until then. It must be less than the quarter of an
 hour for which a signature is valid. Other failures end within seconds, at obstore's tenth retry.
 """
-_PAUSE_S_FIRST, _PAUSE_S_MAX = 1.0, 15.0
+_PAUSE_S_FIRST = 1.0
+_PAUSE_S_MAX = 15.0
 _THROTTLED = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
 _REFUSED = (HTTPStatus.FORBIDDEN, HTTPStatus.CONFLICT, HTTPStatus.PRECONDITION_FAILED)
 _ARCHIVED = re.compile("<Code>(InvalidObjectState|BlobArchived|BlobBeingRehydrated)</Code>")
@@ -286,7 +287,8 @@ class Bucket:
         obstore has one limit of retries for all failures. If that was higher, a wrong address would take
         minutes to fail.
         """
-        end_at, pause_s = time.monotonic() + _RETRY_S, _PAUSE_S_FIRST
+        end_at = time.monotonic() + _RETRY_S
+        pause_s = _PAUSE_S_FIRST
         while True:
             try:
                 return request()
@@ -303,7 +305,8 @@ class Bucket:
                 f"{self.name}/{path} is archived, and can't be read until you bring it back with the bucket's"
                 " own tools"
             )
-        message, status = f"can't {action} {self.name}/{path}: {_message(error).rstrip('.')}", _status(error)
+        message = f"can't {action} {self.name}/{path}: {_message(error).rstrip('.')}"
+        status = _status(error)
         if status in _THROTTLED:
             return StorageError(f"{message}. The bucket was busy for {_RETRY_S} s; try again later")
         if action == "write" and _is_full(error):

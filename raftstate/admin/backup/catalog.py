@@ -277,7 +277,8 @@ class Catalog:
         """
         listing = self.files.list()
         paths = _newest_files(listing, "chain")
-        found, skipped = [], {}
+        found = []
+        skipped = {}
         for path in paths:
             try:
                 chain = self._read_list(path)
@@ -299,7 +300,8 @@ class Catalog:
         lost, self.doubts = self._judge_unlisted(listing, found)
         if lost and self._warn is None:
             raise DataLossError(lost[max(lost)])
-        self.skipped = skipped = skipped | lost
+        skipped = skipped | lost
+        self.skipped = skipped
         for folder, message in skipped.items():
             self._warn_once(folder, message)
         self.has_chain = bool(found)
@@ -320,7 +322,8 @@ class Catalog:
         # A backup saves the newest list under its own token before it removes the files of earlier ones.
         later = (path for path in filter(is_part, listing) if writer_of(path) >= writer)
         folders = {_folder_of(path) for path in later if last_revision_of(path) > last}
-        lost, doubts = {}, []
+        lost = {}
+        doubts = []
         for folder in sorted(folders - set(map(_folder_of, _newest_files(listing, "chain")))):
             paths = self.files.list(folder)  # again, because a listing can miss a list that is being replaced
             begun = _newest_files(paths, "begun")
@@ -416,7 +419,8 @@ class Catalog:
         """Return the files that neither a chain nor the given unfinished copy needs."""
         # Listed first, so that files of another process that are written meanwhile are not returned.
         paths = self.files.list()
-        needed, chains = {PLACE_FILE}, self.chains()
+        needed = {PLACE_FILE}
+        chains = self.chains()
         for chain in chains:
             needed |= {chain.file("chain"), *map(chain.path, chain.parts)}
         listed = set(map(_folder_of, _newest_files(self.files.list(), "chain")))

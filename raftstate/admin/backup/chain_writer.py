@@ -92,7 +92,8 @@ class ChainWriter:
     def provisional(self) -> ChainWriter:
         """Return a writer for another task. It saves chains as unfinished copies, which no restore sees."""
         other = copy(self)
-        other._parts, other._is_provisional = copy(self._parts), True
+        other._parts = copy(self._parts)
+        other._is_provisional = True
         return other
 
     async def _confirm(self) -> None:
@@ -181,7 +182,8 @@ class ChainWriter:
 
     async def _continue_base(self, chain: Chain) -> Chain:
         """Copy the pairs that are not in the chain's base yet."""
-        chain, revision = self.keys.stamp(chain), chain.base_revision
+        revision = chain.base_revision
+        chain = self.keys.stamp(chain)
         after = bytes.fromhex(chain.base[-1].last_key) if chain.base else b""
         async with BaseReader(self._client, revision, after, PART_BYTES) as reader:
             while True:
@@ -264,7 +266,8 @@ class ChainWriter:
             if earlier_size >= 2 * size or earlier_size + size > PART_BYTES:
                 break
             earlier = await to_thread(self._catalog.read, chain, kept[-1])
-            records, moments = [*earlier.records, *records], [*earlier.times, *moments]
+            records = [*earlier.records, *records]
+            moments = [*earlier.times, *moments]
             ttls = earlier.leases | ttls
             first = kept[-1].first
             kept = kept[:-1]

@@ -18,8 +18,10 @@ from raftstate.admin.backup.layout import PLACE_FILE
 from raftstate.admin.backup.locations import Files, pause_before_retry
 from raftstate.errors import StorageError
 
-_PREFIX, _SUFFIX = f"{PLACE_FILE}.", ".claim"
+_PREFIX = f"{PLACE_FILE}."
 """All releases take a file with this prefix for a leftover of their own, and remove it later."""
+_SUFFIX = ".claim"
+"""The end of a claim's file name."""
 CLAIM_S = 10.0
 """A claim that stays this long is ignored, because its process must have died."""
 _PAUSE_S_MAX = 0.5

@@ -132,7 +132,9 @@ def _read_copies(files: Files, cluster_id: int) -> tuple[dict[str, KeyFile], lis
     problems: list[str] = []
     # A backup that begins meanwhile writes files with other names, and removes these.
     while (paths := _list_files(files, temporary=False)) != listed:
-        listed, copies, problems = paths, {}, []
+        listed = paths
+        copies = {}
+        problems = []
         for path in paths:
             try:
                 copies[path] = _decode(files.read(path), cluster_id)

@@ -65,7 +65,8 @@ class KeyFileWriter:
             await self._client.put(_note_key(self._place.id), b"")
             content = KeyFile(self._place.cluster_id, self._place.id, scan.revision, records)
             await run_to_end(write_key_file, self._files, self._writer, content)
-            self._revision, self._written = content.revision, keys
+            self._revision = content.revision
+            self._written = keys
             self._first_created = min((record.create_revision for record in records), default=None)
 
     async def _check_history(self, records: list[BackupRecord], revision: int) -> None:

@@ -56,8 +56,11 @@ class PendingChanges:
             if old is None or old._was_resumed():
                 raise
             return
-        self._watch, self._records, self.revision = new, [], revision
-        self.bytes = self.keys_revision = 0
+        self._watch = new
+        self._records = []
+        self.revision = revision
+        self.bytes = 0
+        self.keys_revision = 0
         if old is not None:
             await old.close()
 
@@ -104,7 +107,8 @@ class PendingChanges:
         end = len(records)
         while end and records[end - 1].mod_revision > last:
             end -= 1
-        taken, self._records = records[:end], records[end:]
+        taken = records[:end]
+        self._records = records[end:]
         self.bytes = sum(memory_bytes(len(each.key) + len(each.value), 1) for each in self._records)
         return taken
 

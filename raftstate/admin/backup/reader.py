@@ -184,7 +184,8 @@ def read_parts(
 
 
 def _read_checked(catalog: Catalog, selection: Selection) -> Iterator[tuple[PartNote, Part]]:
-    chain, previous = selection.chain, b""
+    chain = selection.chain
+    previous = b""
     for note in chain.base:
         part = catalog.read(chain, note)
         previous = _check_base(chain, note, part.records, previous)
@@ -199,7 +200,8 @@ def _read_changes(catalog: Catalog, chain: Chain, done: int, last: int) -> Itera
     Then this goes on with the merged part from the chain's new list, and skips the changes that it has
     already yielded.
     """
-    notes, is_merged = deque(note for note in chain.changes if note.last > done), False
+    notes = deque(note for note in chain.changes if note.last > done)
+    is_merged = False
     while done < last:
         note = notes.popleft()
         try:
@@ -208,13 +210,15 @@ def _read_changes(catalog: Catalog, chain: Chain, done: int, last: int) -> Itera
             current = catalog.current(chain)
             if current is None or current.last < last or note in current.changes:
                 raise
-            notes, is_merged = deque(each for each in current.changes if each.last > done), True
+            notes = deque(each for each in current.changes if each.last > done)
+            is_merged = True
             continue
         _check_changes(chain, note, part.records, min(done, note.first - 1) if is_merged else done)
         if note.first <= done:
             part = Part([each for each in part.records if each.mod_revision > done], part.leases, part.times)
         yield note, part
-        done, is_merged = note.last, False
+        done = note.last
+        is_merged = False
 
 
 def _check_base(chain: Chain, note: PartNote, records: Sequence[BackupRecord], previous: bytes) -> bytes:

@@ -94,7 +94,8 @@ async def restore_into(
     if selection.keys is not None:
         key_file = selection.keys.place_id, selection.keys.revision
         await _restore_encryption_keys(client, selection.keys.records, prefix, choice, done, key_file)
-    prefixes, parts = _prefixes_to_read(prefix), read_parts(catalog, selection)
+    prefixes = _prefixes_to_read(prefix)
+    parts = read_parts(catalog, selection)
     wanted = (record for part in parts for record in part.records if record.key.startswith(prefixes))
     await _write_all(await _open_writer(client, done, overwrite), wanted, prefix, choice, with_keys)
     return done
@@ -193,7 +194,8 @@ async def _has_master_keys(with_keys: Store, client: AsyncClient) -> bool:
 
 async def _check_encryption_keys(writer: RowWriter, saved: SavedRows) -> bool:
     """Drop the rows of forgotten owners. Return whether the store has the encryption keys of all others."""
-    done, counts = writer.done, saved.key_ids()
+    done = writer.done
+    counts = saved.key_ids()
     if not counts or not (writer.is_encrypted or done.encryption_keys_left_out):
         return True
     present = {pair.key async for pair in writer.client.scan(prefix=wrapped_keys.PREFIX, keys_only=True)}
@@ -218,7 +220,8 @@ async def _write_things(
     if choice == EVERYTHING:
         await writer.write_each(saved.standalone_rows())  # first, since the limits of queues are among them
     elif not choice.names:
-        source, owned = SavedStore(saved, store), []
+        source = SavedStore(saved, store)
+        owned = []
         for row in saved.standalone_rows():
             opened = await source.get(row.key)
             if opened is not None and opened.owner == choice.owner:

@@ -26,7 +26,9 @@ class SealedRestorer:
     """Restores the wanted rows. A thing has *changed* if one of its rows differs from the backup."""
 
     def __init__(self, saved: SavedRows, writer: RowWriter) -> None:
-        self._saved, self._writer, self._things = saved, writer, Things(writer.client)
+        self._saved = saved
+        self._writer = writer
+        self._things = Things(writer.client)
         self._present: set[bytes] = set()
         """The keys of all rows of models in the store."""
         self._changed: set[ThingId] = set()
@@ -59,7 +61,8 @@ class SealedRestorer:
         for place in PLACES:
             async for row in self._writer.client.scan(prefix=pack((place,))):
                 self._present.add(row.key)
-                saved_row, thing = self._saved.get(row.key), self._things.thing_of(row.key)
+                saved_row = self._saved.get(row.key)
+                thing = self._things.thing_of(row.key)
                 if saved_row is not None and saved_row.value == row.value:
                     continue
                 if thing is not None:
@@ -71,7 +74,8 @@ class SealedRestorer:
         """Return the keys of the rows that can be restored into a store that has changed."""
         to_restore: dict[ThingId, list[bytes]] = {}
         for thing in self._saved.things():
-            keys, root = self._saved.keys_naming(thing), self._things.models[thing.kind].root(thing.path)
+            keys = self._saved.keys_naming(thing)
+            root = self._things.models[thing.kind].root(thing.path)
             if root is not None and root not in keys:
                 continue  # left over from a delete
             if thing not in self._changed and self._absent(keys) and root not in self._present:
@@ -102,7 +106,9 @@ class SealedRestorer:
         If that is not certain, remove all things with logs from `to_restore`, and report them as failed.
         """
         heads = [thing for thing, keys in to_restore.items() for key in keys if _is_head(key)]
-        rows, count, is_safe = [], 0, True
+        rows = []
+        count = 0
+        is_safe = True
         for unit in self._units("log"):
             keys = self._shared[unit]
             readers = [key for key in keys if unpack(key)[2:3] == ("reads",)]  # one row for each log

@@ -27,8 +27,10 @@ from raftstate.models.things.things import Things
 from raftstate.protocol.types import Timeout
 
 _THINGS_AT_ONCE = 64
-_COMMIT_KEYS, _COMMIT_BYTES = 100, 1 << 20
-"""The limits of one commit. They fit a transaction of an etcd."""
+_COMMIT_KEYS = 100
+"""The most keys in one commit. They fit a transaction of an etcd."""
+_COMMIT_BYTES = 1 << 20
+"""The most bytes in one commit, for the same reason."""
 _ERRORS_OF_ONE_THING = ConflictError, DataLossError, InvalidArgumentError, NeededKeyMissingError
 _APPEARED = "a program has created it anew during the restore"
 
@@ -47,10 +49,14 @@ class ThingRestorer:
     """
 
     def __init__(self, saved: SavedRows, writer: RowWriter, store: Store, *, is_fresh: bool) -> None:
-        self._saved, self._writer, self._store, self._is_fresh = saved, writer, store, is_fresh
+        self._saved = saved
+        self._writer = writer
+        self._store = store
+        self._is_fresh = is_fresh
         self._done = writer.done
         self._source = SavedStore(saved, store)
-        self._in_backup, self._in_store = Things(self._source), Things(store)
+        self._in_backup = Things(self._source)
+        self._in_store = Things(store)
 
     async def choose(self, names: Sequence[str], owner: str | None) -> list[ThingId]:
         """Return the named things with their child jobs, or those of an owner, or else all."""
@@ -91,7 +97,8 @@ class ThingRestorer:
                 self._fail(thing, error.message)
             else:
                 families.setdefault(family or thing, []).append((position, thing))
-        waiting, restored = iter(families.values()), []
+        waiting = iter(families.values())
+        restored = []
 
         async def work() -> None:
             for members in waiting:
@@ -118,11 +125,13 @@ class ThingRestorer:
 
     async def _restore(self, thing: ThingId) -> None:
         """Restore one thing. `old` reads it from the backup, and `current` from the store."""
-        old, current = self._in_backup.models[thing.kind], self._in_store.models[thing.kind]
+        old = self._in_backup.models[thing.kind]
+        current = self._in_store.models[thing.kind]
         path = thing.path
         keys = [*await old.held_keys(path), *self._saved.keys_naming(thing)]
         count = self._saved.mark_handled(keys)
-        root, overwrite = old.root(path), self._writer.overwrite
+        root = old.root(path)
+        overwrite = self._writer.overwrite
         kept: set[bytes] = set()  # rows that the store has already, and keeps
         if not (self._is_fresh or overwrite):
             await current.clear_leftover_root(path, old)
@@ -188,7 +197,8 @@ class ThingRestorer:
     async def _written_before(self, thing: ThingId, plan: Plan) -> set[bytes]:
         """Return a thing's keys in the store if an interrupted run of this plan wrote them; else none."""
         model = self._in_store.models[thing.kind]
-        present, written = set(await model.keys_under(model.prefixes(thing.path))), set[bytes]()
+        present = set(await model.keys_under(model.prefixes(thing.path)))
+        written = set[bytes]()
         for keys in plan[:-1]:
             written.update(
                 key for key in keys if self._in_store.thing_of(key) and not model.is_list_row(unpack(key))
@@ -219,7 +229,8 @@ class ThingRestorer:
                 answers = await asyncio.gather(*(send(self._writer.client, each, None) for each in changes))
                 if not all(each.succeeded for each in answers):
                     raise ConflictError(_APPEARED)
-                changes, size = [], 0
+                changes = []
+                size = 0
 
     def _guarded_store(self, root: bytes) -> Store:
         """Return a store whose writes raise ConflictError once a root exists."""

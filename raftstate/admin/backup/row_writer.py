@@ -15,7 +15,8 @@ from raftstate.models.base.store import Row
 from raftstate.protocol import wrapped_keys
 from raftstate.protocol.limits import key_bytes_max
 
-KEYS_AT_ONCE, BYTES_AT_ONCE = 500, 8 << 20
+KEYS_AT_ONCE = 500
+BYTES_AT_ONCE = 8 << 20
 
 
 @dataclass(slots=True)

@@ -63,7 +63,8 @@ class SavedRows:
 
     def _add(self, record: BackupRecord) -> None:
         """Keep a row, if it may be needed."""
-        key, value = record.key, record.value
+        key = record.key
+        value = record.value
         thing = self._things.thing_of(key)
         label: bytes | None = None
         if thing:
@@ -151,7 +152,8 @@ class SavedStore(MiddlewareStore):
         return RangeResult(tuple(await self._decrypt(rows)), len(rows) == named["limit"], 0, 0)
 
     async def _decrypt(self, rows: Iterable[Row]) -> list[Row]:
-        keys, opened = self.encryption, []
+        keys = self.encryption
+        opened = []
         for row in rows:
             if isinstance(keys, Keys) and is_sealed(row.value):
                 opened += await keys.opened([row], None)

@@ -100,7 +100,8 @@ class Backup:
         self._chains = ChainWriter(
             self._client, self._catalog, self._lock, self._place, self._warn, self._progress, self._with_users
         )
-        self._marks, self._keys = self._chains.marks, self._chains.keys
+        self._marks = self._chains.marks
+        self._keys = self._chains.keys
         self._has_taken_over = False
         self._has_checked_revisions = False
         self._freed_at = -inf
@@ -141,7 +142,8 @@ class Backup:
         """
         self._has_checked_revisions = False
         if not self._place.birth:  # an upgrade may have given the cluster one
-            self._place = self._chains.place = replace(self._place, birth=await read_birth(self._client))
+            self._place = replace(self._place, birth=await read_birth(self._client))
+            self._chains.place = self._place
         mark = await self._marks.put()
         # Ask now: storing the changes may take minutes, in which others write.
         time_ms = (await latest(self._client)).time_ms
@@ -190,7 +192,8 @@ class Backup:
         again.
         """
         loop = asyncio.get_running_loop()
-        end_at, overdue_at = loop.time() + for_s, loop.time() + STORE_S
+        end_at = loop.time() + for_s
+        overdue_at = loop.time() + STORE_S
         probe_at = loop.time() + PROBE_S
         async with PendingChanges(self._client) as pending:
             await pending.read_after(chain.last)
@@ -279,7 +282,8 @@ class Backup:
         Raises `FailedPreconditionError` if the place holds later revisions than the cluster. All releases
         take the chain with the highest revision for the newest, so a new chain would be overlooked.
         """
-        chains, begun = await to_thread(self._catalog.chains), await to_thread(self._catalog.begun)
+        chains = await to_thread(self._catalog.chains)
+        begun = await to_thread(self._catalog.begun)
         chain = chains[-1] if chains else None
         writer = self._lock.token
         # After a try that ran out of room, the chain may have later revisions from this very backup.

@@ -120,7 +120,9 @@ async def check_reads(client: AsyncClient, nodes: Sequence[NodeStatus], timeout_
     via = max(node.via for node in nodes)
 
     async def read(node: NodeStatus) -> Finding:
-        name, began_s, request = node.name, loop.time(), kv_pb2.GetRequest(key=LAST_KEY)
+        name = node.name
+        began_s = loop.time()
+        request = kv_pb2.GetRequest(key=LAST_KEY)
         try:
             if node.endpoint == via:  # any node may get this read
                 name = f"through {via}"

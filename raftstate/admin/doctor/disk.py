@@ -57,7 +57,8 @@ def nearest(data: Path) -> Path:
 
 def judge_mount(mount: Mount) -> Finding:
     """Evaluate a file system."""
-    check, found = "file system", f"{mount.kind} at {mount.point}"
+    check = "file system"
+    found = f"{mount.kind} at {mount.point}"
     if "ro" in mount.options:
         return failed(
             check, f"{found}, mounted read-only", "remount it read-write; the kernel's log may say why"
@@ -88,7 +89,8 @@ def check_space(folder: Path) -> Iterator[Finding]:
 
 def judge_space(free_bytes: int, total_bytes: int) -> Finding:
     """Evaluate the free space."""
-    soft, hard = default_soft_floor_bytes(total_bytes), default_hard_floor_bytes(total_bytes)
+    soft = default_soft_floor_bytes(total_bytes)
+    hard = default_hard_floor_bytes(total_bytes)
     found = f"{free_bytes / 1e9:,.1f} of {total_bytes / 1e9:,.1f} GB free"
     if free_bytes < hard:
         return failed("disk space", f"{found}; below {hard / 1e6:,.0f} MB only reads go on", "make room now")
@@ -144,7 +146,8 @@ def time_syncs(folder: Path, clock: Callable[[], float]) -> list[float]:
 def judge_syncs(times: Sequence[float]) -> Finding:
     """Evaluate the sync times."""
     ascending = sorted(times)
-    p50, p99 = ascending[len(times) // 2], ascending[min(len(times) - 1, len(times) * 99 // 100)]
+    p50 = ascending[len(times) // 2]
+    p99 = ascending[min(len(times) - 1, len(times) * 99 // 100)]
     check = "sync latency"
     found = f"p50 {p50 * 1e3:.2f} ms, p99 {p99 * 1e3:.2f} ms of {len(times)} writes of {WRITE_BYTES} bytes"
     if p99 > P99_S_MAX:

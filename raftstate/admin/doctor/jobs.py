@@ -24,7 +24,9 @@ from raftstate.models.queue.diagnosis.pushed import IF_RIGHT, moment, sample_ahe
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.schedules import AHEAD_MS
 
-_QUEUES_MAX, _SAMPLE, _FINDINGS_MAX = 200, 50, 20
+_QUEUES_MAX = 200
+_SAMPLE = 50
+_FINDINGS_MAX = 20
 
 
 def diagnose(url: str | None, timeout_s: float, tls: Path | None) -> list[Finding]:

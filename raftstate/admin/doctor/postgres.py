@@ -77,7 +77,8 @@ def diagnose(url: PostgresUrl) -> list[Finding]:
 
 def _findings(connection: Any, url: PostgresUrl) -> Iterator[Finding]:
     """If the first finding is "postgres", no client can read the store."""
-    name, where = url.schema, url.endpoint
+    name = url.schema
+    where = url.endpoint
     if not select(connection, _MAY_CREATE.format(name), LONG_ANSWER_S):
         yield failed("postgres", f"{where} has no store, and this role may not make one", rights_advice(name))
         return

@@ -8,8 +8,10 @@ from raftstate.admin.doctor.finding import Finding, failed, note, ok, warning
 from raftstate.admin.follower_lag import LAG_MS_MAX, follower_lags_ms, highest_lag_ms, lag_text
 from raftstate.client import NodeStatus
 
-BEHIND_MS_MAX, BEHIND_ENTRIES_MAX = 5_000, 5_000
-"""If a node's lag is unknown, its log may be this many ms behind, and its state this many entries."""
+BEHIND_MS_MAX = 5_000
+"""If a node's lag is unknown, its log may be this far behind."""
+BEHIND_ENTRIES_MAX = 5_000
+"""If a node's lag is unknown, its state may be this many entries behind."""
 
 
 def disk_text(node: NodeStatus) -> str:
@@ -45,11 +47,13 @@ def judge_syncs(nodes_up: Sequence[NodeStatus]) -> Iterator[Finding]:
 
 def judge_lag(nodes_up: Sequence[NodeStatus]) -> Finding:
     """Judge the followers by their lag, which `status` and the web UI show, too."""
-    commit, lags_ms = max(node.commit_index for node in nodes_up), follower_lags_ms(nodes_up)
+    commit = max(node.commit_index for node in nodes_up)
+    lags_ms = follower_lags_ms(nodes_up)
     peers = {peer.id: peer for node in sorted(nodes_up, key=lambda node: node.term) for peer in node.progress}
     behind: list[tuple[NodeStatus, str]] = []
     for node in nodes_up:
-        lag_ms, peer = lags_ms.get(node.node_id), peers.get(node.node_id)
+        lag_ms = lags_ms.get(node.node_id)
+        peer = peers.get(node.node_id)
         if peer is not None and lag_ms is not None:
             if lag_ms > LAG_MS_MAX + peer.round_trip_ms / 2:
                 behind.append((node, f"{node.name} shows writes up to {lag_text(lag_ms)} late"))

@@ -112,10 +112,12 @@ class AgentLine(ThingLine, frozen=True, kw_only=True, tag="agent"):
                 **same_fields(record, *_AGENT_FIELDS),
                 **keep_fields(record.keep_ms, record.until_ms),
             )
-            log, position = rows.log(record.id), 0
+            log = rows.log(record.id)
+            position = 0
             while page := await log.page(after=position, limit=_PAGE):
                 for entry in page:
-                    noted, position = noted_in(entry), entry.position
+                    noted = noted_in(entry)
+                    position = entry.position
                     yield TransitionLine(
                         of=record.id,
                         position=position,
@@ -172,7 +174,8 @@ class AgentLine(ThingLine, frozen=True, kw_only=True, tag="agent"):
         old = await rows.stored(self.name)
         if old is not None and not ((replaces or old.is_expired(store)) and await rows.remove(old, None)):
             raise disturbed()
-        agent_store, log = rows.owned(self.name, self.owner), rows.log(self.name)
+        agent_store = rows.owned(self.name, self.owner)
+        log = rows.log(self.name)
         old = None
         items = ((each.taken_id, each.encoded()) for each in parts)
         for batch, is_last in batches_with_last(items, APPEND_MAX, BATCH_BYTES, lambda item: len(item[1])):

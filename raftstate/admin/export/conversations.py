@@ -120,7 +120,8 @@ class ConversationLine(ThingLine, frozen=True, kw_only=True, tag="conversation")
             head = None if await index.has_expired(None) else await index.log().head()
             if head is None:
                 continue
-            label, row = decode_row(head.label, Titled, f"conversation {name!r}"), index.row_of(head)
+            label = decode_row(head.label, Titled, f"conversation {name!r}")
+            row = index.row_of(head)
             if wanted.owner not in (None, label.owner):
                 continue
             line: Line | None = cls(

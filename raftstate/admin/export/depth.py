@@ -24,7 +24,8 @@ _CALLS_MAX_ON_ANY_STACK = 5_000
 @contextmanager
 def deep_stack() -> Iterator[None]:
     """Let the clients that connect within the block recurse deeply. This affects the whole process."""
-    calls_max, stack_bytes = sys.getrecursionlimit(), threading.stack_size(_STACK_BYTES)
+    calls_max = sys.getrecursionlimit()
+    stack_bytes = threading.stack_size(_STACK_BYTES)
     # If a program with clients of its own runs the command, their threads may do the work.
     has_threads = any(isinstance(each, OwnThread) for each in threading.enumerate())
     sys.setrecursionlimit(max(calls_max, _CALLS_MAX_ON_ANY_STACK if has_threads else _CALLS_MAX))

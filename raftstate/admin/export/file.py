@@ -157,7 +157,9 @@ def _cut_off(start_line: int) -> InvalidArgumentError:
 
 
 def _read_lines(path: Path) -> Iterator[tuple[int, str]]:
-    number, is_empty, pieces = 1, True, lines_of(path, _PIECE_LENGTH)
+    number = 1
+    is_empty = True
+    pieces = lines_of(path, _PIECE_LENGTH)
     try:
         for piece in pieces:
             raw = piece if piece.endswith(b"\n") else _read_rest_of_line(piece, pieces, number)
@@ -177,7 +179,8 @@ def _read_lines(path: Path) -> Iterator[tuple[int, str]]:
 def _read_rest_of_line(first: bytes, pieces: Iterator[bytes], number: int) -> bytearray:
     """Read the rest of a line. Stop as soon as it is clear that no store can hold its content."""
     limit_bytes = STATE_BYTES_MAX if _LARGE_TYPES.search(first) else VALUE_BYTES_MAX
-    line, commas = bytearray(first), 0
+    line = bytearray(first)
+    commas = 0
     for piece in pieces:
         line += piece
         commas += piece.count(b",")  # each means at least one stored byte, and maybe a Python object

@@ -63,7 +63,8 @@ class FileLine(ThingLine, frozen=True, kw_only=True, tag="file"):
         """See `ThingLine.write`. A file needs no staging, because its head is written last."""
         if replaces and await self.find(store) != Found(self.owner):
             await Files(store, None).delete(self.name)  # it gets an owner
-        files, pending = Files(store, None).owned(self.name, self.owner), bytearray()
+        files = Files(store, None).owned(self.name, self.owner)
+        pending = bytearray()
         draft = ChunkWriter(files.chunks, files.key(self.name), self.label, None)
         try:
             for part in parts:
@@ -84,18 +85,21 @@ class FileLine(ThingLine, frozen=True, kw_only=True, tag="file"):
 
 
 async def _contents(files: Files, head: FileRecord) -> AsyncIterator[ContentLine]:
-    offset, pending = 0, b""
+    offset = 0
+    pending = b""
     while offset < head.size or pending:
         if offset < head.size and len(pending) < _LINE_BYTES:
             chunk = await files.chunks.read(head.content, offset, head.size, None)
             if not chunk:
                 raise DataLossError(f"file {head.id!r:.80} lacks its bytes from {offset:,} on")
-            offset, pending = offset + len(chunk), pending + chunk
+            offset = offset + len(chunk)
+            pending = pending + chunk
             continue
         piece = pending[:_LINE_BYTES]
         try:  # a character that is cut in two goes into the next line
             text, used = codecs.utf_8_decode(piece, "strict", len(piece) < _LINE_BYTES)
         except UnicodeDecodeError:
-            text, used = None, len(piece)
+            text = None
+            used = len(piece)
         yield ContentLine(of=head.id, text=text, base64=piece if text is None else None)
         pending = pending[used:]

@@ -227,7 +227,8 @@ class JobLine(ThingLine, frozen=True, kw_only=True, tag="job"):
 
     async def _store(self, rows: JobRows, old: JobRecord | None, parts: Iterable[LogLine | RowLine]) -> None:
         """Write the job in place of `old`. If that takes several commits, it is staged; see `staging`."""
-        job, prefix = self._record(), rows.key_in(self.id)
+        job = self._record()
+        prefix = rows.key_in(self.id)
         if self.owner is not None:
             job = await with_owner(rows.store, job, self.owner, None)
         is_restricted = self.restricted or job.is_guarded or job.key_hash or job.parent or job.waits
@@ -266,7 +267,8 @@ class JobLine(ThingLine, frozen=True, kw_only=True, tag="job"):
         if may_keep_turn and old is not None and old.group is not None and old.is_under_way:
             # If it ended, the later jobs of its group would overtake it. So it waits, and is never due.
             staged = replace(staged, status="waiting", until_ms=0, due_ms=NEVER_MS, turn=old.turn)
-        still_intact, first_keys = Change(), list[bytes]()
+        still_intact = Change()
+        first_keys = list[bytes]()
         if not early_batches and not has_same_lists:
             early_batches = [Change()]
         for change in early_batches:
@@ -318,7 +320,8 @@ class JobLine(ThingLine, frozen=True, kw_only=True, tag="job"):
 
 async def _rows_of(rows: JobRows, id: str, *, keys_only: bool = False) -> list[tuple[_Key, bytes]]:
     """Return a job's rows. Those whose order has a meaning come last, in that order."""
-    prefix, found = rows.key_in(id), []
+    prefix = rows.key_in(id)
+    found = []
     async for row in scan(rows.store, *below(prefix), keys_only=keys_only):
         key = unpack(row.key[len(prefix) :])
         sequence = sequence_of(job_rows.kind_of(key))
@@ -339,7 +342,8 @@ def _batches(prefix: bytes, present: list[_Key], values: dict[_Key, bytes], list
             rounds.setdefault(-1, []).append(Delete(prefix + pack(key)))
     last: dict[str, tuple[int, bytes]] = {}
     for key, value in values.items():
-        sequence, put = sequence_of(job_rows.kind_of(key)), Put(prefix + pack(key), value)
+        sequence = sequence_of(job_rows.kind_of(key))
+        put = Put(prefix + pack(key), value)
         number, last_key = last.get(sequence, (0, b""))
         number += bool(sequence) and put.key < last_key
         last[sequence] = number, put.key
@@ -355,7 +359,8 @@ async def _commit(rows: JobRows, change: Change, old: JobRecord | None, new: Job
 
 async def _collect_child_outcomes(rows: JobRows, id: str) -> None:
     """Give a job the outcomes of children that ended since its export. Later ones report as usual."""
-    job, has_ended_child = await rows.get(id), False
+    job = await rows.get(id)
+    has_ended_child = False
     if job is None or not job.is_under_way:
         return
     for link in await children_by_end(rows, job):

@@ -47,7 +47,8 @@ class Line(Fields, frozen=True, kw_only=True, tag_field="type"):
         """Return the line with both `keep` and `expires_at`, if it has one of them. The `keep` then begins
         now. `renews`: so does a `keep` that has ended.
         """
-        keep, expires_at = getattr(self, "keep", None), getattr(self, "expires_at", None)
+        keep = getattr(self, "keep", None)
+        expires_at = getattr(self, "expires_at", None)
         if keep and (expires_at is None or (renews and self.is_expired(store))):
             until_ms = records.later_ms(store) + round(1_000 * keep)
             return msgspec.structs.replace(self, expires_at=at_ms(until_ms))

@@ -158,7 +158,8 @@ class MemoriesLine(ThingLine, frozen=True, kw_only=True, tag="memories"):
 
     def check(self, parts: Iterable[MemoryLine | LearnedLine], store: Store) -> None:
         """See `ThingLine.check`."""
-        rows, head = MemoryRows(store, self.owner, None), MemoryHead(self.owner, b"")
+        rows = MemoryRows(store, self.owner, None)
+        head = MemoryHead(self.owner, b"")
         seen: set[object] = set()
         for part in parts:
             if isinstance(part, LearnedLine):
@@ -187,7 +188,8 @@ class MemoriesLine(ThingLine, frozen=True, kw_only=True, tag="memories"):
 
     async def write(self, parts: Iterable[MemoryLine | LearnedLine], store: Store, *, replaces: bool) -> bool:
         """See `ThingLine.write`. Each memory is whole once its record is there, so nothing is staged."""
-        rows, is_written = MemoryRows(store, self.owner, None), False
+        rows = MemoryRows(store, self.owner, None)
+        is_written = False
         if replaces:
             await delete_owner(rows)
         for batch in batches(
@@ -240,7 +242,8 @@ def _edits(parts: Iterable[MemoryLine | LearnedLine], store: Store) -> Iterator[
         if isinstance(part, LearnedLine):
             yield _Edit(None, ("learned", codec.decode(part.conversation.raw)), part.note.raw)
         elif not part.is_expired(store):
-            record, embedding = part.record(), part.embedding
+            record = part.record()
+            embedding = part.embedding
             for version in part.versions(record):
                 yield _Edit(record, ("past", record.id, version.version), msgspec.msgpack.encode(version))
             matches_text = embedding is not None and embedding.text_hash == _hash(part.text)

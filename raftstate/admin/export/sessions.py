@@ -98,7 +98,8 @@ class SessionLine(ThingLine, frozen=True, kw_only=True, tag="session"):
         )
         owner = await sealed_for(store, self.owner)
         puts = (Put(rows.key("record", self.name, key), value.raw) for key, value in self.values.items())
-        changes, old = operation_batches(puts), None
+        changes = operation_batches(puts)
+        old = None
         for change in changes:
             new = record if change is changes[-1] else replace(record, until_ms=LONG_AGO_MS)
             old = replace(new, revision=await apply(store, (rows.change(old, new) + change).owned_by(owner)))

@@ -87,7 +87,8 @@ class SharingStore(MiddlewareStore):
         revisions: dict[_Read, int] = {}
         misses = 0
         while len(reads) >= _PROBE_READS_MIN and misses < _MISSES_MAX:
-            start, end = min(each.start for each in reads), max(each.end for each in reads)
+            start = min(each.start for each in reads)
+            end = max(each.end for each in reads)
             try:
                 page = await self.inner.range(start, end, limit=1, keys_only=True, skip_count=True)
             except PermissionDeniedError:

@@ -35,8 +35,10 @@ from raftstate.protocol.types import RangeResult
 
 Outcome = Literal["imported", "replaced", "present", "expired"]
 
-_AT_ONCE, _AT_ONCE_BYTES = 2 * ITEMS_MAX, 2 << 20
-"""The limits of a batch, in things and in bytes of their lines. Its things share requests to the store."""
+_AT_ONCE = 2 * ITEMS_MAX
+"""The most things in a batch. They share requests to the store."""
+_AT_ONCE_BYTES = 2 << 20
+"""The most bytes in the lines of a batch."""
 _ATTEMPTS = 5
 
 
@@ -76,7 +78,8 @@ async def export(
     await load_keys(store, None)
     snapshot: MiddlewareStore = _Snapshot(store)
     if skipped is not None:
-        snapshot = whole = WithoutDamage(snapshot)
+        snapshot = WithoutDamage(snapshot)
+        whole = snapshot
         skipped += await whole.find_damage()
     yield Start(format=FORMAT, at=at_ms(records.now_ms()))
     for kind in kinds:
@@ -193,7 +196,9 @@ class Import(NamedTuple):
         return found is not None
 
     async def _write(self, entry: ExportedThing) -> Outcome:
-        thing, attempts, is_replacement = entry.thing, 0, False
+        thing = entry.thing
+        attempts = 0
+        is_replacement = False
         if thing.is_expired(self.store):
             return "expired"
         while True:

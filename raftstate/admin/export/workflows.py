@@ -181,7 +181,8 @@ class WorkflowLine(ThingLine, frozen=True, kw_only=True, tag="workflow"):
 
     async def write(self, parts: Iterable[WorkflowPart], store: Store, *, replaces: bool) -> bool:
         """See `ThingLine.write`."""
-        prefix, expiry = CheckpointRows(store, self.name).prefix, WorkflowExpiry(store, self.name)
+        prefix = CheckpointRows(store, self.name).prefix
+        expiry = WorkflowExpiry(store, self.name)
         if replaces:
             claim = await store.get(claim_key(prefix_of(self.name)))
             if claim is not None:
@@ -222,7 +223,8 @@ class _StoredPart(NamedTuple):
 
 
 async def _export_parts(rows: CheckpointRows, expiry: WorkflowExpiry) -> AsyncIterator[Part]:
-    store, name = rows.store, rows.workflow
+    store = rows.store
+    name = rows.workflow
     if await store.get(ended_key(rows.prefix)) is not None:
         return  # it is being deleted
     stored = [
@@ -292,8 +294,11 @@ class _Writer:
 
     async def flush(self) -> None:
         """Store the buffered parts."""
-        change, items = self._waiting, self._waiting_events
-        self._waiting, self._waiting_events, self._waiting_bytes = Change(), [], 0
+        change = self._waiting
+        items = self._waiting_events
+        self._waiting = Change()
+        self._waiting_events = []
+        self._waiting_bytes = 0
         if items:
             await append_new_events(self._events, items, lambda own: apply(self.rows.store, change + own))
         elif change.operations:
@@ -338,7 +343,8 @@ class _Writer:
         self._waiting_bytes += len(raw)
 
     async def _checkpoint(self, line: CheckpointLine) -> None:
-        state, last = line.state.raw, self._last
+        state = line.state.raw
+        last = self._last
         # A prune expects that a checkpoint is stored only on older ones.
         is_child = last is not None and last.id == line.parent and parse_id(last.id) < (parse_id(line.id)[0],)
         packed = await chain.pack(state, last if is_child else None)
@@ -353,7 +359,8 @@ class _Writer:
             payload=b"",
             **same_fields(line, "parent", "tag", "origin", "schema"),
         )
-        record, put_tag = with_state(draft, packed, line.id.partition("-")[2]), Change()
+        record = with_state(draft, packed, line.id.partition("-")[2])
+        put_tag = Change()
         if line.tag is not None:
             tag = _encode(Tag(line.of, line.tag, line.id))
             put_tag = Change((), (Put(self.rows.tag_key(line.tag), tag),))

@@ -216,7 +216,8 @@ def _check_log(data_file: Path, report: Report, on_progress: OnProgress) -> LogC
         newest, older = check_data_file(data_file)
         with mapped(data_file) as content:
             tree = PageTree(content, newest.page_bytes, newest.main)
-            raw_meta, raw_hard_state = tree.get(META_KEY), tree.get(HARD_STATE_KEY)
+            raw_meta = tree.get(META_KEY)
+            raw_hard_state = tree.get(HARD_STATE_KEY)
             meta = format.decode_meta(None if raw_meta is None else memoryview(raw_meta))
             saved = format.decode_hard_state(None if raw_hard_state is None else memoryview(raw_hard_state))
             check_rows(
@@ -313,7 +314,8 @@ def _report_records(log: LogContent, state: Meta | None, report: Report) -> None
 
 def _check_fit(log: LogContent, state: Meta, report: Report) -> None:
     """Check that the log and the state agree on the term of the last applied entry."""
-    index, term = state.applied_index, state.applied_term
+    index = state.applied_index
+    term = state.applied_term
     log_term = log.term_of(index)
     if log_term is None or log_term == term:
         report.fine.append("log and state fit together")

@@ -278,7 +278,8 @@ def recover(folder: Path, backup: Catalog | None = None, keys: Keyring | None = 
         StorageError: the disk failed. The next call continues.
     """
     recovery = _plan(folder, backup)
-    data, identity = recovery.data, recovery.identity
+    data = recovery.data
+    identity = recovery.identity
     if recovery.lost_identity is not None:
         durable_write(data / "identity", encode_identity(recovery.lost_identity))
     with closing(DataDirectory.open(data, for_recovery=True)):

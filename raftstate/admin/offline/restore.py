@@ -61,7 +61,8 @@ _ROWS_BYTES = 1_000
 """The most room that a pair takes in the state besides its key and value."""
 _DIRTIED_BYTES_MAX = 64 << 20
 """Take a checkpoint when this much of the state is in memory but not on disk yet."""
-_FIRST_INDEX = _FIRST_TERM = 1
+_FIRST_INDEX = 1
+_FIRST_TERM = 1
 
 
 REVISIONS_PER_S_MAX = 1 << 18

@@ -48,7 +48,8 @@ class RowSorter:
         self._end = 0
         self._memory_bytes = 0
         """The memory that all added rows would take."""
-        self._lowest = self._highest = b""
+        self._lowest = b""
+        self._highest = b""
 
     def close(self) -> None:
         """Delete the file."""
@@ -58,7 +59,8 @@ class RowSorter:
         """Write rows, in any order, as one block."""
         if not rows:
             return
-        lowest, highest = min(map(_key, rows)), max(map(_key, rows))
+        lowest = min(map(_key, rows))
+        highest = max(map(_key, rows))
         self._lowest = min(self._lowest or lowest, lowest)
         self._highest = max(self._highest, highest)
         self._memory_bytes += _memory_bytes(rows)
@@ -71,7 +73,8 @@ class RowSorter:
         if self._memory_bytes <= BATCH_BYTES or self._lowest == self._highest:
             yield from self._batches()
             return
-        low, high = int.from_bytes(self._lowest), int.from_bytes(self._highest)
+        low = int.from_bytes(self._lowest)
+        high = int.from_bytes(self._highest)
         # The lowest and the highest key get different ranges, so each split makes progress.
         step = (high - low) // _RANGES + 1
         starts = [start.to_bytes(len(self._lowest)) for start in range(low, high + 1, step)]
@@ -98,7 +101,8 @@ class RowSorter:
             yield rows
 
     def _take_last_block(self) -> list[Row]:
-        file, block_end = self._file, self._end - _TRAILER.size
+        file = self._file
+        block_end = self._end - _TRAILER.size
         file.seek(block_end)
         size, expected = _TRAILER.unpack(file.read(_TRAILER.size).ljust(_TRAILER.size, b"\xff"))
         start = block_end - size

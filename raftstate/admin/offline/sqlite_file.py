@@ -38,8 +38,10 @@ _REVISION_STEP = 1 << 26
 """More revisions than the lost end of a file can have used. A store has room for 4,096 such steps."""
 _MARK = b"recover it again"
 """As long as the text with which a SQLite file begins."""
-_LOCKS_START, _LOCKS_BYTES = 1 << 30, 512
-"""The bytes that SQLite locks. Each open connection holds some of them."""
+_LOCKS_START = 1 << 30
+"""The offset of the bytes that SQLite locks. Each open connection holds some of them."""
+_LOCKS_BYTES = 512
+"""The number of those bytes."""
 _SIDE_FILES = ("-wal", "-shm", "-lock")
 _LOST_COMMITS = "the last writes: the -wal file is damaged, and the commits behind the damage are lost"
 _NEW_STORE = (

@@ -312,7 +312,8 @@ def warn_of_skipped(catalog: Catalog) -> None:
 
 
 def _list(catalog: Catalog, *, json: bool) -> None:
-    cluster_id, chains = catalog.cluster_id(), catalog.chains()
+    cluster_id = catalog.cluster_id()
+    chains = catalog.chains()
     warn_of_skipped(catalog)
     problems = [catalog.why_unreadable(chain) for chain in chains]
     for chain, why in zip(chains, problems, strict=True):

@@ -68,10 +68,12 @@ def erase(
             key = _UNUSED_PREFIX + secrets.token_hex(16)
         if key is None:
             assert progress is not None
-            index, fields = progress, {"index": progress}
+            index = progress
+            fields = {"index": progress}
         else:
             result = client.erase(raw_argument(key), keep_other_history=keep_other_history)
-            index, fields = result.index, msgspec.to_builtins(result)
+            index = result.index
+            fields = msgspec.to_builtins(result)
             if not options.json:
                 note = "" if result.deleted or history else " (the key did not exist)"
                 print_text(f"erased up to revision {result.revision}, index {index}{note}")

@@ -249,7 +249,8 @@ def forget(
             raise ConfigError(f"{error}. {hint}", field="keys") from None
     with options.client() as client:
         done = client.forget(owner, sweep=not no_sweep, plain=plain, copies_expire=copies_expire)
-        fields, keys = msgspec.to_builtins(done), client._async.encryption
+        fields = msgspec.to_builtins(done)
+        keys = client._async.encryption
         if keys is None or client._run(keys.phase(None)) == "announced":
             options.report(fields, f"deleted {done.rows:,} things; the history and backups still have them")
             return

@@ -124,7 +124,8 @@ async def _measure(
 
     `get` reads the probe's key, which is also the prefix of the load's keys.
     """
-    loop, progress = asyncio.get_running_loop(), ProgressPrinter()
+    loop = asyncio.get_running_loop()
+    progress = ProgressPrinter()
     began_s = loop.time()
     put = partial(client.put, lease=lease)
     keys = cycle(b"%s%d" % (get.key, number) for number in range(1_000))

@@ -343,9 +343,11 @@ def _default_peer_address(address: str) -> str:
 
 def _row(members: MemberList, member: MemberStatus) -> dict[str, object]:
     progress = {peer.id: peer for peer in members.progress}.get(member.id)
-    role, match_index = "learner" if member.learner else "voter", progress.match_index if progress else None
+    role = "learner" if member.learner else "voter"
+    match_index = progress.match_index if progress else None
     if member.id == members.leader_id:
-        role, match_index = "leader", members.commit_index
+        role = "leader"
+        match_index = members.commit_index
     return {
         **msgspec.to_builtins(member),
         "role": role,

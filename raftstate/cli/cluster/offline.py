@@ -119,7 +119,8 @@ def recover(
         _recover_file(folder, catalog, accept_loss=accept_loss, json=json)
         raise typer.Exit(0 if accept_loss else 1)
     found = recover_node(folder, catalog) if accept_loss else look(folder, catalog)
-    cluster_id, name = found.identity.cluster_id, found.identity.name
+    cluster_id = found.identity.cluster_id
+    name = found.identity.name
     if json:
         fields = {"recovered": accept_loss, "losses": list(found.losses)}
         if accept_loss:

@@ -239,12 +239,14 @@ def _restore_if_new(
 
     settings = _member_settings(folder)
     reason = _why_not_restore(settings)
-    revision, user_count = None, 0
+    revision = None
+    user_count = 0
     if not reason:
         # Not earlier: a cluster must still start when its backup is gone.
         with backup() as (catalog, selection):
             restore_first_member(catalog, selection, settings)
-        revision, user_count = selection.revision, _user_count(selection)
+        revision = selection.revision
+        user_count = _user_count(selection)
     if json:
         print_json({"revision": revision, "users": user_count})
     elif reason:

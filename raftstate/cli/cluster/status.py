@@ -145,7 +145,8 @@ def _print(parts: list[Part]) -> None:
 
 
 def _fields(nodes: list[NodeStatus], options: ClusterOptions) -> dict[str, object]:
-    commit, lags_ms = max(node.commit_index for node in nodes), follower_lags_ms(nodes)
+    commit = max(node.commit_index for node in nodes)
+    lags_ms = follower_lags_ms(nodes)
     serves, sentence = _summary(nodes, options)
     fields = [_node_fields(node, commit, lags_ms.get(node.node_id)) for node in nodes]
     return {"serves": serves, "summary": sentence, "nodes": fields}
@@ -190,7 +191,8 @@ def _fitted(table: Table, *folded: str) -> Constrain:
     """Fit a table to 80 columns. `folded`: the headings of the columns that may take several lines."""
     for column in table.columns:
         if column.header in folded:
-            column.no_wrap, column.overflow = False, "fold"
+            column.no_wrap = False
+            column.overflow = "fold"
     return Constrain(table, _WIDTH)
 
 

@@ -99,7 +99,8 @@ class Descendants:
         start the next one.
         """
         command = self.process.pid if self.process.poll() is None else None
-        running, mark = list(_processes()), self._mark.encode()
+        running = list(_processes())
+        mark = self._mark.encode()
         found = [
             each
             for each in running

@@ -46,14 +46,17 @@ def list_conversations(
         names: Iterable[str] = client.conversations(owner=owner, pending=pending)
         if owner is not None and newest is not None:
             recent = client.recent_conversations(owner, newest, since=period.since, until=period.until)
-            names, period = [each.name for each in recent], Period()
+            names = [each.name for each in recent]
+            period = Period()
         for name in names:
             chat = client.conversation(name)
             last = chat.latest(1)
             length, last_at = (last[0].position, last[0].created_at) if last else (0, None)
             if not period.is_open and (last_at is None or not period.has(last_at)):
                 continue
-            its_owner, waiting, title = chat.owner(), len(chat.pending()), chat.title()
+            its_owner = chat.owner()
+            waiting = len(chat.pending())
+            title = chat.title()
             fields = {"name": name, "owner": its_owner, "messages": length, "pending": waiting}
             fields |= {"last_at": last_at.isoformat() if last_at else None, "title": title}
             cells = name, its_owner, f"{length:,}", f"{waiting:,}", format_time(last_at), title
@@ -79,7 +82,8 @@ def show(
             raise NotFoundError(_unknown(name))
         messages = chat.latest(limit) if before is None else chat.messages(before=before, limit=limit)
     for message in messages:
-        fields, content = msgspec.to_builtins(message, enc_hook=str), message.content
+        fields = msgspec.to_builtins(message, enc_hook=str)
+        content = message.content
         if isinstance(content, str):
             text = printable(content.encode())
         else:

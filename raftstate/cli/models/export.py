@@ -130,7 +130,8 @@ def export(
     """
     wanted = Wanted(owner, name, job, ended, period_of(since, None).since)
     kinds = _kinds_of([*map(str, model or ())], wanted, chats)
-    counts, progress = Counter[str](), ProgressPrinter()
+    counts = Counter[str]()
+    progress = ProgressPrinter()
     omitted: set[str] = set()
     damaged: list[str] = []
 

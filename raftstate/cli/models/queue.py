@@ -153,7 +153,11 @@ def _list_jobs(options: ClusterOptions, jobs: list[Job], *, shows_queue: bool) -
 def _show_job(options: ClusterOptions, client: Client, job: Job) -> None:
     result = job.result(timeout=options.timeout) if job.status == "done" else None
     fields = _fields(job) | plain({"result": result, "progress": job.last_progress()})
-    lines, attempts, labels, rounds, runs = job.logs(), job.attempts(), job.labels(), job.rounds(), job.runs()
+    lines = job.logs()
+    attempts = job.attempts()
+    labels = job.labels()
+    rounds = job.rounds()
+    runs = job.runs()
     hints = client._run(job_hints(job._async, options.timeout))
     if options.json:
         fields |= plain({"hints": hints, "traceback": job.traceback, "log": lines, "attempts": attempts})
@@ -225,7 +229,9 @@ def timeline(
     Args:
         round: Show this round of a loop. `show` lists the rounds that are kept.
     """
-    table, after, steps = new_table("began (UTC)", "what", "name", "status", ""), None, AgentSteps()
+    table = new_table("began (UTC)", "what", "name", "status", "")
+    after = None
+    steps = AgentSteps()
     with options.reader() as client:
         job = _require_job(client.queue(name), id)
         while page := job.timeline(after=after, round=round):
@@ -353,7 +359,8 @@ def retry(
         fields = {}
         if from_step is not None or dry_run:
             plans = queue_retry.plans_for(jobs, from_step, skips=dead)
-            jobs, fields = list(plans), queue_retry.plan_fields(plans)
+            jobs = list(plans)
+            fields = queue_retry.plan_fields(plans)
             if dry_run:
                 options.report(fields, queue_retry.plan_text(plans))
                 return

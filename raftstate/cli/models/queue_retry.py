@@ -28,7 +28,8 @@ def failed_with(dead: Iterable[Job], error: str | None, failed_step: str | None)
 
 def plans_for(jobs: list[Job], from_step: str | None, *, skips: bool) -> Plans:
     """Return the plan of each job. `skips`: leave out those that lack the step, unless all do."""
-    plans, errors = {}, []
+    plans = {}
+    errors = []
     for job in jobs:
         try:
             plans[job] = job.retry_plan(from_step)

@@ -89,7 +89,8 @@ def work(
         is_default = source is not None and source.name == "DEFAULT"
         _run_definitions(options, definitions, None if is_default else concurrency, run_options)
         return
-    job_function, name = _import_job_function(function), queue or function.rpartition(":")[2]
+    job_function = _import_job_function(function)
+    name = queue or function.rpartition(":")[2]
     uses_tasks = inspect.iscoroutinefunction(job_function) and not processes
     if not uses_tasks:
         _check_pool_size(concurrency, "--concurrency", "threads")
@@ -154,7 +155,8 @@ def _run_definitions(
 
 
 def _import_job_function(path: str) -> Callable[..., Any]:
-    found, name = imported(path, "shop:send_mail"), path.partition(":")[2]
+    found = imported(path, "shop:send_mail")
+    name = path.partition(":")[2]
     if not _takes_a_job(found):  # a worker would fail with every job, until the whole queue is dead
         raise InvalidArgumentError(
             f"{path} must take one argument, as in `def {name}(job)`; what was added is `job.data`"

@@ -127,9 +127,11 @@ def show(
     filters = _filters(metadata, since, until)
     with options.reader() as client:
         workflow = _open(client, name)
-        owner, steps = workflow.owner(), workflow.steps()
+        owner = workflow.owner()
+        steps = workflow.steps()
         checkpoints = workflow.list(limit, tag=tag, **filters)
-        runs, attempts = workflow.runs(), workflow.failed_attempts()
+        runs = workflow.runs()
+        attempts = workflow.failed_attempts()
     if options.json:
         print_json(
             {
@@ -210,7 +212,9 @@ def timeline(
         if not _exists(workflow):
             _print_thread(options, client, name, limit)
             return
-        steps, checkpoints, runs = workflow.steps(), workflow.list(limit), workflow.runs(limit)
+        steps = workflow.steps()
+        checkpoints = workflow.list(limit)
+        runs = workflow.runs(limit)
         attempts = workflow.failed_attempts()
     rows = [(step.revision, step.done_at, "step", step.name, _result(step)) for step in steps]
     rows += [(each.revision, each.created_at, "checkpoint", each.id, each.tag or "") for each in checkpoints]

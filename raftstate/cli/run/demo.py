@@ -201,7 +201,9 @@ class _Demo:
         """Run a worker until two thirds of the job are done, and kill the leader after one third. Return the
         leader, and how many ms later the next checkpoint was acknowledged.
         """
-        leader, killed_s, failover_ms = "", 0.0, 0.0
+        leader = ""
+        killed_s = 0.0
+        failover_ms = 0.0
         with self._worker() as reports:
             for report in reports:
                 if not leader and self._done >= LEADER_DIES_AT * self._files:

@@ -32,7 +32,8 @@ from raftstate.client.connection.token import FILE_VARIABLE, TOKEN_VARIABLE
 from raftstate.client.runtime.event_loops import run_for
 from raftstate.errors import ConfigError, InvalidArgumentError
 
-_HOST, _PORT = "127.0.0.1", 8765
+_HOST = "127.0.0.1"
+_PORT = 8765
 
 
 def mcp(
@@ -96,7 +97,8 @@ def mcp(
                     return await service.serve_stdio()  # it diverts stdout itself
                 finally:
                     os.dup2(2, 1)  # for buffers and exit handlers
-            name, wants_tokens = host or _HOST, await service.wants_tokens()
+            name = host or _HOST
+            wants_tokens = await service.wants_tokens()
             _check_exposure(name, wants_tokens)
             with _listener(name, _PORT if port is None else port) as listener:
                 url = f"http://{join_address(name, listener.getsockname()[1])}/mcp"

@@ -130,7 +130,8 @@ class BaseClient(HoldsClient):
         """Run a write and return its result. `first`: put it before the writes that already wait."""
         timeout_s = self._timeout_s(timeout)
         if self._has_two_clocks and model_changes(operation):
-            check, clocks = self._connected().clock_check, self._clocks
+            check = self._connected().clock_check
+            clocks = self._clocks
             if not clocks.is_compared or (clocks.is_over_limit and may_hold_time(operation)):
                 booted_s = booted_at_s()
                 timeout_s = await check.compare(timeout_s)
@@ -216,8 +217,10 @@ class BaseClient(HoldsClient):
         write: bool = True,
     ) -> ReadReply:
         """Like `_ask_once`, but try other nodes behind a balancer while the request has had no effect."""
-        loop, balancers = self._connected().loop, self._connected().tracker.balancers
-        may_be_balancer, attempt = balancers.may_be_balancer(address), 0
+        loop = self._connected().loop
+        balancers = self._connected().tracker.balancers
+        may_be_balancer = balancers.may_be_balancer(address)
+        attempt = 0
         while True:
             asked_at = loop.time()
             try:
@@ -292,9 +295,10 @@ class BaseClient(HoldsClient):
         require_threads()  # gevent or eventlet may have patched them since
         require_fitting_loop(self.endpoints, loop)
         others = list(self._connections.values())
-        made = self._connections[loop] = Connections(
+        made = Connections(
             self.endpoints, loop, self._transport(), self._clocks, self._cluster_id, self.timeout_s
         )
+        self._connections[loop] = made
         for other in others:
             made.tracker.adopt(other.tracker)
         # Loops don't announce their end. The newest one's connections stay, so that an embedded node does not
@@ -314,4 +318,5 @@ class BaseClient(HoldsClient):
 
     def _reset_after_fork(self) -> None:
         fork.kept += [self._connections, self._closing]
-        self._connections, self._closing = {}, set()
+        self._connections = {}
+        self._closing = set()

@@ -96,7 +96,8 @@ class ExpiringPuts:
         timeout: Timeout,
     ) -> PutResult:
         """Call `send` with a lease that lives for at least `ttl_s`, and with the rest of the timeout."""
-        timeout_s, called_s = client._timeout_s(timeout), boot_s()
+        timeout_s = client._timeout_s(timeout)
+        called_s = boot_s()
         connections = client._connected()
 
         def left_s() -> float:
@@ -149,7 +150,8 @@ class ExpiringPuts:
                 if loop.is_closed() or old_end_s < now_s:
                     self._slots.pop(old, None)
             ids = _shared_ids(client, length_s, end_s, is_long=ttl_ms_max == LEASE_TTL_MS_MAX)
-            slot = self._slots[key] = _Slot(length_s, end_s, ttl_ms_max, ids)
+            slot = _Slot(length_s, end_s, ttl_ms_max, ids)
+            self._slots[key] = slot
         return slot
 
     def _assign_lease(self, client: BaseClient, slot: _Slot) -> asyncio.Task[_Lease]:

@@ -145,7 +145,8 @@ class KvCalls(ValueCalls):
         return await self._put_all(puts, timeout)
 
     async def _put_all(self, puts: Sequence[Put], timeout: Timeout) -> list[PutResult]:
-        timeout_s, pipeline = self._timeout_s(timeout), self._connected().pipeline
+        timeout_s = self._timeout_s(timeout)
+        pipeline = self._connected().pipeline
         writes: list[Write] = []
         try:
             for put in puts:
@@ -216,7 +217,9 @@ class KvCalls(ValueCalls):
         return await self._delete_in_portions(operation, timeout)
 
     async def _delete_in_portions(self, whole: Delete, timeout: Timeout) -> DeleteResult:
-        start, end, deleted = whole.key, whole.range_end, 0
+        start = whole.key
+        end = whole.range_end
+        deleted = 0
         try:
             while True:
                 page = await self.range(

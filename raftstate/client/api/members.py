@@ -183,7 +183,8 @@ class MemberCalls(BaseClient):
         """Request a change. If the answer is lost, it is not sent again: the caller should look at the
         members first.
         """
-        connections, timeout_s = self._connected(), self._timeout_s(timeout)
+        connections = self._connected()
+        timeout_s = self._timeout_s(timeout)
         deadline = connections.loop.time() + timeout_s
         address, _ = await self._confirmed_leader(deadline, timeout_s)
         reply = await self._ask_good_node(address, method, request, deadline)

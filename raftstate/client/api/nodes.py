@@ -152,7 +152,8 @@ class NodeCalls(BaseClient):
             raise InvalidArgumentError(f"no member is {target!r}; members are {known}", field="target")
         found = await self._direct(found, "defragment", timeout)
         # This client may not have chosen its cluster yet. The status says that the node belongs to it.
-        request, left_s = cluster_pb2.DefragmentRequest(), max(0.001, deadline - connections.loop.time())
+        request = cluster_pb2.DefragmentRequest()
+        left_s = max(0.001, deadline - connections.loop.time())
         try:
             reply = await connections.transport.unary(found.endpoint, DEFRAGMENT, request, left_s)
         except RpcFailure as failure:

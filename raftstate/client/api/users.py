@@ -142,7 +142,8 @@ class UserCalls(BaseClient):
         """Return the address of the node to ask, and the deadline. It is the client's home node, not the
         leader: the client's token may be that node's own secret, which no other node accepts.
         """
-        connections, timeout_s = self._connected(), self._timeout_s(timeout)
+        connections = self._connected()
+        timeout_s = self._timeout_s(timeout)
         deadline = connections.loop.time() + timeout_s
         return await connections.tracker.find_home(deadline, timeout_s), deadline
 

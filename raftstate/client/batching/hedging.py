@@ -23,9 +23,11 @@ from raftstate.protocol.operations import Granted
 
 SHORT_TTL_S_MAX = 5.0
 """A longer lease has the time to wait for its stream. A fleet's copies would only add to an outage."""
-FIRST_FRACTION, PAUSE_FRACTION = 0.25, 0.075
-"""The first copy leaves after this fraction of the renewal's timeout, and the others at these intervals. So
-there are ten at most. After slow answers, the waits are longer.
+FIRST_FRACTION = 0.25
+"""The first copy leaves after this fraction of the renewal's timeout."""
+PAUSE_FRACTION = 0.075
+"""Further copies leave at intervals of this fraction, so there are ten at most. After slow answers, both
+waits are longer.
 """
 
 
@@ -36,7 +38,8 @@ async def hedge(transport: Transport, tracker: LeaderTracker, write: Write, leas
 
     async def send(address: str) -> str | None:
         with suppress(RpcFailure, RaftstateError):  # the write itself reports a lasting problem
-            began_s, seen_index = loop.time(), tracker.applied_index
+            began_s = loop.time()
+            seen_index = tracker.applied_index
             reply = await transport.unary(address, RENEW, request, write.deadline - began_s)
             tracker.observe(address, reply.header, seen_index=seen_index)
             tracker.latency.note(began_s, loop.time())
@@ -46,11 +49,14 @@ async def hedge(transport: Transport, tracker: LeaderTracker, write: Write, leas
         return None
 
     async with asyncio.TaskGroup() as group:
-        copies, fraction, tried_at = list[asyncio.Task[str | None]](), FIRST_FRACTION, loop.time()
+        copies = list[asyncio.Task[str | None]]()
+        fraction = FIRST_FRACTION
+        tried_at = loop.time()
         while not write.future.done():
             wait_s = tracker.latency.extend(fraction * write.timeout_s)
             done, _ = await asyncio.wait([write.future], timeout=wait_s)
-            address, fraction = tracker.choice.node or tracker.choice.home, PAUSE_FRACTION
+            address = tracker.choice.node or tracker.choice.home
+            fraction = PAUSE_FRACTION
             if not done and loop.time() < write.deadline and tracker.balancers.may_be_balancer(address):
                 addresses = address, *tracker.choice.after(address, tracker.endpoints)
                 address = addresses[len(copies) % len(addresses)]

@@ -275,11 +275,15 @@ class Ledger:
 
         Serials stay below `ceiling`.
         """
-        queue, opened, add = self.queue, self._open, batch.message.commands.add
+        queue = self.queue
+        opened = self._open
+        add = batch.message.commands.add
         bytes_max = self._proxy_bytes or BATCH_BYTES_MAX
         free_bytes = bytes_max - _HEADER_BYTES - _SERIAL_BYTES * len(self._given_up)
-        deadline, others_s = 0.0, self._others_s()
-        count, free_operations = 0, self._operations_max
+        deadline = 0.0
+        others_s = self._others_s()
+        count = 0
+        free_operations = self._operations_max
         while queue and count < count_max and free_operations > 0:
             write = queue[0]
             due = self._deadline_of(write, others_s)
@@ -298,7 +302,8 @@ class Ledger:
                 serial = self._serial + 1
                 if serial >= ceiling:
                     break
-                self._serial = write.serial = serial
+                self._serial = serial
+                write.serial = serial
                 opened[serial] = write
             queue.popleft()
             command = add()
@@ -310,7 +315,8 @@ class Ledger:
             count += 1
             if due > deadline:
                 deadline = due
-        batch.open, batch.size_bytes = count, bytes_max - free_bytes
+        batch.open = count
+        batch.size_bytes = bytes_max - free_bytes
         return deadline
 
     def _fills_a_batch(self) -> bool:
@@ -320,7 +326,8 @@ class Ledger:
             count = min(count, self.floor + self._window - 1 - self._serial)
         if count >= min(self._window // BATCHES_MAX, self._operations_max):
             return True
-        total_bytes = operations = 0
+        total_bytes = 0
+        operations = 0
         for write in islice(self.queue, count):
             total_bytes += write.operation.size_bytes
             operations += write.operation.weight
@@ -427,7 +434,8 @@ class Ledger:
             write.batch = None
             write.lost = True
         self._to_resend.extend(unanswered)
-        self.batches_in_flight = self.bytes_in_flight = 0
+        self.batches_in_flight = 0
+        self.bytes_in_flight = 0
         if not self.has_work:
             self._proxy_bytes = 0  # its limit may be raised some day
         return unanswered

@@ -312,10 +312,13 @@ class Pipeline:
         """Wait until a task of the stream ends, the stream is idle, or it is stalled while another node
         leads.
         """
-        ledger, loop, changed = self._ledger, self._loop, self._changed
+        ledger = self._ledger
+        loop = self._loop
+        changed = self._changed
         for task in tasks:
             task.add_done_callback(lambda _: changed.set())
-        self._is_waiting, self._silent_since = False, loop.time()
+        self._is_waiting = False
+        self._silent_since = loop.time()
         while not any(task.done() for task in tasks):
             changed.clear()
             silent_s = loop.time() - self._silent_since
@@ -340,7 +343,8 @@ class Pipeline:
 
     def _is_lost(self, address: str, silent_s: float) -> bool:
         """Return whether to leave the node of a stalled stream. Begin to check it, if that is not known."""
-        tracker, timeout_s = self._tracker, self._ledger.least_timeout_s()
+        tracker = self._tracker
+        timeout_s = self._ledger.least_timeout_s()
         if self._draining or (tracker.term > self._term and tracker.choice.node not in (None, address)):
             return True
         overdue_s = silent_s - self._silent_s_max - self._slack_s - self._ledger.bytes_in_flight / BYTES_PER_S
@@ -392,7 +396,8 @@ class Pipeline:
         A read that times out makes it search. Open writes stay at their leader meanwhile, or a slow one would
         get them again and again.
         """
-        tracker, choice = self._tracker, self._tracker.choice
+        tracker = self._tracker
+        choice = self._tracker.choice
         if choice.node == address:
             self._leader = (address, tracker.term) if choice.state is AT_LEADER else None
             return False
@@ -400,7 +405,10 @@ class Pipeline:
         return not (is_at_leader and self._ledger.batches_in_flight)
 
     async def _send(self, stream: _WriteStream, session: common_pb2.SessionId, address: str) -> None:
-        ledger, tracker, work, loop = self._ledger, self._tracker, self._work, self._loop
+        ledger = self._ledger
+        tracker = self._tracker
+        work = self._work
+        loop = self._loop
         while True:
             if self._has_moved(address) and ledger.has_work:
                 self._draining = True
@@ -411,7 +419,8 @@ class Pipeline:
                 await work.wait()
             else:
                 if not self._is_waiting:
-                    self._is_waiting, self._silent_since = True, loop.time()
+                    self._is_waiting = True
+                    self._silent_since = loop.time()
                 if self._is_idle:
                     self._changed.set()
                 if ledger.batches_in_flight >= BATCHES_EAGER and ledger.is_light:
@@ -419,7 +428,8 @@ class Pipeline:
                 await stream.write(batch.message)
 
     async def _receive(self, stream: _WriteStream, address: str) -> None:
-        ledger, tracker = self._ledger, self._tracker
+        ledger = self._ledger
+        tracker = self._tracker
         while True:
             reply = await stream.read()
             if reply is None:
@@ -434,7 +444,8 @@ class Pipeline:
                 tracker.latency.note(self._silent_since, now)
                 self._failures = 0
                 self._silent_s_max = max(SILENT_S, SLOW_FACTOR * (now - self._silent_since))
-            self._is_waiting, self._silent_since = ledger.batches_in_flight > 0, now
+            self._is_waiting = ledger.batches_in_flight > 0
+            self._silent_since = now
             self._cancel_check()
             self._is_catching_up = False
             if advice is not None:
@@ -475,7 +486,8 @@ class Pipeline:
         request = session_pb2.RegisterRequest(nonce=secrets.randbits(64), cluster_id=self._tracker.cluster_id)
         seen_index = self._tracker.applied_index
         # In a cluster, each node would wait for the same leader.
-        leader, began = ("" if self._tracker.is_cluster else address, self._tracker.term), self._loop.time()
+        leader = ("" if self._tracker.is_cluster else address, self._tracker.term)
+        began = self._loop.time()
         timeout_s = self._register_s.pop(leader, REGISTER_S) + self._tracker.latency.extend(0)
         try:
             reply = await self._transport.unary(address, REGISTER, request, timeout_s)
@@ -509,11 +521,14 @@ class Pipeline:
         self._expiry_timer = self._loop.call_at(self._expiry_at, self._expire)
 
     def _expire(self) -> None:
-        now, due = self._loop.time(), self._expiry_at
-        self._expiry_timer, self._expiry_at = None, float("inf")
+        now = self._loop.time()
+        due = self._expiry_at
+        self._expiry_timer = None
+        self._expiry_at = float("inf")
         is_late = now > due + LATE_S and self._ledger.next_deadline() is not None
         if is_late and not self._is_catching_up:
-            self._is_catching_up, self._no_expiry_until = True, now + CATCH_UP_S
+            self._is_catching_up = True
+            self._no_expiry_until = now + CATCH_UP_S
         if now < self._no_expiry_until:
             self._schedule_expiry(self._no_expiry_until)
             return

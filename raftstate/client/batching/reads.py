@@ -157,7 +157,9 @@ class Reads:
         deadline: float,
         if_stale: IfStale,
     ) -> ReadReply:
-        loop, transport, tracker = self._loop, self._transport, self._tracker
+        loop = self._loop
+        transport = self._transport
+        tracker = self._tracker
         # Requests without this field, such as the list of members, are always linearizable.
         consistency = getattr(request, "consistency", common_pb2.CONSISTENCY_LINEARIZABLE)
         linearizable = consistency == common_pb2.CONSISTENCY_LINEARIZABLE
@@ -173,9 +175,11 @@ class Reads:
         too_far: dict[str, common_pb2.Error] = {}
         while True:
             if linearizable:
-                address, find = tracker.choice.node, tracker.find
+                address = tracker.choice.node
+                find = tracker.find
             else:
-                address, find = tracker.home, tracker.find_home
+                address = tracker.home
+                find = tracker.find_home
             address = address or await _find_node(find, deadline, timeout_s, tracker, previous)
             if address in too_far:
                 address = _try_another(tracker, ruled_out, too_far)

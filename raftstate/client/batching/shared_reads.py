@@ -79,7 +79,8 @@ class SharedReads:
         node = self._nodes.get(address)
         if node is None:
             retire = partial(self._retire, address)
-            node = self._nodes[address] = _NodeReads(self._transport, address, self._nodes, retire)
+            node = _NodeReads(self._transport, address, self._nodes, retire)
+            self._nodes[address] = node
         read = node.submit(operation, request, timeout_s, silent_s or timeout_s)
         try:
             response: Response = await read.answer
@@ -211,14 +212,16 @@ class _NodeReads:
         if at_s < self._timer_at_s:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer, self._timer_at_s = self._loop.call_at(at_s, self._expire), at_s
+            self._timer = self._loop.call_at(at_s, self._expire)
+            self._timer_at_s = at_s
 
     def _expire(self) -> None:
         """Give up reads when their time has passed or the node is completely silent. A node that answers
         other reads is just busy, and asking again would give it more work.
         """
         now_s = max(self._loop.time(), self._timer_at_s)  # a timer may be early by the clock's resolution
-        self._timer, self._timer_at_s = None, math.inf
+        self._timer = None
+        self._timer_at_s = math.inf
         for read in [*self._sent.values(), *self._waiting]:
             due_s = min(read.deadline, max(read.asked_at_s, self._heard_at_s) + read.silent_s)
             if now_s < due_s:
@@ -304,13 +307,17 @@ class _NodeReads:
         waiting = self._waiting
         if not waiting or self._batches >= (BATCHES_EAGER if len(waiting) < READS_MAX else BATCHES_MAX):
             return None
-        message, batch, deadline, silent_s = kv_pb2.ReadBatch(), _Batch(), 0.0, 0.0
+        message = kv_pb2.ReadBatch()
+        batch = _Batch()
+        deadline = 0.0
+        silent_s = 0.0
         while waiting and batch.open < READS_MAX:
             read = waiting.popleft()
             if read.answer.done():
                 continue
             self._serial += 1
-            read.serial, read.batch = self._serial, batch
+            read.serial = self._serial
+            read.batch = batch
             self._sent[read.serial] = read
             batch.open += 1
             if read.deadline > deadline:
@@ -333,7 +340,8 @@ class _NodeReads:
             if not self._is_retired and should_reopen(stream):
                 self._retire()
             for answer in reply.answers:
-                read, result = self._sent.get(answer.serial), answer.WhichOneof("result")
+                read = self._sent.get(answer.serial)
+                result = answer.WhichOneof("result")
                 if result == "error" and answer.error.field == MEMORY_FIELD:
                     self._short_at_s = self._heard_at_s
                 if read is None:

@@ -52,8 +52,10 @@ class Balancers:
         self._first_left_at = math.inf
         self._trouble_since = 0.0
         self._searches = 0
-        self.are_known = self.are_possible = False
-        """Whether one of the addresses is a balancer, and whether one may be."""
+        self.are_known = False
+        """Whether one of the addresses is a balancer."""
+        self.are_possible = False
+        """Whether one of them may be a balancer."""
         self._conclude()
 
     def note_answer(self, address: str, node_id: int) -> None:
@@ -101,13 +103,15 @@ class Balancers:
         `began_at`: when the failed call began, by the loop's clock. An older connection is no reason to leave
         the present one.
         """
-        now, due = asyncio.get_running_loop().time(), self._paused_until.get(address, -math.inf)
+        now = asyncio.get_running_loop().time()
+        due = self._paused_until.get(address, -math.inf)
         if now < due or began_at < self._left_at.get(address, -math.inf) or not self.may_be_balancer(address):
             return False
         if now > due + _CALM_S:
             self._trouble_since = now
         trouble_s = now - self._trouble_since
-        self._left_at[address], self._first_left_at = now, min(now, self._first_left_at)
+        self._left_at[address] = now
+        self._first_left_at = min(now, self._first_left_at)
         self._paused_until[address] = now + jitter(min(_PAUSE_S_MAX, BACKOFF_S_MAX + OUTAGE_PART * trouble_s))
         # Before the first answer, the node may be busy with the handshakes of a crowd. Don't add one.
         if self._members or now > self._first_left_at + ANSWER_S_MAX:

@@ -106,7 +106,8 @@ class Channels:
                 self._retire(*each)
         channel = self._channels.get(address)
         if channel is None:
-            channel = self._channels[address] = self._open(address)
+            channel = self._open(address)
+            self._channels[address] = channel
         return channel
 
     def _open(self, address: str) -> _Channel:

@@ -17,8 +17,10 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from enum import Enum, auto
 
-BUSY_CALLS, BUSY_S = 10, 20.0
-"""So many calls within this time make a client busy. A service needs fewer to register and to lock."""
+BUSY_CALLS = 10
+"""This many calls within `BUSY_S` make a client busy. A service needs fewer to register and to lock."""
+BUSY_S = 20.0
+"""The time within which those calls are counted."""
 
 
 class State(Enum):
@@ -45,9 +47,14 @@ class News(Enum):
     """It is down, silent or behind, has sent the client away, or refuses again and again."""
 
 
-SEARCHING, AT_FOLLOWER, SETTLED, AT_LEADER = State
-OWN, OTHER = True, False
-"""Whether the news is about the client's node."""
+SEARCHING = State.SEARCHING
+AT_FOLLOWER = State.AT_FOLLOWER
+SETTLED = State.SETTLED
+AT_LEADER = State.AT_LEADER
+OWN = True
+"""The news is about the client's node."""
+OTHER = False
+"""The news is about another node."""
 
 MOVES: dict[tuple[State, bool, News], tuple[State | None, State | None]] = {
     # state, whose news, news: the next state of a light client, and of a busy one. None: it stays.
@@ -84,7 +91,8 @@ class Choice:
     """
 
     def __init__(self, addresses: Iterable[str], draw: Callable[[str], float], *, can_forward: bool) -> None:
-        self._draw, self._ranks = draw, dict[str, float]()
+        self._draw = draw
+        self._ranks = dict[str, float]()
         self._calls_at = deque([-math.inf] * BUSY_CALLS, maxlen=BUSY_CALLS)
         self._needs_leader_until = -math.inf if can_forward else math.inf
         self.home = min(addresses, key=self._rank)
@@ -118,7 +126,8 @@ class Choice:
         """Go to a state, and use this node unless that state has none."""
         if self.node is None and state is not SEARCHING:
             self._ranks.clear()  # otherwise the clients that have come from one node would leave together
-        self.state, self.node = state, None if state is SEARCHING else address
+        self.state = state
+        self.node = None if state is SEARCHING else address
 
     def leave_home(self, usable: Iterable[str], now: float) -> None:
         """Take another home. A light client takes its node, so that it needs one connection."""

@@ -129,12 +129,14 @@ class ClockCheck:
         Raises the errors of `LeaderTracker.find`, if no node answers.
         """
         await asyncio.sleep(0)  # beginning thousands of calls blocks the loop, and that must not count
-        loop, tracker = asyncio.get_running_loop(), self._tracker
+        loop = asyncio.get_running_loop()
+        tracker = self._tracker
         began_s = loop.time()
         deadline = began_s + timeout_s
         for attempt in count():
             home = await tracker.find_home(deadline, timeout_s)
-            asked_at, comparing = loop.time(), self._begin_round()
+            asked_at = loop.time()
+            comparing = self._begin_round()
             await asyncio.wait([comparing], timeout=deadline - loop.time())
             if comparing.done() and (comparing.cancelled() or comparing.result()):  # cancelled: it is closed
                 break
@@ -184,7 +186,8 @@ class ClockCheck:
 
     async def _ask(self, address: str) -> _Answer | Literal["silent", "failed"]:
         """Note the time of one node. "failed": asking again won't help."""
-        asked_s, clocks = boot_s(), self._clocks
+        asked_s = boot_s()
+        clocks = self._clocks
         try:
             reply = await self._transport.unary(address, STATUS, cluster_pb2.StatusRequest(), _STATUS_S)
         except RpcFailure as failure:
@@ -194,7 +197,8 @@ class ClockCheck:
             return "failed"
         if reply.header.cluster_id != self._tracker.cluster_id:
             return "failed"
-        offset_s, node_id = 0.0, reply.header.node_id
+        offset_s = 0.0
+        node_id = reply.header.node_id
         sample = Sample.of(reply.wall_clock_ms, asked_s)
         if sample is not None:
             clocks.note(node_id, sample, [member.id for member in reply.members])

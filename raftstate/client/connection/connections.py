@@ -88,7 +88,8 @@ class Connections:
             return
         closing = self._closing
         if closing is None or closing.cancelled():  # perhaps before it began
-            closing = self._closing = asyncio.create_task(self.close(), name="raftstate-close")
+            closing = asyncio.create_task(self.close(), name="raftstate-close")
+            self._closing = closing
         if not closing.done():
             await asyncio.wait([closing])
         if not closing.cancelled():

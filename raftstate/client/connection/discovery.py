@@ -69,7 +69,8 @@ class Discovery:
                 if not done:
                     break
                 for task in done:
-                    address, reply = pending.pop(task), task.result()
+                    address = pending.pop(task)
+                    reply = task.result()
                     if reply is not None:
                         replies[address] = reply
         finally:

@@ -146,7 +146,8 @@ def explain_proxy(failure: RpcFailure) -> RpcFailure:
     """Correct the failure of a call that a proxy has ended. gRPC reports many of these as a node's bug."""
     if failure.error is not None:
         return failure
-    address, found = failure.address, _HTTP_STATUS.search(failure.text)
+    address = failure.address
+    found = _HTTP_STATUS.search(failure.text)
     if found and found[1] == "413":
         text = f"a proxy answered HTTP 413; {SIZE_ADVICE}"
         return TooLargeFailure(address, StatusCode.RESOURCE_EXHAUSTED, text, None)

@@ -64,7 +64,8 @@ class _AbortingChannel(Channel):
 
     async def _create_connection(self) -> H2Protocol:
         protocol = await super()._create_connection()
-        transport, close = protocol.connection._transport, protocol.connection.close
+        transport = protocol.connection._transport
+        close = protocol.connection.close
         if self.is_closed:
             transport.abort()
             raise ConnectionAbortedError("the channel was closed")

@@ -83,7 +83,8 @@ class KnownNodes(ABC):
         """Learned addresses that have answered."""
         self._node_ids: dict[str, int] = {}
         """The node that last answered at each address. The nodes may not know the user's names for them."""
-        self._refresh_due = self._unchanged_due = 0.0
+        self._refresh_due = 0.0
+        self._unchanged_due = 0.0
         self._refreshing = Tasks()
         self.cluster_id = cluster_id
         self.birth = 0
@@ -215,7 +216,8 @@ class KnownNodes(ABC):
             return
         addresses = dict.fromkeys(member.client_address for member in members if member.client_address)
         if addresses:
-            self._learned_index, self.members_checksum = header.applied_index, header.members_checksum
+            self._learned_index = header.applied_index
+            self.members_checksum = header.members_checksum
             self._former.update(self._learned)
             self._learned = tuple(address for address in addresses if address not in self._user_addresses)
             self._reached.intersection_update(self._learned)

@@ -50,11 +50,13 @@ _DOWN_PAUSE_S_MAX = 0.8
 _FOREIGN_S = 3.0
 """How long a balancer may lead only to another cluster before that is an error."""
 
-_TURN_S, _TURN_PART = 2.0, 0.4
-"""A light client asks the next node after this time, or this part of what its caller has left. It waits
-longer if answers were slow. A node that meets a crowd is slow for a while, and a new connection would give
-the next one more work, too. A start without TLS is cheap, and waits only for `_ASK_S_MIN`.
+_TURN_S = 2.0
+"""A light client asks the next node after this time. It waits longer if answers were slow. A node that meets
+a crowd is slow for a while, and a new connection would give the next one more work, too. A start without TLS
+is cheap, and waits only for `_ASK_S_MIN`.
 """
+_TURN_PART = 0.4
+"""It asks the next node after this part of its caller's remaining time, if that is sooner."""
 
 _HURRY_S = 2.0
 """A call with at most this timeout goes to the leader, unless recent answers were so slow that it may only be
@@ -80,7 +82,8 @@ class LeaderTracker(KnownNodes):
         self._discovery = Discovery(endpoints, self._foreign.keys())
         self._round: asyncio.Task[str | None] | None = None
         self._ask_s = _ASK_S_MIN
-        self._searching_since = self._deadline = math.inf
+        self._searching_since = math.inf
+        self._deadline = math.inf
         self._election_ends_at = math.inf
         """Until when a light client waits at a node that hears no leader; infinite: none has said so."""
         self._next_round_at = 0.0
@@ -178,7 +181,8 @@ class LeaderTracker(KnownNodes):
         `wait_s`: how long each gets before the next is asked. `has_failed`: it is worth a new connection to
         the same address, if that may be a balancer.
         """
-        choice, node_id = self.choice, self._node_ids.get(address)
+        choice = self.choice
+        node_id = self._node_ids.get(address)
 
         def is_better(reply: Status) -> bool:
             return reply.header.node_id != node_id and self._news(reply) is not None
@@ -225,7 +229,8 @@ class LeaderTracker(KnownNodes):
         await self._ask_nodes()
         found = self.choice.node
         if found is not None:
-            self._searching_since = self._election_ends_at = math.inf
+            self._searching_since = math.inf
+            self._election_ends_at = math.inf
             if has_failed:
                 self.close_unused()
             if has_failed and self.balancers.should_skip_turn(found):
@@ -237,10 +242,12 @@ class LeaderTracker(KnownNodes):
         return found
 
     async def _ask_nodes(self) -> None:
-        loop, choice = asyncio.get_running_loop(), self.choice
+        loop = asyncio.get_running_loop()
+        choice = self.choice
         replies: dict[str, Status | None] = {}
         began = loop.time()
-        turn_s, self._deadline = min(_TURN_S, max(MOMENT_S, _TURN_PART * (self._deadline - began))), math.inf
+        turn_s = min(_TURN_S, max(MOMENT_S, _TURN_PART * (self._deadline - began)))
+        self._deadline = math.inf
         if self._election_ends_at < math.inf:
             self._election_ends_at = min(self._election_ends_at, began + turn_s)
         if began < self._next_round_at and self._down_since < math.inf:
@@ -251,7 +258,8 @@ class LeaderTracker(KnownNodes):
             if choice.node or not self._is_discovered:
                 return
         elif choice.node is None and not choice.is_busy(began):
-            home, wait_s = choice.home, min(turn_s, _ASK_S_MIN) if self.balancers.are_possible else turn_s
+            home = choice.home
+            wait_s = min(turn_s, _ASK_S_MIN) if self.balancers.are_possible else turn_s
             wait_s += self.latency.extend(0)
             addresses = sorted([home, *choice.after(home, self.endpoints)], key=self._calls.is_silent)
             replies = await self._ask_in_turn(addresses, wait_s, self._is_enough)
@@ -270,7 +278,8 @@ class LeaderTracker(KnownNodes):
 
         Raises `WrongClusterError`.
         """
-        choice, first = self.choice, {}
+        choice = self.choice
+        first = {}
         if len(self._user_addresses) > 1 and not choice.is_busy(asyncio.get_running_loop().time()):
             addresses = choice.home, *choice.after(choice.home, self._user_addresses)
             first = await self._ask_in_turn(addresses, turn_s, lambda _: True)
@@ -331,7 +340,8 @@ class LeaderTracker(KnownNodes):
         followers: list[tuple[int, str]] = []
         voters: set[int] = set()
         leaderless: set[int] = set()  # of the voters, because learners elect nobody
-        answered, moves = False, self._moves
+        answered = False
+        moves = self._moves
         try:
             while pending:
                 # While a dead leader is still being asked, the other nodes may elect a new one, so ask again
@@ -405,7 +415,8 @@ class LeaderTracker(KnownNodes):
 
     def _offer(self, address: str, reply: Status) -> None:
         """Tell the `choice` what a status says."""
-        news, node = self._news(reply), self.choice.node
+        news = self._news(reply)
+        node = self.choice.node
         if news is None:
             return
         is_alias = node is not None and self._node_ids.get(node) == reply.header.node_id

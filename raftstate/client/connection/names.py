@@ -69,7 +69,8 @@ class Names:
     def _looked_up(self, address: str, lookup: asyncio.Future[frozenset[str]]) -> None:
         self._looking_up.discard(address)
         if not lookup.cancelled() and (found := lookup.result()):
-            before, self._found[address] = self._found.get(address, found), found
+            before = self._found.get(address, found)
+            self._found[address] = found
             if before - found:
                 self._on_move(address)
 

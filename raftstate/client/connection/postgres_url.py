@@ -72,7 +72,8 @@ def parse_postgres_url(url: str, source: str) -> PostgresUrl:
     options = _libpq_options(pairs, has_driver="+" in url.partition("://")[0])
     if has_password:
         options["password"] = unquote(password)
-    schema, poll = options.pop("schema", SCHEMA_DEFAULT), options.pop("poll", None)
+    schema = options.pop("schema", SCHEMA_DEFAULT)
+    poll = options.pop("poll", None)
     check_schema(schema, source)
     lost_commits = options.pop("lost_commits", "fail")
     if lost_commits not in ("fail", "reconnect"):
@@ -80,7 +81,8 @@ def parse_postgres_url(url: str, source: str) -> PostgresUrl:
     if poll is not None and not (re.fullmatch(r"\d*\.?\d+", poll) and 0 < float(poll) <= 10):
         raise ConfigError(f"{source}: poll must be a number of seconds above 0 and at most 10", field="url")
     server = POSTGRES.scheme + (f"{user.replace('@', '%40')}@" if user else "") + hosts + slash + database
-    poll_s, cluster = float(poll) if poll else None, options.pop("cluster", "")
+    poll_s = float(poll) if poll else None
+    cluster = options.pop("cluster", "")
     return PostgresUrl(server, schema, poll_s, cluster, options, lost_commits == "reconnect")
 
 

@@ -28,8 +28,10 @@ BUSY_S = 3.0
 """The time for the answer to a probe, and the pause between two probes."""
 PATIENCE_FACTOR = 4
 """After each failure, a follower that seems well gets this much more time, as far as the timeout allows."""
-FOLLOWER_S, FOLLOWER_PART = 1.0, 1 / 3
-"""How long a follower may be silent, or hear no leader: this time, or this part of a write's timeout."""
+FOLLOWER_S = 1.0
+"""How long a follower may be silent, or hear no leader."""
+FOLLOWER_PART = 1 / 3
+"""The same limit as a part of a write's timeout. The shorter one applies."""
 
 
 def follower_limit_s(tracker: LeaderTracker, timeout_s: float) -> float:
@@ -65,10 +67,12 @@ async def _replaces_follower(tracker: LeaderTracker, address: str, limit_s: floa
 
     `patience_s`: how long the follower is kept while it says that it hears a leader.
     """
-    loop, pause_s = asyncio.get_running_loop(), limit_s
+    loop = asyncio.get_running_loop()
+    pause_s = limit_s
     end_s = loop.time() + patience_s
     while tracker.choice.node == address and tracker.choice.state is AT_FOLLOWER:
-        reply, left_s = await tracker.status(address, limit_s), 0.0
+        reply = await tracker.status(address, limit_s)
+        left_s = 0.0
         seems_well = reply is not None and hears_leader(reply)
         if seems_well:
             left_s = end_s - loop.time()
@@ -85,7 +89,8 @@ async def _replaces_follower(tracker: LeaderTracker, address: str, limit_s: floa
 
 async def _wait_until_leader_is_lost(tracker: LeaderTracker, address: str, term: int) -> None:
     probing = _begin_probes(tracker, address)
-    pause_s, has_leader = PAUSE_S, True
+    pause_s = PAUSE_S
+    has_leader = True
     try:
         while True:
             if not has_leader or probing.done() or not await tracker.is_heard_by_another(address, term):

@@ -30,8 +30,10 @@ HOLD_MS = 3_000
 
 _SILENT_MS_MAX = 200
 """If a follower has not heard from the leader for over two heartbeats, it is no use for forwarding."""
-_ELECTION_S, _ELECTION_HEARTBEATS = 1.2, 15
-"""An election is over when a node has heard no leader for the longer of these times."""
+_ELECTION_S = 1.2
+"""An election is over when a node has heard no leader for this long."""
+_ELECTION_HEARTBEATS = 15
+"""The same limit in heartbeats. The longer one applies."""
 
 Status = cluster_pb2.StatusResponse
 Ask = Callable[[str, float, int], Awaitable[Status]]
@@ -102,7 +104,8 @@ class StatusCalls:
 
     async def _call(self, address: str, timeout_s: float) -> Status | None:
         loop = asyncio.get_running_loop()
-        asked_at, hold_ms = loop.time(), HOLD_MS if address in self._leaderless else 0
+        asked_at = loop.time()
+        hold_ms = HOLD_MS if address in self._leaderless else 0
         try:
             reply = await self._ask(address, timeout_s + hold_ms / 1_000, hold_ms)
         except RpcFailure:

@@ -39,7 +39,8 @@ class Survey:
 
     async def ask_others(self, found: Sequence[NodeStatus]) -> list[NodeStatus]:
         """Return an item for each member that these answers only name."""
-        nodes_up, asked = [node for node in found if not node.error], {node.endpoint for node in found}
+        nodes_up = [node for node in found if not node.error]
+        asked = {node.endpoint for node in found}
         answered = {node.node_id for node in nodes_up}
         others = {
             member.client_address: member.id
@@ -111,7 +112,8 @@ class Survey:
         if not indirect:
             return {}
         first = max(indirect, key=lambda node: node.leader_id > 0)
-        via, nodes = first.endpoint, []
+        via = first.endpoint
+        nodes = []
         with suppress(RpcFailure):  # as from an older release
             reply = await self._ask_good_node(via, with_peers=True)
             nodes = [node_status(via, each) for each in (reply, *reply.peers)]
@@ -133,7 +135,8 @@ class Survey:
         loop = asyncio.get_running_loop()
         total_s = self._timeout_s * (2 if with_peers else 1)
         silent_s = total_s / 3 if self._tracker.balancers.may_be_balancer(address) else None
-        deadline, attempts = loop.time() + total_s, 0
+        deadline = loop.time() + total_s
+        attempts = 0
         calls: set[asyncio.Task[Status]] = set()
         reply: Status | None = None
         is_final = False
@@ -151,7 +154,8 @@ class Survey:
                 for call in done:
                     try:
                         if _is_final(call.result(), address):
-                            reply, is_final = call.result(), True
+                            reply = call.result()
+                            is_final = True
                         reply = reply or call.result()
                     except RpcFailure as failure:
                         last_failure = failure

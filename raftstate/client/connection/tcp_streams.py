@@ -46,10 +46,12 @@ BUSY_OPEN_S = 2.5
 """The same once a port has worked. Then a silent one is more likely busy than behind a firewall, and gRPC
 would give the node even more work.
 """
-HANDSHAKE_ANSWERS, HANDSHAKE_S = 100, 10.0
+HANDSHAKE_ANSWERS = 100
 """A TLS handshake costs a node as much as dozens of messages. So with TLS, streams use the gRPC connection,
-which is open already, until they have had about this many answers within this time.
+which is open already, until they have had about this many answers within `HANDSHAKE_S`.
 """
+HANDSHAKE_S = 10.0
+"""The time within which those answers are counted."""
 AVOID_S = 60.0
 """How long an unreachable port is left alone before the next attempt, at most."""
 
@@ -87,7 +89,8 @@ class TcpStreams:
         self._has_opened = False
         self._answers_min = round(jitter(HANDSHAKE_ANSWERS)) if self.has_tls else 0
         """How many answers make the ports worth their handshakes; 0: they are."""
-        self._answers, self._counted_since = 0, 0.0
+        self._answers = 0
+        self._counted_since = 0.0
         self.is_firewalled = False
         """Whether the last attempt got no response at all. Then other ports may be behind the same
         firewall.
@@ -118,7 +121,8 @@ class TcpStreams:
     def _count_answer(self) -> None:
         now = asyncio.get_running_loop().time()
         if now > self._counted_since + HANDSHAKE_S:
-            self._answers, self._counted_since = 0, now
+            self._answers = 0
+            self._counted_since = now
         self._answers += 1
         if self._answers >= self._answers_min:
             self._answers_min = 0
@@ -141,7 +145,8 @@ class TcpStreams:
 
     def _usable_port(self, address: str, method: str) -> _StreamPort | None:
         """Return a node's port, unless it is avoided. Then test it again, if that is due."""
-        port, loop = self._ports.get(address), asyncio.get_running_loop()
+        port = self._ports.get(address)
+        loop = asyncio.get_running_loop()
         if port is None or self._answers_min:
             return None
         if port not in self._avoided and not self.is_firewalled:
@@ -169,8 +174,10 @@ class TcpStreams:
         await self._transport.close()
 
     def _learn(self, address: str, status: cluster_pb2.StatusResponse) -> None:
-        members, node_id = {each.id: each.client_address for each in status.members}, status.header.node_id
-        answered, own_address = self._answered.setdefault(address, set()), members.get(node_id, "")
+        members = {each.id: each.client_address for each in status.members}
+        node_id = status.header.node_id
+        answered = self._answered.setdefault(address, set())
+        own_address = members.get(node_id, "")
         answered.add(node_id)
         # If the client uses another port than the node reports, something is in between on purpose. If
         # several members answer at one address, it is a balancer.
@@ -250,8 +257,10 @@ class _CountingStream(Generic[Request, Response]):
     """Implements `transport.Stream`, and reports each answer."""
 
     def __init__(self, stream: Stream[Request, Response], on_answer: Callable[[], None]) -> None:
-        self._stream, self._on_answer = stream, on_answer
-        self.write, self.cancel = stream.write, stream.cancel
+        self._stream = stream
+        self._on_answer = on_answer
+        self.write = stream.write
+        self.cancel = stream.cancel
 
     async def read(self) -> Response | None:
         answer = await self._stream.read()
@@ -342,7 +351,8 @@ class FramedStream(Generic[Request, Response]):
         self._frames.abort()
 
     def _end(self, failure: RpcFailure | None) -> None:
-        self._has_ended, self._failure = True, failure
+        self._has_ended = True
+        self._failure = failure
         self._frames.abort()
 
 
@@ -352,5 +362,6 @@ def _failure(address: str, frame: Frame | None) -> RpcFailure | None:
         return RpcFailure(address, StatusCode.UNAVAILABLE, "the connection broke", None)
     if frame.kind == Kind.END:
         return None
-    number, error = frame.body[0], common_pb2.Error.FromString(frame.body[1:])
+    number = frame.body[0]
+    error = common_pb2.Error.FromString(frame.body[1:])
     return RpcFailure(address, _STATUS_OF_NUMBER[number], error.message, error)

@@ -179,7 +179,8 @@ def endpoints_of(url: str | None) -> tuple[str, ...]:
 
 def _parse_query(query: str, end: int) -> tuple[int, str]:
     """Return the cluster's id (0: none) and the path of the certificates (empty: none)."""
-    cluster_id, tls = 0, ""
+    cluster_id = 0
+    tls = ""
     for part in query.split("&"):
         name, _, value = part.partition("=")
         if name == "cluster":

@@ -45,10 +45,12 @@ from raftstate.protocol.waiting import wait_for_event
 _RENEWALS = 3
 """A lease is renewed this often within its time to live. That leaves time for retries."""
 
-_SLACK_PART, _SLACK_S_MAX = 0.15, 1.5
+_SLACK_PART = 0.15
 """A renewal in the background is in no hurry. It waits for this part of its time before the client suspects
 the node, because a check costs the cluster several times as much as a renewal.
 """
+_SLACK_S_MAX = 1.5
+"""The upper limit of that wait."""
 
 _DRIFT = 0.001
 """How much slower this machine's clock may run than the cluster's, as a fraction: twice the rate at which
@@ -192,7 +194,8 @@ class AsyncLease:
             )
         sent_s = self._now_s()
         granted = await self._client._execute(GrantLease(self._wanted_id, self._ttl_ms), timeout, first=True)
-        self._id, self._pid = granted.id, os.getpid()
+        self._pid = os.getpid()
+        self._id = granted.id
         self._note_renewed(granted, sent_s)
         # A grant that has waited for a leader may leave too little time for the first renewal.
         life_s, _ = self._schedule()
@@ -456,7 +459,8 @@ class AsyncLease:
         """Take the lease as ended. While it is kept alive, any thread may call this."""
         if self._end_reason:
             return
-        self._end_reason, task = message, self._task
+        self._end_reason = message
+        task = self._task
         if task is None:
             self._ended_event.set()
             return

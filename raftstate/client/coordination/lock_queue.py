@@ -87,7 +87,8 @@ class LockQueue:
         self.name = name
         self.what = f"{kind} {name!r}"
         # Match only keys with as many digits as a lease id has, because a name may be the prefix of another.
-        self.first, self.end = encoded + b"/0", encoded + b"/g"
+        self.first = encoded + b"/0"
+        self.end = encoded + b"/g"
         self._stem = encoded + b"/"
         self._pattern = re.compile(re.escape(self._stem) + b"[0-9a-f]{%d}" % _ID_DIGITS)
 
@@ -263,7 +264,8 @@ class Turn:
     def _timeout_message(self, deadline: Deadline) -> str:
         """Return the message for a timeout while waiting for the turn."""
         when = f" within {deadline.timeout_s:g} s" if deadline.timeout_s else ""
-        message, holder = f"{self._queue.what} was not free{when}", self._holder
+        message = f"{self._queue.what} was not free{when}"
+        holder = self._holder
         if holder is None:
             return message
         key = holder.key.decode(errors="replace")

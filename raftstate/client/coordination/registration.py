@@ -89,7 +89,8 @@ class AsyncRegistration(AsyncClosing):
     async def __aenter__(self) -> Self:
         if self._lease is not None and not self._lease._is_inherited:
             raise FailedPreconditionError(f"the registration of {self._key!r} is already entered")
-        self._lease, self._has_key = AsyncLease(self._client, self._ttl_ms, 0), False
+        self._lease = AsyncLease(self._client, self._ttl_ms, 0)
+        self._has_key = False
         try:
             await self._lease.__aenter__()
             await self.update(self._value)
@@ -115,9 +116,11 @@ class AsyncRegistration(AsyncClosing):
         encoded = limits.encode_value(value)
         self._updates += 1
         try:
-            self._value, self._put_at = encoded, await self._put(encoded, timeout)
+            self._put_at = await self._put(encoded, timeout)
+            self._value = encoded
         except (IndefiniteError, asyncio.CancelledError):
-            self._value, self._put_at = encoded, math.inf
+            self._value = encoded
+            self._put_at = math.inf
             raise
         finally:
             self._updates -= 1
@@ -179,7 +182,8 @@ class AsyncRegistration(AsyncClosing):
     async def _watch_key(self, revision: int, put_at: float, poll_s: float) -> None:
         """Wait until the key may have changed since a revision. Return at once if it can't be watched."""
         connections = self._client._connected()
-        watches, tracker = connections.registration_watches, connections.tracker
+        watches = connections.registration_watches
+        tracker = connections.tracker
         # Nodes of 0.5.0 send no checksum. They serve only 10,000 watches, which programs may need themselves.
         has_old_nodes = tracker.is_cluster and not tracker.members_checksum
         if has_old_nodes or watches.locked() or boot_s() < self._polls_until_s:
@@ -190,7 +194,8 @@ class AsyncRegistration(AsyncClosing):
                 await watch.begin(poll_s)
                 # A watch that has lost its stream may be refused on the next, or meet a restored store.
                 # That is rare, and all clients of a node lose their streams together. So the read waits.
-                creation, polls_left = watch._creation, random.randint(1, MOVED_POLLS_MAX)
+                creation = watch._creation
+                polls_left = random.randint(1, MOVED_POLLS_MAX)
                 while polls_left and self._is_unchanged(put_at):
                     with suppress(TimeoutError):
                         async with asyncio.timeout(poll_s):
@@ -254,7 +259,8 @@ class AsyncRegistration(AsyncClosing):
         if old._end_reason:
             new = await AsyncLease(self._client, self._ttl_ms, 0).grant(timeout=timeout)
             if self._lease is old:  # else another task was first, and the new lease expires unused
-                self._lease, self._has_key = new, False
+                self._lease = new
+                self._has_key = False
                 new.keep_alive()
         return self._entered_lease()
 

@@ -52,7 +52,8 @@ class _Timer(NamedTuple):
 
     async def end(self) -> None:
         """Let the job go on, unless it has moved since it was read."""
-        rows, old = self.job._rows, self.job._record
+        rows = self.job._rows
+        old = self.job._record
         job = await rows.get(old.id)
         if job is not None and (job.status, job.due_ms, job.waits) == ("waiting", old.due_ms, old.waits):
             end_of_wait = None if self.wait is None else inbox.end_of(rows, job, self.wait, None)
@@ -168,14 +169,16 @@ class JobDriver:
                 asyncio.run(self._run_with_async_client(functions, definitions, skip))
                 _warn_of_holds(functions._run(_describe_holds(serving.queues)))
                 return
-            queues, workers = serving.queues, [Worker(_worker(serving, 1), functions._run)]
+            queues = serving.queues
+            workers = [Worker(_worker(serving, 1), functions._run)]
         else:
             _require_queues(functions, Queue, definitions)
             queues = [queue._async for queue in functions]
             workers = [queue.worker(each) for queue, each in functions.items()]
         if not workers:
             return
-        run, async_workers = workers[0]._run, [worker._async for worker in workers]
+        run = workers[0]._run
+        async_workers = [worker._async for worker in workers]
         run(self._prepare(queues, async_workers))
         with ExitStack() as stack:
             for worker in workers:
@@ -199,10 +202,12 @@ class JobDriver:
         """Do what `run` does, for a store or queues of `raftstate.connect_async`."""
         if isinstance(functions, AsyncClient):
             serving = Serving(functions, definitions, has_schedules=False)
-            queues, workers = serving.queues, [_worker(serving, 8)]
+            queues = serving.queues
+            workers = [_worker(serving, 8)]
         else:
             _require_queues(functions, AsyncQueue, definitions)
-            queues, workers = list(functions), [queue.worker(each) for queue, each in functions.items()]
+            queues = list(functions)
+            workers = [queue.worker(each) for queue, each in functions.items()]
         if not workers:
             return
         await self._run_workers(queues, workers, skip)

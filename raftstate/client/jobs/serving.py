@@ -91,8 +91,10 @@ class Serving:
         wait_for_store: bool = False,
     ) -> AsyncWorker:
         """Return the worker."""
-        queues, chore = [(each._rows, each._rules) for each in self.queues], self.queues[0]._chore
-        name, grace_s = ", ".join(each.name for each in self.queues), duration_s(grace, "grace")
+        queues = [(each._rows, each._rules) for each in self.queues]
+        chore = self.queues[0]._chore
+        name = ", ".join(each.name for each in self.queues)
+        grace_s = duration_s(grace, "grace")
         runners = partial(Runners, queues, pool, as_seconds(ttl), chore)
         return AsyncWorker(
             name, self._prepare, self._clients.close, pool, runners, grace_s, until_empty, wait_for_store
@@ -126,7 +128,8 @@ def _distinct(definitions: Sequence[Definition]) -> list[Definition]:
 
 async def _store_schedule(queue: AsyncQueue, definition: Definition) -> None:
     """Make the stored schedule that of the definition. So removing it from the code ends it."""
-    new, old = definition._schedule, await queue.job(SCHEDULE_ID)
+    new = definition._schedule
+    old = await queue.job(SCHEDULE_ID)
     if old is not None and old.cron is not None and (new is None or new.owner != old.owner):
         await old.delete()
     if new is not None:

@@ -36,7 +36,8 @@ class Loan:
 
     def begin(self, read: Read) -> None:
         """Use this function for reads on the running event loop."""
-        self._loop, self._read = asyncio.get_running_loop(), read
+        self._loop = asyncio.get_running_loop()
+        self._read = read
 
     def end(self) -> None:
         """Use the client's own connections again."""

@@ -56,9 +56,11 @@ class Checks:
             await check.ended.wait()
             if check.is_answered:
                 return check
-        check = self._last = Check()
+        check = Check()
+        self._last = check
         try:
-            check.revision, check.is_answered = await ask(), True
+            check.revision = await ask()
+            check.is_answered = True
         finally:
             check.ended.set()
         return check

@@ -101,7 +101,8 @@ def decode(messages: Sequence[watch_pb2.Event]) -> Batch:
 
 
 def _bytes_of(event: WatchEvent) -> int:
-    kv, prev_kv = event.kv, event.prev_kv
+    kv = event.kv
+    prev_kv = event.prev_kv
     count = len(kv.key) + len(kv.value) + EVENT_BYTES
     return count if prev_kv is None else count + len(prev_kv.key) + len(prev_kv.value)
 
@@ -206,7 +207,8 @@ class Inbox:
         """
         if revision >= self.revision:
             self.revision = revision + 1
-            self.seen = self._skip = 0
+            self.seen = 0
+            self._skip = 0
             self.news.set()
 
     def end(self, error: RaftstateError) -> None:

@@ -234,7 +234,8 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
             DeadlineError: the time is over, and the store did not answer, so something may have changed.
             ClosedError: the mirror is not entered in this process, or it or its client was closed.
         """
-        timeout_s, pairs = limits.wait_s(timeout), self._pairs
+        timeout_s = limits.wait_s(timeout)
+        pairs = self._pairs
         seen = self.revision if after is None else limits.check_count(after, "after", 0, limits.COUNT_MAX)
 
         def has_changed() -> bool:
@@ -356,7 +357,8 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
     async def _reach(self, revision: int, pairs: Pairs) -> None:
         """Wait until a copy has reached a revision, or was replaced."""
         loop = asyncio.get_running_loop()
-        began_at = ask_at = loop.time()
+        began_at = loop.time()
+        ask_at = began_at
         while self._pairs is pairs and (self._needs_load or self.revision < revision):
             now = loop.time()
             if now >= ask_at:

@@ -106,7 +106,8 @@ class Watcher:
         self._serving: str | None = None
         """The current stream's node, once it has sent something."""
         self._tried: dict[str, str] = {}
-        self._opened_at = self._heard_at = 0.0
+        self._opened_at = 0.0
+        self._heard_at = 0.0
         self._stream_closed_at = -STREAM_ENDS_S
         """When a stream that may have had watches was last closed."""
         self._healthy_at = 0.0
@@ -205,13 +206,15 @@ class Watcher:
     # ---- from stream to stream
 
     async def _run(self) -> None:
-        attempt, served_at = 0, self._loop.time()
+        attempt = 0
+        served_at = self._loop.time()
         while self._inboxes:
             self._serving = None
             await self._watch_on_one_stream()
             attempt += 1
             if self._serving is not None:
-                attempt, served_at = 0, self._loop.time()
+                attempt = 0
+                served_at = self._loop.time()
             self._serving = None
             await asyncio.sleep(backoff_s(attempt))
             # The caller of a new watch has a timeout, so it ends the longer pause.
@@ -238,7 +241,8 @@ class Watcher:
 
     async def _watch_on_one_stream(self) -> None:
         """Find a node, and serve all watches from it until the stream ends."""
-        address, is_down = None, False
+        address = None
+        is_down = False
         try:
             if self._tracker.home is None:
                 await self._tracker.locate(self._loop.time() + self._timeout_s)
@@ -282,9 +286,11 @@ class Watcher:
         Raises `RpcFailure`, `ClosedError`, `FailedPreconditionError`.
         """
         stream = self._transport.stream(address, WATCH)
-        self._streaming, self._hears_leader = True, None
+        self._streaming = True
+        self._hears_leader = None
         self._applied_index = 0
-        self._opened_at = self._heard_at = self._loop.time()
+        self._opened_at = self._loop.time()
+        self._heard_at = self._opened_at
         # New watches come last, because they need a leader, and the node may wait for one.
         for inbox in sorted(self._inboxes, key=lambda inbox: not inbox.revision):
             if not inbox.parked:
@@ -317,9 +323,12 @@ class Watcher:
 
     async def _monitor_node(self, address: str) -> None:
         """Return when the client should leave the node. Raises `RpcFailure` if it does not answer."""
-        loop, leaderless_checks = self._loop, 0
-        checked_at, wait_s = loop.time(), self._tracker.latency.extend(FIRST_S)
-        has_heartbeats, progress = False, _Progress()
+        loop = self._loop
+        leaderless_checks = 0
+        checked_at = loop.time()
+        wait_s = self._tracker.latency.extend(FIRST_S)
+        has_heartbeats = False
+        progress = _Progress()
         while True:
             await asyncio.sleep(checked_at + wait_s - loop.time())
             wait_s = QUIET_S if self._serving else self._tracker.latency.extend(FIRST_S)
@@ -332,13 +341,16 @@ class Watcher:
                 self._note_failure(address, "stays behind another node")
                 return
             if self._healthy_at > checked_at:
-                checked_at, leaderless_checks, self._bad_streams = self._healthy_at, 0, 0
+                checked_at = self._healthy_at
+                leaderless_checks = 0
+                self._bad_streams = 0
                 wait_s += self._tracker.latency.extend(LATE_HEARTBEAT_S) if has_heartbeats else 0
                 continue
             is_leaderless = await self._is_leaderless(address, checked_at)
             checked_at = loop.time()
             if all(inbox.parked for inbox in self._inboxes):
-                self._heard_at, leaderless_checks = checked_at, 0
+                self._heard_at = checked_at
+                leaderless_checks = 0
                 continue
             leaderless_checks = leaderless_checks + 1 if is_leaderless else 0
             if leaderless_checks and len(self._tracker.endpoints) == 1:
@@ -423,10 +435,12 @@ class Watcher:
             self._tracker.observe(address, response.header)
             if self._serving is None and self._tried:
                 self._tracker.close_unused()
-            self._serving, self._applied_index = address, response.header.applied_index
+            self._serving = address
+            self._applied_index = response.header.applied_index
             self._heard_at = self._loop.time()
             if response.hears_leader:
-                self._hears_leader, self._healthy_at = True, self._heard_at
+                self._hears_leader = True
+                self._healthy_at = self._heard_at
             elif response.HasField("hears_leader"):
                 self._hears_leader = False
             if should_reopen(stream):
@@ -448,7 +462,9 @@ class Watcher:
 
     async def _deliver(self, group: watch_pb2.WatchEvents) -> None:
         """Deliver events to their watches. Each event is decoded only once."""
-        live, watch_ids, events = self._live, group.watch_ids[:], group.events
+        live = self._live
+        watch_ids = group.watch_ids[:]
+        events = group.events
         if live.keys().isdisjoint(watch_ids):
             return
         for start in range(0, len(events), DECODE_EVENTS):
@@ -471,7 +487,8 @@ class Watcher:
 
         Raises `RpcFailure` if the node refuses the token of the stream, or the client should leave it.
         """
-        inbox, error = self._live.pop(canceled.watch_id, None), canceled.error
+        inbox = self._live.pop(canceled.watch_id, None)
+        error = canceled.error
         # A node may hear a leader that doesn't answer it. That may only be slow, so running watches stay.
         is_unheard = error.code == common_pb2.ERROR_CODE_NO_LEADER and self._hears_leader
         may_leave = is_unheard and self._tracker.balancers.may_be_balancer(address)
@@ -506,7 +523,8 @@ class _Progress:
     def is_stuck(self, index: int, highest_index: int, heard_at: float) -> bool:
         """`index`: the node's applied index at the time `heard_at`; 0: unknown."""
         if index != self._index:
-            self._index, self._behind_since = index, math.inf
+            self._index = index
+            self._behind_since = math.inf
         if 0 < index < highest_index:
             self._behind_since = min(self._behind_since, asyncio.get_running_loop().time())
         return heard_at > self._behind_since + QUIET_S

@@ -27,7 +27,8 @@ from raftstate.protocol.sealed import refuse_sealed
 from raftstate.protocol.types import Timeout
 from raftstate.protocol.waiting import confirming
 
-_BEHIND_S_MIN, _BEHIND_S_MAX = 0.005, 0.5
+_BEHIND_S_MIN = 0.005
+_BEHIND_S_MAX = 0.5
 
 
 def progress_pause_s(behind_s: float) -> float:

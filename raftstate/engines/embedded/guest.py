@@ -42,7 +42,8 @@ class Guest:
         silent_s: float | None = None,
     ) -> Response:
         """See `connection.transport.Transport.unary`."""
-        node, loop = await self._node(), asyncio.get_running_loop()
+        node = await self._node()
+        loop = asyncio.get_running_loop()
         end = loop.time() + timeout_s
         try:
             async with asyncio.timeout_at(end):

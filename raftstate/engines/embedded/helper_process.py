@@ -39,13 +39,14 @@ class HelperProcess:
         await self.stop()
         try:
             # In a session of its own, so that Ctrl-C leaves it to this process when the store closes.
-            process = self._process = subprocess.Popen(  # noqa: ASYNC220 - returns at once
+            process = subprocess.Popen(  # noqa: ASYNC220 - returns at once
                 [sys.executable, "-P", "-c", _PROGRAM, self._url],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
                 start_new_session=True,
             )
+            self._process = process
             assert process.stdin is not None
             assert process.stdout is not None
             leave_to_parent(process.stdin)

@@ -64,7 +64,8 @@ class _Pipe(Generic[T]):
     """A bounded queue of messages from one event loop to another, or to the same."""
 
     def __init__(self, writer: asyncio.AbstractEventLoop, reader: asyncio.AbstractEventLoop) -> None:
-        self._writer, self._reader = writer, reader
+        self._writer = writer
+        self._reader = reader
         self._messages: deque[T] = deque()
         self._readable = asyncio.Event()
         self._writable = asyncio.Event()
@@ -113,7 +114,8 @@ class _NodeStream:
     """The node's side of a stream: `rpc.stream.Stream`."""
 
     def __init__(self, requests: _Pipe[bytes], replies: _Pipe[Message]) -> None:
-        self._requests, self._replies = requests, replies
+        self._requests = requests
+        self._replies = replies
 
     async def read(self) -> bytes | None:
         return await self._requests.get()

@@ -367,7 +367,8 @@ class EmbeddedNode:
         self.has_files = True  # locking a new directory already makes them
         try:
             with shortage_errors("locking a data directory", self.socket.parent):
-                directory = self._directory = restarts.locked or await self._lock(restarts)
+                directory = restarts.locked or await self._lock(restarts)
+                self._directory = directory
             if directory is None:
                 self._problem = ""
                 return

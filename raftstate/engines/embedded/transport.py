@@ -98,7 +98,8 @@ class EmbeddedTransport:
     def _begin_to_open(self) -> Outcome[None]:
         opening = self._opening
         if opening is None:
-            opening = self._opening = Outcome()
+            opening = Outcome()
+            self._opening = opening
             # Not on the shared threads: the node may need one of those before it is open.
             thread = Workers("raftstate-open")
             thread.submit(self._open, opening)

@@ -70,7 +70,8 @@ def _failure(address: str, code: common_pb2.ErrorCode, text: str, field: str = "
 async def _transact(
     command: pipeline_pb2.Command, members: Members, address: str, session: Session, timeout_s: float
 ) -> _Answered:
-    txn, mark = _as_txn(command), session.mark(command.serial)
+    txn = _as_txn(command)
+    mark = session.mark(command.serial)
     for operation in (*txn.success, *txn.failure):
         if operation.put.key >= KEYS_END:
             text = f"keys from {KEYS_END!r} on are raftstate's own in an etcd, got {operation.put.key!r}"
@@ -134,7 +135,8 @@ async def _barred_branches(
     barred = set()
     for succeeded, branch in ((True, txn.success), (False, txn.failure)):
         for delete in (each.delete for each in branch if each.delete.range_end):
-            start, end = max(delete.key, wrapped_keys.PREFIX), min(end_of(delete.range_end), wrapped_keys.END)
+            start = max(delete.key, wrapped_keys.PREFIX)
+            end = min(end_of(delete.range_end), wrapped_keys.END)
             if start < end:
                 request = etcd.RangeRequest(key=start, range_end=end, limit=1, keys_only=True)
                 if (await members.unary(address, RANGE, request, timeout_s)).kvs:
@@ -204,7 +206,8 @@ async def _revoke(
     command: pipeline_pb2.Command, members: Members, address: str, session: Session, timeout_s: float
 ) -> _Answered:
     """End a lease. etcd does not report the number of deleted keys, so they are counted just before."""
-    lease_id, counts = number(command.lease_revoke.id), session.revoked_keys
+    lease_id = number(command.lease_revoke.id)
+    counts = session.revoked_keys
     if command.serial not in counts:
         asked = etcd.LeaseRequest(ID=lease_id, keys=True)
         lease = await members.unary(address, TIME_TO_LIVE, asked, timeout_s)

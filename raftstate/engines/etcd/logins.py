@@ -150,7 +150,8 @@ class LoggedIn(Channels):
     async def _new_token(self, address: str) -> str:
         assert self._credentials is not None
         loop = asyncio.get_running_loop()
-        user, password = self._credentials.user, self._credentials.password()
+        user = self._credentials.user
+        password = self._credentials.password()
         refused, until_s = self._refused.get(address, (0, 0.0))
         if refused != hash(password) or loop.time() >= until_s:
             try:

@@ -51,10 +51,18 @@ from raftstate.pb.v1 import txn_pb2
 
 MARKS_PREFIX = KEYS_END + b"raftstate/"
 
-_ELSE, _THEN, _GIVEN_UP, _REFUSED, _BARRED = range(5)
-"""The state of a write in its mark: which branch ran, that it was given up, that it lacked a key, or that its
-compares chose a barred branch.
-"""
+# The states of a write in its mark.
+_ELSE = 0
+"""The `else` branch ran."""
+_THEN = 1
+"""The `then` branch ran."""
+_GIVEN_UP = 2
+"""The write was given up."""
+_REFUSED = 3
+"""The write lacked a key."""
+_BARRED = 4
+"""The write's compares chose a barred branch."""
+
 _VALUE = struct.Struct(">QB")
 
 
@@ -98,7 +106,8 @@ def once_request(txn: txn_pb2.TxnCommand, mark: Mark, barred: Container[bool]) -
     is_write = sets_mark(txn)
     if any(operation.HasField("put") for operation in (*txn.success, *txn.failure)):
         counted = request.success.add().request_put
-        counted.key, counted.lease = mark.repeated_key, mark.lease_id
+        counted.key = mark.repeated_key
+        counted.lease = mark.lease_id
     for branch, operations, ran in ((inner.success, txn.success, _THEN), (inner.failure, txn.failure, _ELSE)):
         if (ran == _THEN) in barred:
             _put_mark(branch.add(), mark, _BARRED)
@@ -170,7 +179,8 @@ def _unless_marked(mark: Mark) -> tuple[etcd.TxnRequest, etcd.TxnRequest]:
 
 
 def _put_mark(target: etcd.RequestOp, mark: Mark, ran: int) -> None:
-    target.request_put.key, target.request_put.value = mark.key, _VALUE.pack(mark.serial, ran)
+    target.request_put.key = mark.key
+    target.request_put.value = _VALUE.pack(mark.serial, ran)
     target.request_put.lease = mark.lease_id
 
 
@@ -241,7 +251,8 @@ def _has_result(operation: txn_pb2.RequestOp) -> bool:
 
 
 def _overlap(one: txn_pb2.RequestOp, other: txn_pb2.RequestOp) -> bool:
-    (start, end), (other_start, other_end) = _interval(one), _interval(other)
+    start, end = _interval(one)
+    other_start, other_end = _interval(other)
     return start < other_end and other_start < end
 
 

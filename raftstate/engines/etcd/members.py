@@ -69,7 +69,8 @@ class Members(LoggedIn):
             raise
 
         # Before the caller gets the reply, rule out that it comes from a restored etcd.
-        header, now_s = reply.header, loop.time()
+        header = reply.header
+        now_s = loop.time()
         self.history.raise_if_lost()
         if not is_local:
             if seen.is_ahead_of(header) or self._is_due(address, now_s):

@@ -92,8 +92,10 @@ def range_request(query: kv_pb2.RangeRequest | txn_pb2.RangeOp) -> etcd.RangeReq
 def fill_compare(target: etcd.Compare, compare: txn_pb2.Compare) -> None:
     """Convert a compare to etcd's form."""
     kind = compare.WhichOneof("target")
-    target.key, target.range_end = compare.key, end_of(compare.range_end)
-    target.result, target.target = _RESULTS[compare.result], _TARGETS[kind]
+    target.key = compare.key
+    target.range_end = end_of(compare.range_end)
+    target.result = _RESULTS[compare.result]
+    target.target = _TARGETS[kind]
     operand = getattr(compare, kind)
     setattr(target, kind, operand if kind == "value" else number(operand))
 
@@ -103,8 +105,10 @@ def fill_operation(target: etcd.RequestOp, operation: txn_pb2.RequestOp) -> None
     kind = operation.WhichOneof("op")
     if kind == "put":
         put = operation.put
-        target.request_put.key, target.request_put.value = put.key, put.value
-        target.request_put.lease, target.request_put.prev_kv = number(put.lease), put.prev_kv
+        target.request_put.key = put.key
+        target.request_put.value = put.value
+        target.request_put.lease = number(put.lease)
+        target.request_put.prev_kv = put.prev_kv
     elif kind == "delete":
         delete = operation.delete
         target.request_delete_range.key = delete.key
@@ -152,7 +156,8 @@ def response(found: etcd.ResponseOp) -> txn_pb2.ResponseOp:
         result.delete.deleted = found.response_delete_range.deleted
         result.delete.prev_kvs.extend(map(pair, found.response_delete_range.prev_kvs))
     else:
-        result.range.more, result.range.count = found.response_range.more, found.response_range.count
+        result.range.more = found.response_range.more
+        result.range.count = found.response_range.count
         result.range.kvs.extend(map(pair, found.response_range.kvs))
     return result
 

@@ -63,8 +63,10 @@ class History:
         if seen.cluster_id not in (0, header.cluster_id):
             return  # the tracker refuses this answer
         if not key or key_revision < seen.key_revision:
-            key, key_revision = seen.key, seen.key_revision
-        revision, term = max(seen.revision, header.revision), max(seen.term, header.raft_term)
+            key = seen.key
+            key_revision = seen.key_revision
+        revision = max(seen.revision, header.revision)
+        term = max(seen.term, header.raft_term)
         self.seen = Seen(header.cluster_id, revision, term, key, key_revision)
 
     def raise_if_lost(self) -> None:

@@ -19,7 +19,8 @@ with progress notifications.
 """
 ASK_S = 2.0
 
-_NO_PUT, _NO_DELETE = etcd.WatchCreate.NOPUT, etcd.WatchCreate.NODELETE
+_NO_PUT = etcd.WatchCreate.NOPUT
+_NO_DELETE = etcd.WatchCreate.NODELETE
 
 
 class WatchStream:
@@ -117,7 +118,7 @@ class WatchStream:
         end = end_of(create.range_end)
         if end and end <= create.key:
             end = create.range_end  # the watch is on raftstate's reserved keys, which an etcd allows
-        wanted = self._asked[create.watch_id] = etcd.WatchCreate(
+        wanted = etcd.WatchCreate(
             watch_id=create.watch_id,
             key=create.key,
             range_end=end,
@@ -127,6 +128,7 @@ class WatchStream:
             fragment=True,
             filters=[_NO_PUT] * create.no_put + [_NO_DELETE] * create.no_delete,
         )
+        self._asked[create.watch_id] = wanted
         await self._stream.write(etcd.WatchRequest(create_request=wanted))
 
     async def _check_member(self) -> watch_pb2.WatchResponse:

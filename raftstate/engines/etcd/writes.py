@@ -65,7 +65,8 @@ class WriteStream:
             self._refuse(message, failure.error)  # a broken stream would make their outcomes unknown
             return
         for command in message.commands:
-            attempts = session.open[command.serial] = session.open.get(command.serial, -1) + 1
+            attempts = session.open.get(command.serial, -1) + 1
+            session.open[command.serial] = attempts
             attempt_s = ATTEMPT_S * 2 ** min(attempts, _DOUBLINGS_MAX)
             call = asyncio.create_task(self._run_command(session, command, attempt_s))
             self._calls.add(call)
@@ -98,7 +99,9 @@ class WriteStream:
 
     async def _run_command(self, session: Session, command: pipeline_pb2.Command, timeout_s: float) -> None:
         """Run a command once, and queue its answer."""
-        serial, etcd_header, error = command.serial, None, None
+        serial = command.serial
+        etcd_header = None
+        error = None
         async with self._turns:
             try:
                 answer, etcd_header = await answer_of(

@@ -24,8 +24,11 @@ from raftstate.errors import ClosedError
 
 R = TypeVar("R", bound=Reply)
 
-_SQLSTATE, _MESSAGE, _FUNCTION = b"CMR"
-"""libpq's codes for the fields of an error."""
+# libpq's codes for the fields of an error.
+_SQLSTATE = ord("C")
+_MESSAGE = ord("M")
+_FUNCTION = ord("R")
+
 _WRITING = ("write", "session")
 """The routines that change tables. The others need no guard: they show a restored store only after a write
 has confirmed it.
@@ -178,7 +181,8 @@ class Connection:
 
     def _set_up(self, connection: Any) -> None:
         """Runs on a thread, after the login. Raises `StatementError`."""
-        url, pid = self._database.url, connection.info.backend_pid
+        url = self._database.url
+        pid = connection.info.backend_pid
         # A pooler invents a pid. It would give our notifications to the next user of the connection.
         is_direct = int(select(connection, _END_WITH_CLIENT.format(pid=pid))) == pid
         self.is_listening = is_direct and self._on_notify is not None and url.poll_s is None
@@ -198,13 +202,15 @@ class Connection:
         if self._is_closed:
             connection.close()
             return
-        self._psycopg, self._socket = connection, connection.fileno()
+        self._socket = connection.fileno()
+        self._psycopg = connection
         connection.pgconn.notice_handler = self._on_notice
         leave_to_parent(connection)
         self._loop.add_reader(self._socket, self._on_readable)
 
     def _disconnect(self) -> None:
-        connection, self._psycopg, self._busy_since = self._psycopg, None, None
+        connection, self._psycopg = self._psycopg, None
+        self._busy_since = None
         if connection is not None:
             if not self._loop.is_closed():
                 self._loop.remove_reader(self._socket)
@@ -219,7 +225,8 @@ class Connection:
     def _on_readable(self) -> None:
         import psycopg
 
-        pgconn, texts = self._psycopg.pgconn, []
+        pgconn = self._psycopg.pgconn
+        texts = []
         try:
             pgconn.consume_input()
             while notification := pgconn.notifies():
@@ -237,7 +244,8 @@ class Connection:
 
         if self._psycopg is None:
             raise self._database.unavailable("the connection broke")
-        self._warning, self._busy_since = "", self._loop.time()
+        self._warning = ""
+        self._busy_since = self._loop.time()
         try:
             self._psycopg.pgconn.send_query_params(statement, arguments, result_format=_BINARY)
         except psycopg.Error:
@@ -247,7 +255,8 @@ class Connection:
         """Wait for the end of the running statement. Raises `RpcFailure` if the connection breaks."""
         import psycopg
 
-        connection, result = self._psycopg, None
+        connection = self._psycopg
+        result = None
         try:
             while connection is not None and connection is self._psycopg:
                 pgconn = connection.pgconn

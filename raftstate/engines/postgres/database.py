@@ -128,14 +128,16 @@ class Database:
             self.version = schema.prepare(connection, name)
             return self.prepare(connection)
         elif mark != self._prepared_mark:  # a dump may have an older version
-            self.version, self._prepared_mark = schema.prepare(connection, name), mark
+            self.version = schema.prepare(connection, name)
+            self._prepared_mark = mark
         elif self.version < schema.VERSION:  # its owner may have upgraded it since
             self.version = max(self.version, schema.version_of(connection, name))
         self.mark = mark
         return mark
 
     def _require_store(self, connection: Any) -> None:
-        name, where = self.url.schema, self.url.endpoint
+        name = self.url.schema
+        where = self.url.endpoint
         self.version = schema.version_of(connection, name)
         if not self.version:
             raise FailedPreconditionError(f"{where} has no store yet; a program's first call makes it")

@@ -134,10 +134,12 @@ class Joined:
     async def begin(self, client: AsyncClient, timeout_s: float) -> tuple[int, Written]:
         """See `together.Transaction.begin`."""
         database = self._database
-        self._timeout_s, self._is_over = timeout_s, False
+        self._timeout_s = timeout_s
+        self._is_over = False
         database.check()
         self._loan.end()
-        clocks = self._clocks = client._clocks
+        clocks = client._clocks
+        self._clocks = clocks
         # A jump of this machine's clock shows without a request, so clocks that agree are asked only once.
         if not clocks.is_compared or (clocks.apart_ms and clocks.is_stale):
             await self._compare_clocks()
@@ -237,7 +239,8 @@ class Joined:
         """Implements `borrowing.Read`."""
         operation = get_json(request) if isinstance(request, kv_pb2.GetRequest) else range_json(request)
         head, found = await self._read(operation, timeout_s)
-        result, header = found.result, msgspec.structs.replace(head, revision=found.shown).header()
+        result = found.result
+        header = msgspec.structs.replace(head, revision=found.shown).header()
         if result.refusal:
             raise as_error(refusal(result.refusal, request.revision, head.compacted, found.shown))
         kvs = pairs_of(result.ids, unpack(bytes.fromhex(found.pairs)))
@@ -257,8 +260,10 @@ class Joined:
         server that has restarted or lost commits. So in these cases, the first read also reads through the
         client's own connection. If the difference remains, the two lead to different databases.
         """
-        database, deadline = self._database, time.monotonic() + timeout_s
-        with_state, has_asked = read_outside is not None, False
+        database = self._database
+        deadline = time.monotonic() + timeout_s
+        with_state = read_outside is not None
+        has_asked = False
         while True:
             seen = database.seen
             request = {"seen": seen._asdict(), "reads": [operation], "with_state": with_state}
@@ -266,7 +271,8 @@ class Joined:
             found = msgspec.json.decode(reply, type=_Read)
             if found.state is not None:  # first, because another store would seem to have lost commits
                 self._apply_state(raw_connection, found.state)
-            head, is_lost = found.head, found.sqlstate == "RS001"
+            head = found.head
+            is_lost = found.sqlstate == "RS001"
             is_other_epoch = head is not None and (head.is_restarted or head.epoch != seen.epoch)
             if read_outside is not None and database.store_id and (is_lost or is_other_epoch):
                 if has_asked:
@@ -301,7 +307,9 @@ class Joined:
 
     async def _try_to_add(self, commands: list[Json], written: Written) -> bool:
         """Add a command and remember it. False: the table is locked, or a call has overtaken this one."""
-        added, place, count = self._added, self._earlier_count, len(self._added.commands)
+        added = self._added
+        place = self._earlier_count
+        count = len(self._added.commands)
         has_unseen_writes = any(writes for writes, _ in added.commands[place:])
         if not (written and has_unseen_writes):
             place = max(place, count)  # only calls that both write can overwrite each other
@@ -339,7 +347,8 @@ class Joined:
         """Call a function of a whole store. Raises `NoLeaderError` at once during a restore, because the
         application's locks could hold that up.
         """
-        database, mark = self._database, self._database.mark
+        database = self._database
+        mark = self._database.mark
         call = f'"{database.url.schema}".{function}({"%s" if message else ""})'
         while True:
             raw_connection, value = await self._run(restores.guarded_select_sql(mark, call, lock), *message)
@@ -350,7 +359,8 @@ class Joined:
                 raise NoLeaderError(f"{database.url.endpoint}: {restores.REFUSAL}")
             if found == mark:
                 return raw_connection, None
-            database.mark = mark = found
+            database.mark = found
+            mark = found
 
     async def _select(self, sql: str, *arguments: str) -> tuple[object, Any]:
         """Return the real connection, and the one value that a statement returns."""
@@ -383,7 +393,8 @@ class Joined:
         except BaseException:
             statement.close()
             raise
-        task = self._statement = asyncio.create_task(statement, name="raftstate-joined")
+        task = asyncio.create_task(statement, name="raftstate-joined")
+        self._statement = task
         task.add_done_callback(self._on_statement_end)
         return await asyncio.shield(task)
 
@@ -400,7 +411,8 @@ class Joined:
         by_store = _pending.setdefault(raw_connection, {})
         if state.store not in by_store or by_store[state.store].transaction != state.transaction:
             by_store[state.store] = _Added(state.transaction)
-        self._added, self.takes_options = by_store[state.store], state.takes_options
+        self._added = by_store[state.store]
+        self.takes_options = state.takes_options
         self._added.roll_back_to(state.pending)
         self._earlier_count = len(self._added.commands)
 

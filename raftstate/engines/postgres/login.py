@@ -40,7 +40,8 @@ class LoginLimit:
     def note_failure(self, text: str) -> None:
         """Count a login that has failed, or has reached a standby."""
         earliest = time.monotonic() - FAILURES_AT_ONCE * FAILURE_PAUSE_S
-        self._allowed_at, self._text = max(self._allowed_at, earliest) + FAILURE_PAUSE_S, text
+        self._allowed_at = max(self._allowed_at, earliest) + FAILURE_PAUSE_S
+        self._text = text
 
     def recent_failure(self) -> str:
         """Return the last failure's text if it is too early for another login; otherwise an empty string."""
@@ -97,7 +98,8 @@ def has_address(url: PostgresUrl, host: str, port: int, database: str) -> bool:
         options = options_of(url)
     except psycopg.ProgrammingError:  # `log_in` explains it
         return False
-    hosts, ports = options.get("host", "").split(","), options.get("port", "").split(",")
+    hosts = options.get("host", "").split(",")
+    ports = options.get("port", "").split(",")
     addresses = zip(hosts, ports * len(hosts), strict=False)
     return options.get("dbname") == database and (host, str(port)) in addresses
 

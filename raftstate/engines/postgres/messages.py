@@ -219,7 +219,8 @@ def answer_of(command: pipeline_pb2.Command, answer: Answer, pairs: Pairs) -> pi
     if not command.HasField("txn"):
         result = results.get(0, Result())
         if result.lease is not None:
-            found.lease.id, found.lease.ttl_ms = unsigned(result.lease), result.count or 0
+            found.lease.id = unsigned(result.lease)
+            found.lease.ttl_ms = result.count or 0
         else:
             found.deleted = result.count or 0
             found.prev_kvs.extend(kvs.get(0, ()))
@@ -235,6 +236,7 @@ def answer_of(command: pipeline_pb2.Command, answer: Answer, pairs: Pairs) -> pi
             response.delete.deleted = results[place].count or 0
             response.delete.prev_kvs.extend(kvs[place])
         else:
-            response.range.count, response.range.more = results[place].count or 0, bool(results[place].more)
+            response.range.count = results[place].count or 0
+            response.range.more = bool(results[place].more)
             response.range.kvs.extend(kvs[place])
     return found

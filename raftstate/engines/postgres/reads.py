@@ -40,7 +40,8 @@ class Reader:
 
     async def call(self, function: str, request: Json, kind: type[R]) -> tuple[R, Pairs]:
         """Call a function that reads, as `Connection.call` does. Write first if the store needs that."""
-        due_ms, needed = 0, REVISION_MAX
+        due_ms = 0
+        needed = REVISION_MAX
         while True:
             reply, pairs = await self._connection.call(function, request, kind)
             head = reply.head

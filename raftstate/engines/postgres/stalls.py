@@ -150,7 +150,8 @@ class WritingConnection(Connection):
     def _check(self) -> None:
         since = self._busy_since
         if since is None:
-            self._timer, self._silence_limit_s = None, PATIENCE_S
+            self._timer = None
+            self._silence_limit_s = PATIENCE_S
         elif (left_s := since + self._silence_limit_s - self._loop.time()) > 0:
             self._schedule_check(left_s)
         else:

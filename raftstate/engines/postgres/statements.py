@@ -49,7 +49,9 @@ def select(connection: Any, sql: str, timeout_s: float = ANSWER_S) -> str:
     """
     import psycopg
 
-    pgconn, deadline, results = connection.pgconn, time.monotonic() + timeout_s, []
+    pgconn = connection.pgconn
+    deadline = time.monotonic() + timeout_s
+    results = []
     try:
         pgconn.send_query(f"{_SETTINGS} {sql}".encode())
         with selectors.DefaultSelector() as selector:

@@ -74,7 +74,8 @@ class PostgresTransport:
 
     def __init__(self, database: Database) -> None:
         self._database = database
-        self._writing, self._reading = WritingConnection(database), Connection(database)
+        self._writing = WritingConnection(database)
+        self._reading = Connection(database)
         self._confirmer = Confirmer(self._writing)
         self._reader = Reader(self._reading, self._confirmer)
         self._watching: set[WatchStream] = set()

@@ -47,7 +47,8 @@ class WatchStream(LogWatches[Head]):
         self._on_end = on_end
         self._notified_bounds: list[bytes] | None = None
         """The ranges of all watches, for keys as short as those in notifications; None: not known."""
-        self._confirmed_at = self._active_at = 0.0
+        self._confirmed_at = 0.0
+        self._active_at = 0.0
         self._known_keys: deque[bytes] = deque(maxlen=100)
         """The keys of recent watches. An idle worker repeats the same watches, which is no activity."""
 
@@ -93,7 +94,8 @@ class WatchStream(LogWatches[Head]):
     def _schedule_fetch(self, head: Head) -> None:
         """Schedule the next poll. Begin a write if the store needs one, because there may be no writer."""
         if head.revision != self._revision or head.revision == head.last:
-            self._revision, self._confirmed_at = head.revision, self._fetched_at
+            self._revision = head.revision
+            self._confirmed_at = self._fetched_at
         if head.lease_due_ms <= 0 or self._fetched_at - self._confirmed_at > LOOK_S:
             self._confirmer.begin()
         poll_s = self._poll_s or max(POLL_S, min(IDLE_POLL_S, (self._fetched_at - self._active_at) / 10))

@@ -65,8 +65,10 @@ class LogWatches(ABC, Generic[H]):
         self._loop = asyncio.get_running_loop()
         self._watches: dict[int, _Watch] = {}
         self._wake = asyncio.Event()
-        self._wait_s = self._idle_s = idle_s
-        self._fetched_at = self._progress_at = 0.0
+        self._wait_s = idle_s
+        self._idle_s = idle_s
+        self._fetched_at = 0.0
+        self._progress_at = 0.0
         self._revision = 0
         self._serves_lagging = False
         self._notes_with_events = False
@@ -83,7 +85,8 @@ class LogWatches(ABC, Generic[H]):
             start = min(create.start_revision, REVISION_MAX) << POSITION_BITS
             self._watches[create.watch_id] = _Watch(create, end_of(create.key, create.range_end), start)
         else:
-            self._progress_at, self._notes_with_events = 0.0, True
+            self._progress_at = 0.0
+            self._notes_with_events = True
         self._wake.set()
 
     async def read(self) -> watch_pb2.WatchResponse:
@@ -121,7 +124,8 @@ class LogWatches(ABC, Generic[H]):
 
     async def _fetch(self) -> watch_pb2.WatchResponse:
         watches = self._watches_to_serve()
-        covers_all, self._fetched_at = len(watches) == len(self._watches), self._loop.time()
+        covers_all = len(watches) == len(self._watches)
+        self._fetched_at = self._loop.time()
         sends_progress = self._fetched_at >= self._progress_at
         if sends_progress and not self._serves_lagging:
             self._progress_at = self._fetched_at + PROGRESS_S
@@ -130,13 +134,15 @@ class LogWatches(ABC, Generic[H]):
             bounds_of((each.request.key, each.end) for each in watches.values()),
             any(each.request.prev_kv for each in watches.values()),
         )
-        head, pairs = reply.head, reply.pairs
+        head = reply.head
+        pairs = reply.pairs
         response = watch_pb2.WatchResponse(header=header_of(head.store, head.revision))
         by_key = sorted((pair.key, id) for id in reply.ids if (pair := pairs[id].pair) is not None)
         is_current = reply.next >> POSITION_BITS > head.revision
         for id, watch in watches.items():
             if id in self._watches and self._admit(watch, head, response):
-                first, end = bisect_left(by_key, (watch.request.key,)), bisect_left(by_key, (watch.end,))
+                first = bisect_left(by_key, (watch.request.key,))
+                end = bisect_left(by_key, (watch.end,))
                 new_ids = sorted(change_id for _, change_id in by_key[first:end] if change_id >= watch.next)
                 if events := _events(watch, new_ids, pairs):
                     response.events.add(watch_ids=[id], events=events)
@@ -178,7 +184,8 @@ def bounds_of(spans: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
 
 
 def _events(watch: _Watch, ids: Iterable[int], pairs: Pairs) -> list[watch_pb2.Event]:
-    request, events = watch.request, []
+    request = watch.request
+    events = []
     for id in ids:
         pair, prev = pairs[id]
         assert pair is not None

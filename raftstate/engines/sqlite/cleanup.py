@@ -104,7 +104,8 @@ def are_leases_due(state: Snapshot) -> bool:
     """
     if state.due_ms is None:
         return False
-    now_ms, restarting = clock_ms(), f"select 1 from leases where {_RESTARTS_AFTER_REBOOT} limit 1"
+    now_ms = clock_ms()
+    restarting = f"select 1 from leases where {_RESTARTS_AFTER_REBOOT} limit 1"
     if state.due_ms <= now_ms:
         return True
     return _is_rebooted(state) and bool(state.db.execute(restarting, _times(state, now_ms)).fetchall())
@@ -118,7 +119,8 @@ def end_leases(machine: Machine, was_stalled: bool) -> None:
     A lease is extended only once between two renewals. Otherwise it would never end if two processes
     disagreed about the boot, as when a sandbox hides its id.
     """
-    db, now_ms = machine.db, clock_ms()
+    db = machine.db
+    now_ms = clock_ms()
     if _is_rebooted(machine):
         db.execute("update meta set boot = ?", (_boot(),))
         restart = f"update leases set due_ms = :now + {_LEFT_MS_MAX}, has_grace = max(1, has_grace)"

@@ -55,12 +55,19 @@ class Machine(Snapshot):
         """The number of changes in the revision that is being made."""
         self._row_cache: dict[bytes, Row | None] = {}
         """Saves a second query for a key that is compared and then written."""
-        self._pairs = self._pair_bytes = self._scanned = self._range_deleted = self._key_count_before = 0
+        self._pairs = 0
+        self._pair_bytes = 0
+        self._scanned = 0
+        self._range_deleted = 0
+        self._key_count_before = 0
         self._deleted_wrapped_keys: list[bytes] = []
 
     def run(self, command: pipeline_pb2.Command, answer: pipeline_pb2.Answer) -> None:
         """Run a checked command, or refuse it whole. Fill in its answer."""
-        self._pairs = self._pair_bytes = self._scanned = self._range_deleted = 0
+        self._pairs = 0
+        self._pair_bytes = 0
+        self._scanned = 0
+        self._range_deleted = 0
         self._deleted_wrapped_keys.clear()
         self._key_count_before = self.key_count
         has_savepoint = self.db.total_changes != self._changes_before  # a lone command needs none
@@ -99,7 +106,8 @@ class Machine(Snapshot):
     def load(self, key: bytes, value: bytes, created: int, revision: int, version: int, lease: int) -> None:
         """Add a pair of another store to a new one. Pairs must come in the order of their revisions."""
         if revision != self.revision + 1:
-            self.revision, self._position = revision - 1, 0
+            self.revision = revision - 1
+            self._position = 0
         self.key_count += version != 1
         id, checksum = self._append_change(key, value, 0, created, version, signed(lease))
         self.db.execute("insert into keys values (?, ?, ?, ?)", (key, id, signed(lease), checksum))
@@ -108,10 +116,12 @@ class Machine(Snapshot):
 
     def end_load(self, revision: int) -> None:
         """Let the history begin at a revision above those of the loaded pairs."""
-        self.revision, self._position = revision - 1, 0
+        self.revision = revision - 1
+        self._position = 0
         self.add_empty_revision()
         self.index_history()
-        self.compacted = self.swept = revision
+        self.compacted = revision
+        self.swept = revision
         self.db.execute("update meta set compacted = ?, swept = ?", (revision, revision))
 
     def compact(self, revision: int) -> None:
@@ -132,7 +142,8 @@ class Machine(Snapshot):
             self.db.execute(statement)
         if not has_savepoint and Snapshot(self.db).revision != self.revision:
             raise NoLeaderError("another process writes without the lock; don't delete the -lock file")
-        self._position, self.key_count = 0, self._key_count_before
+        self._position = 0
+        self.key_count = self._key_count_before
         self._row_cache.clear()
         answer.Clear()
         answer.error.CopyFrom(error)
@@ -153,7 +164,8 @@ class Machine(Snapshot):
                 self._grant(command.lease_grant, answer.lease)
             case "lease_renew":
                 id = command.lease_renew.id
-                answer.lease.id, answer.lease.ttl_ms = id, self._ttl_ms(id)
+                answer.lease.ttl_ms = self._ttl_ms(id)
+                answer.lease.id = id
                 renewal = "update leases set due_ms = ? + ttl_ms, has_grace = 0 where id = ?"
                 self.db.execute(renewal, (clock_ms(), signed(id)))
             case "lease_revoke":
@@ -182,14 +194,17 @@ class Machine(Snapshot):
     # ---- transactions
 
     def _txn(self, txn: txn_pb2.TxnCommand, result: txn_pb2.TxnResult) -> None:
-        success, failure = txn.success[:], txn.failure[:]
+        success = txn.success[:]
+        failure = txn.failure[:]
         success_puts = [each.put for each in success if each.HasField("put")]
         failure_puts = [each.put for each in failure if each.HasField("put")]
         self._check_needs(failure_puts + success_puts)
-        result.succeeded = succeeded = all(map(self._holds, txn.compares[:]))
+        succeeded = all(map(self._holds, txn.compares[:]))
+        result.succeeded = succeeded
         self._check_leases(success_puts if succeeded else failure_puts)  # before ranges' revisions, like etcd
         for operation in success if succeeded else failure:
-            kind, response = operation.WhichOneof("op"), result.responses.add()
+            kind = operation.WhichOneof("op")
+            response = result.responses.add()
             if kind == "put":
                 previous = self._put(operation.put)
                 response.put.SetInParent()
@@ -203,7 +218,9 @@ class Machine(Snapshot):
     def _holds(self, compare: txn_pb2.Compare) -> bool:
         """Evaluate a compare. A range without keys counts as one key that does not exist."""
         target = compare.WhichOneof("target") or ""
-        holds, wanted, is_value = _COMPARISONS[compare.result], getattr(compare, target), target == "value"
+        holds = _COMPARISONS[compare.result]
+        wanted = getattr(compare, target)
+        is_value = target == "value"
         row = None
         if compare.range_end:
             with self.between(compare.key, compare.range_end, is_value) as rows:
@@ -246,7 +263,8 @@ class Machine(Snapshot):
 
     def _put(self, put: txn_pb2.PutCommand) -> Row | None:
         """Return the previous row, if the put asks for it."""
-        key, lease = put.key, signed(put.lease)
+        key = put.key
+        lease = signed(put.lease)
         old = self._current(key, put.prev_kv)
         if old is None:
             id, checksum = self._append_change(key, put.value, 0, self.revision + 1, 1, lease)
@@ -309,7 +327,8 @@ class Machine(Snapshot):
 
     def _end_revision(self) -> None:
         if self._position:
-            self.revision, self._position = self.revision + 1, 0
+            self.revision = self.revision + 1
+            self._position = 0
 
     def _erase(self, erase: pipeline_pb2.EraseCommand) -> int:
         to_delete, _ = self._puts_between(erase.key, b"")
@@ -338,7 +357,8 @@ class Machine(Snapshot):
     # ---- leases
 
     def _grant(self, grant: pipeline_pb2.LeaseGrantCommand, result: pipeline_pb2.LeaseResult) -> None:
-        result.id, result.ttl_ms = grant.id or secrets.randbits(63) | 1, grant.ttl_ms
+        result.id = grant.id or secrets.randbits(63) | 1
+        result.ttl_ms = grant.ttl_ms
         added = self.db.execute(
             "insert or ignore into leases (id, ttl_ms, due_ms) values (?, ?, ?)",
             (signed(result.id), grant.ttl_ms, clock_ms() + grant.ttl_ms),

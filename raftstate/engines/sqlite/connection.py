@@ -56,8 +56,10 @@ _TRANSIENT = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN)
 _LOCAL_FUSE = ("fuseblk", "fuse.fuse-overlayfs")
 _SHARED_KINDS = ("fakeowner", "drvfs", "prl_fs", "gpfs", "beegfs", "gfs2", "ocfs2", "afpfs", "webdav")
 """Shared file systems of Docker Desktop, WSL 1, Parallels, clusters and macOS."""
-_STATFS_BYTES, _KIND_START = 2_168, 72
-"""The size of macOS's `struct statfs`, and the offset of its `f_fstypename` (sys/mount.h)."""
+_STATFS_BYTES = 2_168
+"""The size of macOS's `struct statfs` (sys/mount.h)."""
+_KIND_START = 72
+"""The offset of its `f_fstypename`."""
 
 
 class Connection:
@@ -153,7 +155,8 @@ class Connection:
     def close(self) -> None:
         """Close the file until the next use."""
         with self.mutex:
-            db, self._db, self._inodes = self._db, None, []
+            db, self._db = self._db, None
+            self._inodes = []
             pin, self.pin = self.pin, None
             held_wal, self._held_wal = self._held_wal, None
             if held_wal is not None:
@@ -234,8 +237,10 @@ def _may_write(name: str) -> bool:
 
 def error_of(error: sqlite3.Error | OSError, path: str) -> RaftstateError:
     """Return the error for a failed use of a file. After `NoLeaderError`, the client tries again."""
-    extended, number = getattr(error, "sqlite_errorcode", 0), getattr(error, "errno", 0)
-    code, folder = extended & 0xFF, os.path.dirname(path)
+    extended = getattr(error, "sqlite_errorcode", 0)
+    number = getattr(error, "errno", 0)
+    code = extended & 0xFF
+    folder = os.path.dirname(path)
     if code in _BUSY:
         return NoLeaderError(f"another program has a transaction open in {path}; end it")
     if extended in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE) or number in FULL:
@@ -261,7 +266,8 @@ def error_of(error: sqlite3.Error | OSError, path: str) -> RaftstateError:
 
 
 _connections: WeakSet[Connection] = WeakSet()
-_forking, _listing = threading.RLock(), threading.RLock()
+_forking = threading.RLock()
+_listing = threading.RLock()
 _held = ExitStack()
 
 
@@ -317,7 +323,8 @@ def _mount_on_macos(folder: Path) -> Mount:
     """If statfs fails, as for a missing folder, the kind is empty."""
     import ctypes
 
-    libc, found = ctypes.CDLL(None), ctypes.create_string_buffer(_STATFS_BYTES)
+    libc = ctypes.CDLL(None)
+    found = ctypes.create_string_buffer(_STATFS_BYTES)
     statfs = getattr(libc, "statfs$INODE64", None) or libc.statfs  # on Intel, `statfs` has an older struct
     statfs(os.fsencode(folder), found)
     return Mount(folder, os.fsdecode(found.raw[_KIND_START:].partition(b"\0")[0]), frozenset())

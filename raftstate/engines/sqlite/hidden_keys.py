@@ -17,8 +17,12 @@ from raftstate.engines.sqlite.snapshot import Snapshot
 from raftstate.errors import DataLossError
 from raftstate.protocol.limits import ALL_KEYS
 
-_COUNTED_MAX, _COMPARED_MAX = 100_000, 10_000
-"""With this many keys, a check adds up to some tens of milliseconds to a client's first call."""
+_COUNTED_MAX = 100_000
+"""Keys are counted only up to this number. That adds up to some tens of milliseconds to a client's first
+call.
+"""
+_COMPARED_MAX = 10_000
+"""Keys are compared only up to this number, for the same reason."""
 _DISAGREEING = "select id from keys join log using (id) where log.sum = keys.sum and log.key is not keys.key"
 """Finds the changes in `log` whose key differs from that of their row in `keys`. One of the two is damaged.
 """

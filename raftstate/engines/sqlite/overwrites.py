@@ -24,7 +24,8 @@ _INDEX = struct.Struct("=16xI12xQ56xI28xI")
 _STAMP = struct.Struct("=QqqQ")
 _OVERWRITTEN = -1
 """In a stamp's `copied`: tells other processes that the file was overwritten."""
-_ROOT_PAGES, _DEPTH_MAX = 10, 8
+_ROOT_PAGES = 10
+_DEPTH_MAX = 8
 _INTERIOR_PAGES = b"\x02", b"\x05"
 """The first byte of a page that has children. Bytes 8 to 11 name its last child."""
 
@@ -56,7 +57,8 @@ class OverwriteCheck:
     """Watches one file for a process. `database`, `index`: descriptors of the file and of its `-shm` file."""
 
     def __init__(self, path: str, database: int, index: int) -> None:
-        self.database, self.index = database, index
+        self.database = database
+        self.index = index
         self.is_blind = False
         """Whether a checkpoint is unfinished, as SQLite assumes after a crash. Then the file may change."""
         self._lock_path = f"{path}-lock"
@@ -108,7 +110,8 @@ class OverwriteCheck:
             self._stamp = stamp
             if self._is_overwritten:  # programs that start later must not use this WAL, either
                 self._share(stamp._replace(copied=_OVERWRITTEN))
-        self._seen_file, self._seen_phase = (found.st_mtime_ns, found.st_size), (salt, copied)
+        self._seen_file = (found.st_mtime_ns, found.st_size)
+        self._seen_phase = (salt, copied)
 
     def _digest(self) -> int:
         """Hash the file's size, and the pages from each table's root to its last leaf.
@@ -129,7 +132,8 @@ class OverwriteCheck:
     def _read_shared(self) -> _Stamp | None:
         """Return the stamp in the `-lock` file; None: it is missing, half written, or has the salt 0."""
         with suppress(FileNotFoundError), open(self._lock_path, "rb") as file:
-            packed, checksum = file.read(_STAMP.size), file.read()
+            packed = file.read(_STAMP.size)
+            checksum = file.read()
             if xxh3_64_digest(packed) == checksum and _STAMP.unpack(packed)[0]:
                 return _Stamp(*_STAMP.unpack(packed))
         return None

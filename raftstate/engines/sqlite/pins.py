@@ -24,11 +24,15 @@ from raftstate.engines.sqlite.overwrites import OverwriteCheck
 if sys.platform != "win32":
     import fcntl
 
-_F_OFD_GETLK, _F_OFD_SETLK = 36, 37
-"""From Linux's fcntl.h. Some builds of Python lack these names."""
+# From Linux's fcntl.h. Some builds of Python lack these names.
+_F_OFD_GETLK = 36
+_F_OFD_SETLK = 37
+
 _FLOCK = struct.Struct("hhqqi0q")
-_SHARED_RANGE, _INDEX_IN_USE = (0x4000_0002, 510), (128, 1)
-"""The start and length of the bytes that each of SQLite's users locks, in the database and in `-shm`."""
+_SHARED_RANGE = (0x4000_0002, 510)
+"""The start and length of the bytes that each of SQLite's users locks in the database."""
+_INDEX_IN_USE = (128, 1)
+"""The same in `-shm`."""
 
 
 class Pin:
@@ -63,7 +67,8 @@ def pin(path: str) -> Pin | None:
     with _mutex:
         overwrites = next((other.overwrites for other, used in _pins.items() if used == inode), None)
         if overwrites is None:
-            database, index = _sqlites_descriptor(path), _sqlites_descriptor(f"{path}-shm")
+            database = _sqlites_descriptor(path)
+            index = _sqlites_descriptor(f"{path}-shm")
             if database is None or index is None:  # it was replaced just now
                 return None
             try:

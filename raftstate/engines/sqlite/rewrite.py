@@ -47,7 +47,8 @@ def accepting_renewals(db: sqlite3.Connection, path: str) -> Iterator[None]:
             yield
         finally:
             lock.release(file.fileno())
-            ids, now_ms = notice.read_bytes(), clock_ms()
+            ids = notice.read_bytes()
+            now_ms = clock_ms()
             with db:
                 db.execute("begin immediate")
                 db.executemany(set_grace, graced)

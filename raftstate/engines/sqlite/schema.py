@@ -91,7 +91,8 @@ def has_store(db: sqlite3.Connection, path: str) -> bool:
         "select application_id, cast(tbl_name as blob) from pragma_application_id left join sqlite_master"
         f" on tbl_name not glob 'sqlite_*' and tbl_name not in ({litestream.TABLES})"
     ).fetchall()
-    owner, tables = rows[0][0], {name for _, name in rows if name is not None}
+    owner = rows[0][0]
+    tables = {name for _, name in rows if name is not None}
     is_ours = owner == _APPLICATION_ID or (owner == 0 and tables >= _NAMES)  # a copy by `.dump` has no id
     foreign = tables - _NAMES if is_ours else tables
     if is_ours:

@@ -121,8 +121,11 @@ class Row(msgspec.Struct, gc=False):
 
     def fill(self, pair: common_pb2.KeyValue) -> common_pb2.KeyValue:
         """Write it into an empty message, and return that."""
-        pair.key, pair.value, pair.version = self.key, self.value or b"", self.version
-        pair.create_revision, pair.mod_revision = self.create_revision, self.id >> POSITION_BITS
+        pair.key = self.key
+        pair.value = self.value or b""
+        pair.version = self.version
+        pair.create_revision = self.create_revision
+        pair.mod_revision = self.id >> POSITION_BITS
         if self.signed_lease:
             pair.lease = self.lease
         return pair
@@ -209,7 +212,10 @@ class Snapshot:
         if request.count_only:
             result.count = self._count(request)
             return
-        limit, add, count, more = request.limit or -1, result.kvs.add, 0, False
+        limit = request.limit or -1
+        add = result.kvs.add
+        count = 0
+        more = False
         if request.sort_target or request.sort_order == txn_pb2.SORT_ORDER_DESCEND:
             found = closing(self._sorted_rows(request))
         else:
@@ -242,7 +248,8 @@ class Snapshot:
         """Return a time by which a revision was made. That is its own, unless a clock that was ahead has put
         it into the future. Then it is that of the next revision that is not in the future, or the present.
         """
-        now_ms, time_ms = time.time_ns() // 1_000_000, self.time_ms_of(revision)
+        now_ms = time.time_ns() // 1_000_000
+        time_ms = self.time_ms_of(revision)
         if time_ms <= now_ms:
             return time_ms
         later = range(revision + 1, self.revision + 1)
@@ -282,7 +289,8 @@ class Snapshot:
             last = self.one(_WINDOW_LAST, start, end, rows, start, end, rows)
             stop = end if last is None else min(end, max(start, last) + b"\0")  # damage must not lead back
             yield start, stop
-            start, rows = stop, 2 * rows
+            start = stop
+            rows = 2 * rows
 
     def _check_revision(self, revision: int) -> None:
         if revision and not self.compacted <= revision <= self.revision:
@@ -295,8 +303,10 @@ class Snapshot:
         if not revision:
             return query, span
         # The past has the keys that are unchanged since, and the puts that later changes have replaced.
-        bound, unindexed = (revision + 1) << POSITION_BITS, self.one("select unindexed from meta")
-        query, values = f"{query} and keys.id < ?", [*span, bound]
+        bound = (revision + 1) << POSITION_BITS
+        unindexed = self.one("select unindexed from meta")
+        query = f"{query} and keys.id < ?"
+        values = [*span, bound]
         sources = {"log": bound} if bound >= unindexed else {"replaced": bound, "log": unindexed}
         for table, first in sources.items():
             query += (

@@ -120,11 +120,13 @@ class SqliteTransport:
 
 def _page(rows_max: int) -> Callable[[Row], bool]:
     """Return a function that admits rows until a response is full. The first row always fits."""
-    count = size_bytes = 0
+    count = 0
+    size_bytes = 0
 
     def admit(row: Row) -> bool:
         nonlocal count, size_bytes
-        count, size_bytes = count + 1, size_bytes + row.size_bytes
+        count = count + 1
+        size_bytes = size_bytes + row.size_bytes
         return count == 1 or (count <= rows_max and size_bytes <= _PAGE_BYTES_MAX)
 
     return admit
@@ -190,7 +192,8 @@ def _time_to_live(
 
 
 def _leases(request: lease_pb2.LeaseListRequest, state: Snapshot) -> lease_pb2.LeaseListResponse:
-    limit, above = min(request.limit or PAGE_PAIRS_MAX, PAGE_PAIRS_MAX), signed(request.above)
+    limit = min(request.limit or PAGE_PAIRS_MAX, PAGE_PAIRS_MAX)
+    above = signed(request.above)
     in_unsigned_order = "(id < 0, id) > (?, ?) order by id < 0, id limit ?"
     found = _select_leases(state, in_unsigned_order, above < 0, above, limit + 1)
     return lease_pb2.LeaseListResponse(header=state.header(), leases=found[:limit], more=len(found) > limit)

@@ -103,7 +103,8 @@ def find_damage(file: BinaryIO) -> tuple[bytes, int] | None:
         frames = _read_frames(file, page_bytes, order, salt, checksum)
     else:
         frames = _read_frames(file, PAGE_BYTES, sys.byteorder, None, checksum)
-    good_count, is_after_lost_commit = 0, False
+    good_count = 0
+    is_after_lost_commit = False
     for frame in frames:
         if is_after_lost_commit and frame.is_chained:
             return header, good_count
@@ -154,12 +155,15 @@ def _checksums(
     and `second` are large integers with a *lane* of 64 bits for each record, and `mask` keeps each lane's sum
     within 32 bits.
     """
-    count, pair = len(seeds), struct.Struct(">II" if order == "big" else "<II")
-    words, mask = array("Q", records), int.from_bytes(b"\0\0\0\0\xff\xff\xff\xff" * count)
+    count = len(seeds)
+    pair = struct.Struct(">II" if order == "big" else "<II")
+    words = array("Q", records)
+    mask = int.from_bytes(b"\0\0\0\0\xff\xff\xff\xff" * count)
     left, right = (32, 0) if order == "big" else (0, 32)
     stride = len(words) // count
     lanes = int.from_bytes(b"".join(pair.pack(*seed) for seed in seeds), order)
-    first, second = lanes >> left & mask, lanes >> right & mask
+    first = lanes >> left & mask
+    second = lanes >> right & mask
     for at in summed:
         lanes = int.from_bytes(words[at::stride].tobytes(), order)
         first = (first + second + (lanes >> left & mask)) & mask

@@ -96,7 +96,8 @@ class WatchStream(LogWatches[Snapshot]):
             self._loop.remove_reader(self._events)
 
     async def _changes(self, since: int | None, bounds: list[bytes], prev_kv: bool) -> Changes[Snapshot]:
-        self._bounds, self._seen_version = bounds, self._database.reading.data_version()
+        self._seen_version = self._database.reading.data_version()
+        self._bounds = bounds
 
         def work(state: Snapshot) -> Changes[Snapshot]:
             self._are_leases_due = cleanup.are_leases_due(state)  # later, the connection may be closed
@@ -108,7 +109,8 @@ class WatchStream(LogWatches[Snapshot]):
         return changes
 
     def _schedule_fetch(self, head: Snapshot) -> None:
-        self._revision, self._wait_s = head.revision, LOOK_S
+        self._revision = head.revision
+        self._wait_s = LOOK_S
         if self._are_leases_due:
             self._database.begin_cleanup()
         elif head.due_ms is not None:

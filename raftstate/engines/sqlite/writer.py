@@ -105,10 +105,13 @@ class Writer:
         self._waits_for_lock = False
         self._first_try_ms: int | None = None
         """When this thread first tried to write since its last commit."""
-        self._cleanup_at = self._clean_at = self._note_at = 0.0
+        self._cleanup_at = 0.0
+        self._clean_at = 0.0
+        self._note_at = 0.0
         self._has_cleanup = False
         """Whether cleanup must go on even if nobody writes."""
-        self._erased = self._changes = 0
+        self._erased = 0
+        self._changes = 0
         self._committed = 0, 0
         """The store's id and its revision after this thread's last commit."""
         OwnThread("raftstate-sqlite", self._serve).start()
@@ -222,7 +225,8 @@ class Writer:
                     raise
                 # After a failed sync, the WAL may hold the whole commit, and a recovery would find it.
                 raise IndefiniteError(f"a commit to {self._path} failed: {error}; check its disk") from error
-        self._first_try_ms, self._committed = None, (machine.store, machine.revision)
+        self._first_try_ms = None
+        self._committed = (machine.store, machine.revision)
         return machine, outcomes
 
     def _announce(self, machine: Machine, taken: list[Job], outcomes: list[object]) -> None:
@@ -253,7 +257,8 @@ class Writer:
                 db.execute("begin immediate")
                 machine = Machine(db)
                 if machine.erased > self._erased:
-                    self._erased, self._clean_at = machine.erased, 0.0
+                    self._erased = machine.erased
+                    self._clean_at = 0.0
                 # It deletes more than this process adds, in parts that don't hold the lock for long.
                 has_more = cleanup.sweep(machine, cleanup.SWEEP_ROWS + self._changes)
                 db.execute("commit")
@@ -289,6 +294,7 @@ def share_writer(path: str) -> Writer:
     with _writers.mutex:
         writer = _writers.by_path.get(path)
         if writer is None or writer.connection.is_replaced():
-            writer = _writers.by_path[path] = Writer(path)
+            writer = Writer(path)
+            _writers.by_path[path] = writer
         writer.users += 1
         return writer

@@ -77,7 +77,8 @@ class WriteStream:
             batch, batch_deadline = self._batches.get_nowait()
             batches.append(batch)
             deadline = min(deadline, batch_deadline)
-        nonce, floor = batch.session.nonce, batch.floor
+        nonce = batch.session.nonce
+        floor = batch.floor
         jobs = {serial: job for serial, job in self._sessions.get(nonce, {}).items() if serial >= floor}
         commands, answers = _split(batches, await _earlier_answers(batches, jobs) if jobs else {})
         job = Job(partial(self._run, commands))
@@ -142,7 +143,8 @@ class WriteStream:
             self._database.check(machine)
         except WrongClusterError as error:
             return error  # other clients share this commit
-        reply, erased = BatchReply(), machine.erased
+        reply = BatchReply()
+        erased = machine.erased
         for command in commands:
             machine.run(command, reply.answers.add())
         if machine.erased > erased and machine.has_litestream:
@@ -195,8 +197,10 @@ def _is_plain(command: Command) -> bool:
 
 def _split(batches: Sequence[CommandBatch], earlier: dict[int, Answer]) -> tuple[list[Command], list[Answer]]:
     """Return the commands to run, and the answers to the others."""
-    commands, answers = [], []
-    floor, given_up = batches[-1].floor, set(batches[-1].given_up[:])
+    commands = []
+    answers = []
+    floor = batches[-1].floor
+    given_up = set(batches[-1].given_up[:])
     for batch in batches:
         for command in batch.commands[:]:
             serial = command.serial

@@ -10,8 +10,10 @@ from raftstate.models.base.change import batches
 
 T = TypeVar("T")
 
-PART_ITEMS, PART_BYTES = 50, 1_000_000
-"""Limits of a part. By default, an etcd takes 128 operations and 1.5 MiB in a transaction."""
+PART_ITEMS = 50
+"""The most items in a part. By default, an etcd takes 128 operations in a transaction."""
+PART_BYTES = 1_000_000
+"""The most bytes in a part. By default, an etcd takes 1.5 MiB in a transaction."""
 
 
 ITEM_BYTES_MAX = 8_000_000

@@ -56,7 +56,10 @@ class RaftBackend(BaseTaskBackend):
     no longer has.
     """
 
-    supports_defer = supports_async_task = supports_get_result = supports_priority = True
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = True
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         require(_RESULT)
@@ -88,7 +91,8 @@ class RaftBackend(BaseTaskBackend):
                 priority=int(task.priority),
             )
 
-        store, connection = client(), open_transaction()
+        store = client()
+        connection = open_transaction()
         job = add(store) if connection is None else store.together(add, connection=connection)
         result = self._result(job, task)
         signals.task_enqueued.send(type(self), task_result=result)
@@ -145,7 +149,8 @@ class RaftBackend(BaseTaskBackend):
         task = import_string(job.data["task"])
         if not isinstance(task, base.Task):  # otherwise the right to add jobs could call any function
             raise exceptions.TaskResultMismatch(f"{job.data['task']} is not a task")
-        name, run_after = job.id.rpartition(":")[0], job.data["run_after"]
+        name = job.id.rpartition(":")[0]
+        run_after = job.data["run_after"]
         return task.using(priority=job.priority, queue_name=name, run_after=run_after, backend=self.alias)
 
     def _result(self, job: raftstate.Job, task: Any) -> Any:

@@ -52,7 +52,8 @@ def to_draft(
     serde: Any, config: Config, checkpoint: Any, metadata: Any, new_versions: Any
 ) -> tuple[Namespace, Draft]:
     """Serialize the arguments of a saver's `put`. Return the checkpoint's place, and the checkpoint."""
-    place, names = place_of(config), config["configurable"]
+    place = place_of(config)
+    names = config["configurable"]
     parent = names.get("checkpoint_id") or None
     worker = worker_of(names)
     heads: tuple[str | None, ...] = (parent,)
@@ -98,7 +99,8 @@ def check_same(serde: Any, draft: Draft, stored: CheckpointEntry | None) -> None
     if stored is None:
         return
     # Equal values may have different bytes: sets, and everything encrypted.
-    new, old = draft.content, stored.content
+    new = draft.content
+    old = stored.content
     values = new.values
     if draft.queued is not None and isinstance(old.values, dict):
         values = values | {each: old.values[each] for each in draft.queued.channels & old.values.keys()}
@@ -120,7 +122,8 @@ def to_written(
         Write(WRITES_IDX_MAP.get(channel, index), plain_name(channel), pack(value, serde))
         for index, (channel, value) in enumerate(writes)
     )
-    place, names = place_of(config), config["configurable"]
+    place = place_of(config)
+    names = config["configurable"]
     new = TaskWrites(task_path, packed)
     worker = worker_of(names) if is_run(config) else None
     return Written(place, names["checkpoint_id"], within_of(names), task_id, new, worker, owner_of(names))
@@ -139,7 +142,8 @@ def to_tuple(serde: Any, entry: CheckpointEntry, *, begins: bool = False) -> Any
         unpack_tree(tree, serde) for tree in (content.checkpoint, content.metadata, content.values)
     )
     if begins:
-        newest, uses_deltas = entry.head or entry.id, has_deltas(entry.parent, metadata, values)
+        newest = entry.head or entry.id
+        uses_deltas = has_deltas(entry.parent, metadata, values)
         config["configurable"][WORKER] = Worker(uuid4().hex, entry.id, newest, entry.turn, uses_deltas)
     frame |= {"id": entry.id, "ts": unpack_time(entry.id, frame["ts"]), "channel_values": values}
     values |= pointers_of(content.transcripts)

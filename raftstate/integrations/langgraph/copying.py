@@ -62,7 +62,8 @@ def copy_threads(
             others are copied.
     """
     threads: dict[Any, list[_Checkpoint]] = {}
-    done = found = 0
+    done = 0
+    found = 0
     reported_at = time.monotonic()
 
     def report_progress() -> None:
@@ -120,7 +121,8 @@ class _Checkpoint(NamedTuple):
 
 
 def _without_content(found: Any) -> _Checkpoint:
-    names, before = found.config["configurable"], found.parent_config
+    names = found.config["configurable"]
+    before = found.parent_config
     parent = None if before is None else before["configurable"]["checkpoint_id"]
     namespace = names.get("checkpoint_ns", "")
     return _Checkpoint(
@@ -227,7 +229,8 @@ def _versions_as_text(checkpoint: Any, before: Any) -> dict[str, Any]:
         checkpoint: the checkpoint.
         before: the copy of the one before it, or None.
     """
-    versions, seen = checkpoint["channel_versions"], checkpoint["versions_seen"]
+    versions = checkpoint["channel_versions"]
+    seen = checkpoint["versions_seen"]
     if all(isinstance(version, str) for version in versions.values()):
         return {}
     known: dict[int, str] = {}

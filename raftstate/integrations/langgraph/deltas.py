@@ -88,7 +88,10 @@ async def history(
     except DataLossError:
         if await reader.store.get(place.checkpoint_key(checkpoint_id)) is not None:
             raise
-        trees, seeds, found = [], {}, []  # it was removed just now
+        # It was removed just now.
+        trees = []
+        seeds = {}
+        found = []
     values = [unpack_tree(tree, serde) for tree in trees]
     histories: dict[str, Any] = {channel: {"writes": []} for channel in channels}
     for channel, seed in zip(seeds, values, strict=False):

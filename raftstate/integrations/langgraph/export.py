@@ -48,8 +48,11 @@ from raftstate.models.maintenance.langgraph_expiry import (
 )
 from raftstate.protocol.operations import Delete, Put
 
-_VALUE, _OBJECT, _BYTES = (f"$langgraph.{name}" for name in ("value", "object", "bytes"))
-_NULL, _RAW = b"null\x00", b"bytes\x00"
+_VALUE = "$langgraph.value"
+_OBJECT = "$langgraph.object"
+_BYTES = "$langgraph.bytes"
+_NULL = b"null\x00"
+_RAW = b"bytes\x00"
 
 
 class ValueLine(Part, frozen=True, kw_only=True, tag="thread value"):
@@ -144,7 +147,8 @@ class ThreadLine(ThingLine, frozen=True, kw_only=True, tag="thread"):
 
     def check(self, parts: Iterable[ThreadPart], store: Store) -> None:
         """See `ThingLine.check`."""
-        encoder, keys = _Encoder(self.name, b""), set[bytes]()
+        encoder = _Encoder(self.name, b"")
+        keys = set[bytes]()
         for part in parts:
             key, _ = encoder.row(part)
             identity = b"%d" % part.number if isinstance(part, ValueLine) else key
@@ -193,7 +197,8 @@ async def _export_parts(store: Store, name: str) -> AsyncIterator[Part]:
     numbers: dict[tuple[str, bytes], int] = {}
     async for row in scan(store, *rows.span(name, rows.CHUNK)):
         namespace = _namespace_in(row.key)
-        number = numbers[namespace, rows.chunk_name(row)] = len(numbers) + 1
+        number = len(numbers) + 1
+        numbers[namespace, rows.chunk_name(row)] = number
         value = Data(codec.encode(_leaf_to_plain(grow(row.value))))
         yield ValueLine(of=name, namespace=namespace, number=number, value=value)
 
@@ -201,7 +206,8 @@ async def _export_parts(store: Store, name: str) -> AsyncIterator[Part]:
         return Data(codec.encode(_tree_to_plain(tree, lambda chunk: numbers[namespace, chunk])))
 
     async for row in scan(store, *rows.span(name, rows.TRANSCRIPT)):
-        namespace, last = _namespace_in(row.key), unpack(row.key)[-1]
+        namespace = _namespace_in(row.key)
+        last = unpack(row.key)[-1]
         part, _ = read_part(row)
         entries = tuple((id, to_data(namespace, tree)) for id, tree in part.entries)
         place: dict[str, Any] = {"of": name, "namespace": namespace, "last": last}
@@ -314,7 +320,8 @@ class _Encoder:
         match part:
             case ValueLine():
                 leaf = _plain_to_leaf(codec.decode(part.value.raw))
-                reference = self._chunks[part.namespace, part.number] = chunk_reference(leaf, self._secret)
+                reference = chunk_reference(leaf, self._secret)
+                self._chunks[part.namespace, part.number] = reference
                 return place.chunk_key(bytes(reference.data)), shrink(leaf)
             case TranscriptLine():
                 entries = tuple(

@@ -83,7 +83,8 @@ class ItemLine(RowThing, frozen=True, kw_only=True, tag="store item"):
 
     def encoded(self) -> bytes:
         """See `RowThing.encoded`."""
-        now, given = at_ms(records.now_ms()), self.embeddings
+        now = at_ms(records.now_ms())
+        given = self.embeddings
         embeddings = given.base64 if given and given.value_hash == _hash(self.value.raw) else ()
         value = items.ItemValue(
             value=self.value.raw,
@@ -98,7 +99,8 @@ class ItemLine(RowThing, frozen=True, kw_only=True, tag="store item"):
 
 
 def _line_of(row: Row) -> ItemLine:
-    (namespace, name), value = items.names_in(row), items.value_in(row)
+    namespace, name = items.names_in(row)
+    value = items.value_in(row)
     embeddings = tuple(items.embeddings_of(value))
     return ItemLine(
         namespace=namespace,

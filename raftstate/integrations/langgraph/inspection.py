@@ -26,7 +26,10 @@ from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, made_at
 FROM_OUTSIDE = "(caller)"
 """Stands for the node of writes that no node has made, such as the answer to an interrupt."""
 _PLAIN = PlainSerializer()
-_MESSAGES, _START, _SENDS, _BRANCH = "messages", "__start__", "__pregel_tasks", "branch:to:"
+_MESSAGES = "messages"
+_START = "__start__"
+_SENDS = "__pregel_tasks"
+_BRANCH = "branch:to:"
 _ROLES = {"human": "user", "ai": "assistant"}
 _REMOVE_ALL = "__remove_all__"
 _NAMESPACES_MAX = 100
@@ -90,11 +93,13 @@ class ThreadState(msgspec.Struct, frozen=True):
 
 async def state_of(store: Store, thread: str, namespace: str = "", checkpoint: str = "") -> ThreadState:
     """Return a thread as of a checkpoint; empty: the newest. Raises NotFoundError and DataLossError."""
-    reader, place = Reader(store), namespace_of(thread, namespace)
+    reader = Reader(store)
+    place = namespace_of(thread, namespace)
     entry = await reader.get(place, checkpoint or None)
     if entry is None:
         raise _not_found(place, checkpoint)
-    values, shown = await _channel_values(reader, entry), _describe_checkpoint(entry)
+    values = await _channel_values(reader, entry)
+    shown = _describe_checkpoint(entry)
     waiting = [each for each in shown.nodes if each.changes is None and (each.interrupts or each.error)]
     following = _next_nodes(values)
     status: ThreadStatus = _stop_reason(entry.writes) or ("unfinished" if following else "done")
@@ -153,13 +158,15 @@ def _is_state(channel: str) -> bool:
 
 
 def _describe_checkpoint(entry: CheckpointEntry) -> ThreadCheckpoint:
-    metadata, values = _plain_dict(entry.content.metadata), entry.content.values
+    metadata = _plain_dict(entry.content.metadata)
+    values = entry.content.values
     sends = _plain(values.get(_SENDS, [])) if isinstance(values, dict) else []
     nodes = []
     for (_, path), written in groupby(entry.writes, lambda each: each[:2]):
         writes = [(write.number, write.channel, _plain(write.value)) for _, _, write in written]
         nodes.append(_node_run(_node_of(path, sends), writes))
-    step, source = metadata.get("step"), metadata.get("source")
+    step = metadata.get("step")
+    source = metadata.get("source")
     return ThreadCheckpoint(
         *(entry.id, entry.parent, _time_of(entry)),
         step=step if isinstance(step, int) else None,
@@ -222,7 +229,8 @@ async def _channel_values(reader: Reader, entry: CheckpointEntry) -> dict[str, A
     deltas = [name for name in counters if name not in values] if isinstance(counters, dict) else []
     if deltas:
         for channel, found in (await history(reader, entry.place, entry.id, deltas, _PLAIN)).items():
-            seed, writes = found.get("seed"), [value for _, _, value in found["writes"]]
+            seed = found.get("seed")
+            writes = [value for _, _, value in found["writes"]]
             # Only the graph's reducer knows what the writes add up to. That of messages is well known.
             values[channel] = (
                 _merge_messages(seed, writes)
@@ -267,8 +275,10 @@ def message_of(value: Any) -> ThreadMessage:
     fields = {"role": value[0], "content": value[1]} if _is_pair(value) else value
     if not isinstance(fields, dict):
         fields = {"role": "user" if isinstance(value, str) else "", "content": value}
-    role, name = str(fields.get("role") or fields.get("type") or ""), fields.get("name")
-    texts, others = [], []
+    role = str(fields.get("role") or fields.get("type") or "")
+    name = fields.get("name")
+    texts = []
+    others = []
     for block in _as_list(fields.get("content", [] if role else fields)):
         text = block.get("text") if isinstance(block, dict) else block
         if isinstance(text, str):

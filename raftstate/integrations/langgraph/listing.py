@@ -29,7 +29,8 @@ class Listings:
 
     def of(self, thread: str) -> ThreadExpiry:
         """Return the object that knows a thread's entry and stamp."""
-        expiry = self._recent[thread] = self._recent.get(thread) or ThreadExpiry(self._store, thread)
+        expiry = self._recent.get(thread) or ThreadExpiry(self._store, thread)
+        self._recent[thread] = expiry
         self._recent.move_to_end(thread)
         if len(self._recent) > _THREADS_KEPT:
             self._recent.popitem(last=False)

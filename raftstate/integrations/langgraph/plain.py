@@ -12,8 +12,11 @@ from typing import Any
 
 import msgspec
 
-_ONE_ARGUMENT, _NUMPY, _SNAPSHOT, _TRANSCRIPT = 0, 6, 7, 8
-"""Types of MessagePack's extensions. Those below `_NUMPY` hold a module, a class, and its content."""
+# Types of MessagePack's extensions. Those below `_NUMPY` hold a module, a class, and its content.
+_ONE_ARGUMENT = 0
+_NUMPY = 6
+_SNAPSHOT = 7
+_TRANSCRIPT = 8
 
 
 class PlainSerializer:

@@ -34,7 +34,9 @@ class Queued:
     """
 
     def __init__(self, checkpoint: Any, metadata: Any, changed: Collection[str], serde: Any) -> None:
-        self._seen, self._metadata, self._serde = checkpoint["versions_seen"], metadata, serde
+        self._seen = checkpoint["versions_seen"]
+        self._metadata = metadata
+        self._serde = serde
         self._context = copy_context()  # the program's serializer may read context variables
         channels = checkpoint["channel_values"].keys() & checkpoint["channel_versions"].keys()
         self._unchanged = channels.difference(changed)

@@ -201,7 +201,8 @@ class Reader:
         """Return the head of a place. `through`: read it through this store instead of `self.store`."""
         page = await (through or self.store).range(*place.head_span(), limit=2, skip_count=True)
         rows = {row.key: row for row in page.kvs}
-        newest, last = rows.get(place.head_key()), rows.get(place.worker_key())
+        newest = rows.get(place.head_key())
+        last = rows.get(place.worker_key())
         turn = 0 if last is None else last.mod_revision
         recent = self.recent.get(place)
         if recent is not None and (newest is None or newest.create_revision > recent.revision):
@@ -342,7 +343,8 @@ class Reader:
             newest = newest_in(head.value, thread)
             return ThreadSummary(thread, newest, made_at(newest))
 
-        index, named = thread_index(self.store), names(self.store, KIND)
+        index = thread_index(self.store)
+        named = names(self.store, KIND)
         if (selection.needs_times or owner is not None) and await index.is_usable():
             listed = (TIME,) if owner is None else index.rows.of_owner(owner)
             named = (each.name async for page in index.entries(listed, selection.period) for each in page)
@@ -445,7 +447,8 @@ class Reader:
         needed: Chunks = {}  # a list brings the chunks of all checkpoints, which are not worth keeping
         if chunks is None:
             trees = (content.values, *(write.value for _, _, write in writes))
-            chunks = needed = await self._read_chunks(place, trees)
+            chunks = await self._read_chunks(place, trees)
+            needed = chunks
         try:
             writes = [
                 (task, path, each._replace(value=fill(each.value, chunks))) for task, path, each in writes

@@ -168,7 +168,8 @@ async def _try_remove(store: Store, place: Namespace, ids: Collection[str]) -> b
         return False  # try again with the new head
     for link in sorted(links.values(), key=lambda each: each.position):
         if link.id not in ids and link.base in ids:
-            links[link.id] = rebased = await _rebase(reader, place, link, links, ids)
+            rebased = await _rebase(reader, place, link, links, ids)
+            links[link.id] = rebased
             put = raftstate.Put(place.checkpoint_key(link.id), write_checkpoint(rebased))
             if not (await store.txn().when(unchanged).then(put).commit()).succeeded:
                 return False
@@ -193,7 +194,9 @@ async def _rebase(
 
 async def copy_thread(threads: Threads, source: str, target: str) -> None:
     """Copy a thread as it is now. Raises ConflictError if the target has any data."""
-    store, source, target = threads.store, namespace_of(source, "").thread, namespace_of(target, "").thread
+    store = threads.store
+    source = namespace_of(source, "").thread
+    target = namespace_of(target, "").thread
     for each in (source, target):
         await ThreadExpiry(store, each).clear(None)
     start, end = span(target)
@@ -217,7 +220,8 @@ async def copy_thread(threads: Threads, source: str, target: str) -> None:
             continue
         if puts and (len(puts) == PART_ITEMS or size_bytes + put.size_bytes > PART_BYTES):
             await store.txn().then(*puts).commit()
-            puts, size_bytes = [], 0
+            puts = []
+            size_bytes = 0
         puts.append(put)
         size_bytes += put.size_bytes
     if puts:

@@ -38,8 +38,12 @@ from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, RUNS, time
 from raftstate.models.maintenance.langgraph_markers import digest, ended_key
 from raftstate.models.workflow.checkpoints import ROW_BYTES_MAX
 
-CHECKPOINT, CHUNK, TRANSCRIPT, WRITE = "c", "p", "t", "w"
-"""Kinds of a thread's rows. The names are short because many keys contain them."""
+# Kinds of a thread's rows. The names are short because many keys contain them.
+CHECKPOINT = "c"
+CHUNK = "p"
+TRANSCRIPT = "t"
+WRITE = "w"
+
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _INVERSES = bytes(reversed(range(256)))
 _WORKER = pack(("worker",))
@@ -166,7 +170,8 @@ async def pack_checkpoint(
 ) -> Loaded:
     """Pack a checkpoint's encoded content: as a difference to `last` or to one of its bases, or whole."""
     packed = await pack_state(state, last)
-    size, state_sum = len(state), checksum(state)
+    size = len(state)
+    state_sum = checksum(state)
     link = Link(
         checkpoint_id, place.thread, parent, packed.base, packed.position, size, state_sum, packed.payload
     )

@@ -324,7 +324,8 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
         return self._threads.for_owner(place_of(config).thread, owner_of(config["configurable"]))
 
     def _get(self, config: Config) -> Coroutine[Any, Any, CheckpointEntry | None]:
-        place, checkpoint_id = place_of(config), config["configurable"].get("checkpoint_id") or None
+        place = place_of(config)
+        checkpoint_id = config["configurable"].get("checkpoint_id") or None
         return self._threads.load_entry(
             place, checkpoint_id, owner_of(config["configurable"]), begins=is_run(config)
         )
@@ -344,7 +345,8 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
     ) -> list[CheckpointEntry]:
         wanted = partial(self._matches, filter) if filter else None
         older_than = before["configurable"].get("checkpoint_id") if before else None
-        place, names = place_of(config), config["configurable"]
+        place = place_of(config)
+        names = config["configurable"]
         if names.get("checkpoint_id"):
             entry = await self._get(config)
             if entry is None or (wanted is not None and not wanted(entry.content.metadata)):
@@ -360,7 +362,8 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
         return all(metadata.get(key) == value for key, value in filter.items())
 
     async def _history(self, config: Config, channels: Sequence[str]) -> dict[str, Any]:
-        place, reader = place_of(config), self._reader(config)
+        place = place_of(config)
+        reader = self._reader(config)
         checkpoint_id = config["configurable"].get("checkpoint_id") or (await reader.head(place)).id
         if checkpoint_id is None:
             return {channel: {"writes": []} for channel in channels}

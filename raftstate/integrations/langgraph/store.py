@@ -239,7 +239,8 @@ class RaftStore(WithClient, BaseStore):
             async for row in scan(self._store, *prefix_range((KIND, *operation.namespace_prefix))):
                 rows.append(row)
                 if len(rows) == _RANKED_TOGETHER:
-                    ranking, rows = to_thread(best_of, await ranking if ranking else [], rows), []
+                    ranking = to_thread(best_of, await ranking if ranking else [], rows)
+                    rows = []
             found = best_of(await ranking if ranking else [], rows)[operation.offset :]
         finally:
             if ranking is not None:

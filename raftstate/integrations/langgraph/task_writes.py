@@ -144,13 +144,15 @@ class WaitingWrites:
 
     async def wait(self, written: Written) -> bool:
         """Wait for the next checkpoint. Return whether it has stored the writes."""
-        place, step = self._place(written.place), (written.id, written.worker)
+        place = self._place(written.place)
+        step = (written.id, written.worker)
         if step in place.closed or not written.can_wait():
             # Parallel tasks don't wait, because each would hold one of LangGraph's few threads.
             place.release(step)
             return False
         place.closed.append(step)
-        waiter = place.waiters[step] = Waiter(written)
+        waiter = Waiter(written)
+        place.waiters[step] = waiter
         try:
             while step in place.waiters:
                 stored = place.stored

@@ -330,9 +330,11 @@ class Threads(Reader):
             last: the checkpoint that it follows.
             rows: the results of `Expected.reads`.
         """
-        place, draft = expected.place, expected.draft
+        place = expected.place
+        draft = expected.draft
         same, head, worker, *others = rows
-        ends, outer_rows = others[: len(draft.within)], others[len(draft.within) :]
+        ends = others[: len(draft.within)]
+        outer_rows = others[len(draft.within) :]
         newest = None if head is None else head.value.decode()
         if same is not None:
             return True

@@ -43,7 +43,8 @@ class Turn:
     """
 
     def __init__(self, place: Namespace, worker: Worker, is_last: bool) -> None:
-        self._key, self._name = place.worker_key(), worker.name.encode()
+        self._key = place.worker_key()
+        self._name = worker.name.encode()
         self._worker = worker
         self._revision = None if is_last else worker.turn  # the row's; None: compare its value instead
 

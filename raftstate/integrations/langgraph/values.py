@@ -22,8 +22,10 @@ Tree = Any
 Chunks = dict[bytes, bytes]
 """Chunks by their names."""
 
-_CHUNK_BYTES_MIN, _CHUNK_BYTES_MAX = 64, 7_900_000
-"""Each chunk must fit a transaction, even if it can't be compressed."""
+_CHUNK_BYTES_MIN = 64
+"""The lower limit of the chunk size."""
+_CHUNK_BYTES_MAX = 7_900_000
+"""The upper limit. Each chunk must fit a transaction, even if it can't be compressed."""
 _CHUNKS_MAX = 100
 """Chunks that are made in one step: an etcd takes 126 operations at once. The rest stays in the tree."""
 PART_BYTES = 1 << 20

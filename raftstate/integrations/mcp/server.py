@@ -96,7 +96,8 @@ class Service:
         """Serve until a signal comes. Requests from other sites are refused, and with `is_local` also those
         for other hosts. A web page could otherwise reach the server through its visitor's browser.
         """
-        self._wants_tokens, self._open_until = wants_tokens, 0.0
+        self._wants_tokens = wants_tokens
+        self._open_until = 0.0
         host, port = listener.getsockname()[:2]
         middleware = [] if is_local else [Middleware(_SameOrigin)]
         middleware.append(Middleware(_TokenCheck, self._connect, lambda: self._wants_tokens))

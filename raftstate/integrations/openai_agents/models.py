@@ -25,7 +25,8 @@ class ModelProxy:
     """
 
     def __init__(self, model: Any, answer: Callable[[Any, dict[str, Any]], Awaitable[Any]]) -> None:
-        self._model, self._answer = model, answer
+        self._model = model
+        self._answer = answer
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._model, name)

@@ -128,7 +128,8 @@ async def run_agent(
         earlier = [item for each in await run.history(_text_of(asked), message_id) for item in _items(each)]
         session = TurnSession(run.id, earlier) if history == "framework" else None
         if session is not None:
-            resume, earlier = partial(resume, session=session), []
+            resume = partial(resume, session=session)
+            earlier = []
             run.turn_so_far = lambda: _turn(session.added)
         result = await resume(earlier + asked if earlier else prompt, context=context)
         while result.interruptions:
@@ -160,7 +161,8 @@ def _with_users_agents(result: Any, origins: dict[int, Any]) -> AgentResult[Any]
     """Return the result with the user's agents in place of our copies."""
     for item in result.new_items:
         vars(item).update({key: origins[id(it)][0] for key, it in vars(item).items() if id(it) in origins})
-    result._users_agent, result.__class__ = origins[id(result.last_agent)][0], AgentResult
+    result._users_agent = origins[id(result.last_agent)][0]
+    result.__class__ = AgentResult
     return result  # type: ignore[no-any-return]
 
 
@@ -189,7 +191,8 @@ def _items(message: str | PlainMessage) -> Any:
 
 async def _decided(result: Any, origins: dict[int, Any]) -> Any:
     """Ask about the open approvals, each in the run of its agent. Return the state to go on with."""
-    state, items = result.to_state(), result.interruptions
+    state = result.to_state()
+    items = result.interruptions
     calls = [(origins[id(it.agent)][1], ToolCall(it.name, it.call_id, it.arguments or "")) for it in items]
     answers = await ask_all([partial(run.approve, [call]) for run, call in calls])
     for item, [answer] in zip(items, answers, strict=True):

@@ -96,7 +96,8 @@ class RaftSession:
         name = name_component(session_id, "session", openai_rows.NAME_BYTES_MAX, field="session_id")
         self._prefix = (openai_rows.KIND, name)
         self._client = for_threads(store)
-        self._owner, what = owner, f"session {session_id!r}"
+        self._owner = owner
+        what = f"session {session_id!r}"
         checked = refusing_others(RetryingStore(store._async), owner, what)
         self._store = owned(checked, prefix_range(self._prefix), owner, what=what)
         self.session_id = session_id

@@ -48,7 +48,10 @@ class Steps:
     """
 
     def __init__(self, run: AgentRun, config: Any, stream: bool, origins: dict[int, Any]) -> None:
-        self._run, self._given, self._stream, self._origins = run, config, stream, origins
+        self._run = run
+        self._given = config
+        self._stream = stream
+        self._origins = origins
         self._copies: dict[int, Any] = {}
         self._nested: dict[str, Steps] = {}
         self._calls: tuple[ToolCall, ...] = ()
@@ -64,7 +67,8 @@ class Steps:
     async def copy_of(self, agent: Any) -> Any:
         """Return the copy of an agent. This also copies all agents that it can hand off to."""
         if id(agent) not in self._copies:
-            own = self._copies[id(agent)] = copy(agent)
+            own = copy(agent)
+            self._copies[id(agent)] = own
             self._origins[id(own)] = agent, self._run
             self._run.stdio_servers.update(
                 it.name for it in agent.mcp_servers if isinstance(it, MCPServerStdio)
@@ -73,7 +77,8 @@ class Steps:
             async def get_all_tools(ctx: Any) -> list[Any]:  # these include the tools of MCP servers
                 return [self._tool(each) for each in await type(agent).get_all_tools(own, ctx)]
 
-            own.model, own.get_all_tools = self._model(agent.model), get_all_tools
+            own.model = self._model(agent.model)
+            own.get_all_tools = get_all_tools
             own.tools = [self._tool(each) for each in agent.tools]
             own.handoffs = [await self._handoff(each) for each in agent.handoffs]
         return self._copies[id(agent)]
@@ -146,7 +151,8 @@ class Steps:
         `as_tool` has no way to replace its agent. If the SDK ignored the handoff that we add to its list, the
         call would fail before any effect.
         """
-        config, usual = self.config, vars(self.config).copy()
+        config = self.config
+        usual = vars(self.config).copy()
         seen: list[Any] = []  # the agent that the SDK runs
 
         async def hand_off(model: Any, request: dict[str, Any]) -> Any:
@@ -160,7 +166,8 @@ class Steps:
             seen.append(data.agent)
             return data.model_data
 
-        config.model, config.call_model_input_filter = models.ModelProxy(_Unused(), hand_off), see_agent
+        config.model = models.ModelProxy(_Unused(), hand_off)
+        config.call_model_input_filter = see_agent
 
     # ---- handoffs
 
@@ -191,7 +198,8 @@ class Steps:
 class _Unused(Model):
     """Has the defaults of a model that gets no request."""
 
-    get_response = stream_response = None
+    get_response = None
+    stream_response = None
 
 
 def _call_of(ctx: Any) -> ToolCall:

@@ -56,7 +56,8 @@ async def streamed(model: Any, request: dict[str, Any], write: Write) -> Any:
     """Return the `ModelResponse` of a stream. Raises NoEndMarkError if it may be cut off."""
     if not _fetch_method(type(model)):
         return await _read(model, request, write)
-    server, settings = server_for(model), request["model_settings"]
+    server = server_for(model)
+    settings = request["model_settings"]
     user_has_chosen = settings.include_usage is not None or any(
         "stream_options" in (each or ()) for each in (settings.extra_args, settings.extra_body)
     )
@@ -82,7 +83,9 @@ async def streamed(model: Any, request: dict[str, Any], write: Write) -> Any:
 
 async def _read(model: Any, request: dict[str, Any], write: Write) -> Any:
     """Read a stream to its end, pass its text to `write`, and return the `ModelResponse`."""
-    items, response, named = [], None, dict(request)
+    items = []
+    response = None
+    named = dict(request)
     async with aclosing(model.stream_response(*[named.pop(each) for each in POSITIONAL], **named)) as events:
         async for event in events:
             if event.type == "response.output_text.delta":
@@ -143,7 +146,8 @@ async def _read_chunks(model: Any, request: dict[str, Any], write: Write) -> Any
     kind: Any = type(model)
     watched: Any = object.__new__(_watching(kind))
     watched.__dict__ = vars(model)  # shared, so that a model with state of its own keeps its changes
-    chunks = watched.raftstate_chunks = _Chunks()
+    chunks = _Chunks()
+    watched.raftstate_chunks = chunks
     try:
         answer = await _read(watched, request, write)
     except ModelBehaviorError as error:

@@ -37,7 +37,8 @@ class InvokerProxy:
     """
 
     def __init__(self, invoker: Any, call: Callable[[Any, str], Awaitable[Any]]) -> None:
-        self._invoker, self._call = invoker, call
+        self._invoker = invoker
+        self._call = call
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
@@ -66,7 +67,8 @@ class _OutputTypeProxy:
     """Stands for the `TypeAdapter` of a tool's `output_type`, and lets a `_DumpedText` pass unchanged."""
 
     def __init__(self, adapter: Any) -> None:
-        self._adapter, self.validate_python = adapter, adapter.validate_python
+        self._adapter = adapter
+        self.validate_python = adapter.validate_python
 
     def validate_json(self, text: str) -> Any:
         return text if isinstance(text, _DumpedText) else self._adapter.validate_json(text)
@@ -79,9 +81,11 @@ class _OutputTypeProxy:
 
 def copy_of(tool: Any, call: Callable[[Any, str], Awaitable[Any]]) -> Any:
     """Return a copy of a tool whose calls go to `call`."""
-    own, adapter = copy(tool), _output_type_of(tool)
+    own = copy(tool)
+    adapter = _output_type_of(tool)
     # The timeout applies within the step, so that its outcome is stored.
-    own.on_invoke_tool, own.timeout_seconds = InvokerProxy(tool.on_invoke_tool, call), None
+    own.on_invoke_tool = InvokerProxy(tool.on_invoke_tool, call)
+    own.timeout_seconds = None
     if adapter is not None:
         own._output_type_adapter = _OutputTypeProxy(adapter)
     return own
@@ -109,7 +113,8 @@ async def invoke(tool: Any, ctx: Any, arguments: str, **changes: Any) -> Any:
 async def call_and_keep(tool: Any, ctx: Any, arguments: str, config: Any) -> tuple[Any, ToolResult]:
     """Call a tool. Return its output, and the result to store, with the usage that it has added."""
     usage = deepcopy(ctx.usage)  # parallel tools share the original, so none could tell its own part
-    before, known = copy(usage), len(usage.request_usage_entries)
+    before = copy(usage)
+    known = len(usage.request_usage_entries)
     output = await invoke(tool, ctx, arguments, usage=usage, run_config=config)
     counts = {name: getattr(usage, name) - getattr(before, name) for name in _COUNTS}
     added = Usage(request_usage_entries=usage.request_usage_entries[known:], **counts)
@@ -128,9 +133,11 @@ def result_of(tool: Any, ctx: Any, output: Any, usage: Any) -> ToolResult:
     kept = {"usage": serialize_usage(usage)}
     if isinstance(output, _ErrorText):
         return ToolResult(text=str(output), native=json.dumps(kept | {"sent": output, "is_error": True}))
-    sent = kept["sent"] = _as_sent(tool, ctx, output)
+    sent = _as_sent(tool, ctx, output)
+    kept["sent"] = sent
     if (adapter := _output_type_of(tool)) is not None:
-        sent = kept["typed"] = _as_sent(tool, ctx, output, adapter)
+        sent = _as_sent(tool, ctx, output, adapter)
+        kept["typed"] = sent
     with suppress(ValueError):  # then the text must do
         if isinstance(sent, str) and not isinstance(output, str):
             kept["json"] = to_json(output).decode()
@@ -141,7 +148,8 @@ def output_of(tool: Any, ctx: Any, result: ToolResult) -> Any:
     """Return a stored output. It is an object only if that gives the model the same text as the original."""
     kept = json.loads(result.native)
     _add_usage(ctx.usage, deserialize_usage(kept["usage"]))
-    sent, adapter = kept["sent"], _output_type_of(tool)
+    sent = kept["sent"]
+    adapter = _output_type_of(tool)
     if kept.get("is_error"):
         setattr(ctx, sdk_tools._DEFAULT_FAILURE_HANDLED_ATTR, True)
     if "typed" in kept and adapter is not None:

@@ -11,7 +11,8 @@ class TurnSession:
     session_settings = None
 
     def __init__(self, session_id: str, earlier: list[Any]) -> None:
-        self.session_id, self._earlier = session_id, earlier
+        self.session_id = session_id
+        self._earlier = earlier
         self.added: list[Any] = []
 
     async def get_items(self, limit: int | None = None) -> list[Any]:

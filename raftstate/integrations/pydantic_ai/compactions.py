@@ -56,7 +56,8 @@ class _Model(WrapperModel):
             response = await self.wrapped.compact_messages(request_context, **options)
             return RESPONSE.dump_json([response]).decode()
 
-        run, model = self._run, f"model {self._run.turns + 1}"
+        run = self._run
+        model = f"model {self._run.turns + 1}"
         name = run.numbered(f"{run.prefix}compaction before {model}")
         # Earlier releases made no such step. A replay of their runs must not add one to the stored calls.
         is_past = await run.running.has_result(run.prefix + model)

@@ -111,10 +111,12 @@ class _Journal:
         if isinstance(id, CapabilityOperationId):
             arguments = to_json(cache_key[1], fallback=lambda value: type(value).__qualname__)
             name = f"{name} {xxh3_64_hexdigest(arguments)}"
-        scope, run_id = _scope.get(), None
+        scope = _scope.get()
+        run_id = None
         for part in cache_key:  # a context or an event may belong to a tool call
             if tool_call_id := getattr(part, "tool_call_id", None):
-                scope, run_id = _scope_of_call(scope, tool_call_id), getattr(part, "run_id", run_id)
+                scope = _scope_of_call(scope, tool_call_id)
+                run_id = getattr(part, "run_id", run_id)
         name += scope
         purpose = f"request of {cache_key[-1].run_id}" if isinstance(id, ModelRequestId) else name
         if purpose in self._failed:
@@ -274,7 +276,8 @@ def durable(
             f" got {run!r:.80}",
             field="run",
         )
-    outer, inner = _journal.get(), _Journal(run, compare_prompts)
+    outer = _journal.get()
+    inner = _Journal(run, compare_prompts)
     is_same = outer is not None and outer.claim is inner.claim
     scope = _scope.set(_scope.get() if is_same else "")
     journal = _journal.set(inner)

@@ -65,7 +65,8 @@ async def fail_external_event(store: raftstate.AsyncClient, token: str, reason: 
 
 
 async def _answer(client: raftstate.AsyncClient, text: str, answer: Answer) -> None:
-    store, token = for_asyncio(client), Token.parse(text)
+    store = for_asyncio(client)
+    token = Token.parse(text)
     match token.place:
         case (workflow,):
             await _answer_workflow(store, client.workflow(workflow), token, answer)

@@ -55,7 +55,8 @@ async def install(run: AgentRun, ctx: Any) -> None:
 def _dispatchers(run: AgentRun, capabilities: Any) -> tuple[dict[tuple[str, str], Any], list[str]]:
     """Return a dispatcher for each capability's id and operation, and why others have none."""
     framework = import_module(_OPERATIONS.module)
-    found, problems = {}, []
+    found = {}
+    problems = []
     for capability in map(_declaring, capabilities):
         kind = type(capability)
         if isinstance(capability, HandleDeferredToolCalls):
@@ -89,7 +90,10 @@ class _Call:
     """One call of an operation. `changes`: the methods in `RUN_CHANGES` that it has called."""
 
     def __init__(self, function: Any, ctx: Any, args: tuple[Any, ...], named: dict[str, Any]) -> None:
-        self._function, self._ctx, self._args, self._named = function, ctx, args, named
+        self._function = function
+        self._ctx = ctx
+        self._args = args
+        self._named = named
         self.changes: list[str] = []
         self.has_run = False
         self.value: Any = None
@@ -103,7 +107,8 @@ class _Call:
         def in_step(value: Any) -> Any:
             return own if isinstance(value, RunContext) else value
 
-        self.has_run, self.error = True, None
+        self.has_run = True
+        self.error = None
         named = {key: in_step(value) for key, value in self._named.items()}
         try:
             self.value = await self._function(*map(in_step, self._args), **named)
@@ -125,7 +130,8 @@ class _Operation:
     """Takes the calls of one operation. The first run, too, gets each result as it was stored."""
 
     def __init__(self, run: AgentRun, capability: Any, declared: Any) -> None:
-        self._run, self._name = run, f"{capability.id}.{declared.name}"
+        self._run = run
+        self._name = f"{capability.id}.{declared.name}"
         self._function = partial(declared.function, capability)
         results: Any = GenericAlias(list, (declared.result_type,))
         self._results: TypeAdapter[Any] = TypeAdapter(results, config=BYTES)
@@ -135,7 +141,8 @@ class _Operation:
         if self._run.running.current_step != self._outer_step:  # a tool's step covers this call
             return await self._function(*args, **named)
 
-        run, call = self._run, _Call(self._function, ctx, args, named)
+        run = self._run
+        call = _Call(self._function, ctx, args, named)
         name = run.numbered(run.name_of(self._name, f"{run.turns} {ctx.tool_call_id or ''}".strip()))
         step = partial(run.job.step, name)
         stored = await call_in_step(step, self._name, ctx, partial(self._run_and_dump, call))
@@ -185,6 +192,7 @@ def _has_same_types(value: Any, restored: Any) -> bool:
         items = {key: (key, part) for key, part in restored.items()}
         return all(_has_same_types(each, items.get(each[0])) for each in value.items())
     if isinstance(value, BaseModel) or is_dataclass(value):
-        own, others = getattr(value, "__dict__", {}), getattr(restored, "__dict__", {})
+        own = getattr(value, "__dict__", {})
+        others = getattr(restored, "__dict__", {})
         return all(_has_same_types(own[name], others[name]) for name in own.keys() & others.keys())
     return not isinstance(value, list | tuple) or all(map(_has_same_types, value, restored))

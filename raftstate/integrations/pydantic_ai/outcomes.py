@@ -88,7 +88,9 @@ class _ContextInStep(RunContext[Any]):
 def own_context(ctx: Any) -> Any:
     """Return a context with its own usage and messages. So each parallel tool's changes stay apart."""
     own = copy(ctx)
-    own.__class__, own.pending_messages, own.usage = _ContextInStep, [], ctx.usage + RunUsage()
+    own.__class__ = _ContextInStep
+    own.pending_messages = []
+    own.usage = ctx.usage + RunUsage()
     own._on_cancel = ctx.cancel
     return own
 
@@ -97,9 +99,12 @@ class _Cancel:
     """Takes a tool's `ctx.cancel()`, and ends only the tool. Cancelling the run would interrupt the step."""
 
     def __init__(self, ctx: Any) -> None:
-        self._ctx, self._loop = ctx, asyncio.get_running_loop()
+        self._ctx = ctx
+        self._loop = asyncio.get_running_loop()
         self._task = cast("asyncio.Task[Any]", asyncio.current_task())
-        self._is_over = self._has_interrupted = self.is_requested = False
+        self._is_over = False
+        self._has_interrupted = False
+        self.is_requested = False
         self._cancels = 0
 
     def request(self) -> None:
@@ -139,7 +144,9 @@ async def call_in_step(step: Step, name: str, ctx: Any, function: Callable[[Any]
     async def call() -> ToolResult:
         nonlocal has_run
         has_run = True
-        own, before, cancel = own_context(ctx), ctx.usage + RunUsage(), _Cancel(ctx)
+        own = own_context(ctx)
+        before = ctx.usage + RunUsage()
+        cancel = _Cancel(ctx)
         own._on_cancel = cancel.request
         outcome, text = await cancel.outcome_of(name, function(own))
         outcome.usage = None if own.usage == before else own.usage - before

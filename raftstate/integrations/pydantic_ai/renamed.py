@@ -37,7 +37,8 @@ class StoredNames:
             return name
         async with self._lock:
             if self._unused is None:
-                stored, self._unused = await stored_names(run), defaultdict(list)
+                stored = await stored_names(run)
+                self._unused = defaultdict(list)
                 for each in stored:
                     self._unused[_parts(each)[0] or ""].append(each)
         unused = self._unused[lasting]
@@ -56,7 +57,8 @@ class StoredNames:
 
 def _is_renamed(stored: str, name: str) -> bool:
     """Return whether a stored step with the same lasting part is this one under an earlier name."""
-    (_, tool), (_, stored_tool) = _parts(name), _parts(stored)
+    _, tool = _parts(name)
+    _, stored_tool = _parts(stored)
     differs = _NUMBER.sub("", stored) != _NUMBER.sub("", name)
     return differs and (not tool or stored_tool in (None, tool))
 

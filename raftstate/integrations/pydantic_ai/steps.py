@@ -120,7 +120,8 @@ class _Model(WrapperModel):
 
         async def ask(write: Write | None) -> ModelTurn:
             nonlocal has_run
-            response, has_run = await request(write), True
+            response = await request(write)
+            has_run = True
             return ModelTurn(
                 model=response.model_name or "",
                 text="".join(part.content for part in response.parts if isinstance(part, TextPart)),

@@ -339,7 +339,8 @@ class AsyncAgent:
             check_whole(to, "to", 0)
 
         async def decide(found: _Found) -> tuple[Outcome, Change]:
-            record, head = found.record, found.history.head
+            record = found.record
+            head = found.history.head
             if found.next_position <= record.position:  # the head was read before an event, the record after
                 head = await self._log.head(timeout=timeout)
             target_entry = await find_undo_target(record, self._log, head, to, timeout)
@@ -385,7 +386,8 @@ class AsyncAgent:
         return False
 
     def _outcome(self, found: _Found, sending: Sending, *, is_optional: bool = False) -> Outcome:
-        record, rules = found.record, self._rules
+        record = found.record
+        rules = self._rules
         target = rules.target(record, sending.noted.event, is_optional=is_optional)
         data = rules.data_after(record, sending)
         return rules.accepted(record, sending.noted, target, data, found.next_position, found.now_ms)
@@ -406,7 +408,8 @@ class AsyncAgent:
             try:
                 outcome, other_writes = await decide(found)
             except (ConflictError, InvalidArgumentError) as error:
-                outcome, other_writes = refused(found.record, noted, error, found.now_ms), Change()
+                outcome = refused(found.record, noted, error, found.now_ms)
+                other_writes = Change()
             change, append = await self._prepare(found, outcome, timeout)
             done = outcome, append
             return change + other_writes
@@ -484,7 +487,8 @@ class AsyncAgent:
 
     async def state(self, *, timeout: Timeout = None) -> str | None:
         """Return the state. A new agent is in the first one of its table. None: nobody declares a table."""
-        record, table = await self._stored(timeout) or AgentRecord(self.name), self._rules.table
+        record = await self._stored(timeout) or AgentRecord(self.name)
+        table = self._rules.table
         return record.state or (None if table is None else first_state(table, record.event))
 
     async def data(self, *, timeout: Timeout = None) -> Any:
@@ -493,7 +497,8 @@ class AsyncAgent:
         Raises `InvalidArgumentError` if the data was written for another class, and does not fit.
         """
         record = await self._stored(timeout)
-        data, kind = codec.decode_noted(NO_DATA if record is None else record.data), self._rules.kind
+        data = codec.decode_noted(NO_DATA if record is None else record.data)
+        kind = self._rules.kind
         return instance_of(data, kind) if data is not None and is_class(kind) else split(data)[0]
 
     async def allows(self, event: str, *, timeout: Timeout = None) -> bool:

@@ -65,7 +65,9 @@ def merge_data(old: object, sent: Any, given: object, kind: Any) -> object:
     `given`: the event's data as the sender gave it. `sent`: the same as plain data. `kind`: the argument
     `type`. Raises InvalidArgumentError for an instance that its own class would not restore.
     """
-    (plain, note), (new, own), after = split(old), split(sent), sent
+    plain, note = split(old)
+    new, own = split(sent)
+    after = sent
     # The class validates all fields again, unless it would refuse or change the old ones.
     name = note.name if note.name and is_class(kind) and not _is_stable(plain, note, kind) else ""
     if isinstance(given, dict) and isinstance(plain, dict):

@@ -12,10 +12,19 @@ from raftstate.errors import InvalidArgumentError
 from raftstate.models.agent.graph_layout import Box, Edge, Route, Size, TooLargeError, lay_out
 from raftstate.models.agent.rules import States, table_of
 
-_MARGIN, _START = 16, 34
-_STATE_PX, _EVENT_PX, _LINE_PX = 14, 12, 16
-_ARROW_PX, _PORT_PX = 8, 20
-_INK, _LINES, _FILL, _CURRENT, _PAPER = "#1f2937", "#64748b", "#f1f5f9", "#2563eb", "#ffffff"
+_MARGIN = 16
+_START = 34
+_STATE_PX = 14
+_EVENT_PX = 12
+_LINE_PX = 16
+_ARROW_PX = 8
+_PORT_PX = 20
+
+_INK = "#1f2937"
+_LINES = "#64748b"
+_FILL = "#f1f5f9"
+_CURRENT = "#2563eb"
+_PAPER = "#ffffff"
 
 
 def mermaid(states: States, current: str | None = None) -> str:
@@ -123,11 +132,14 @@ def _edge(route: Route) -> Iterator[str]:
         *(box.x for box in between),
         _port(lower, lower.above, between[-1]),
     ]
-    top, bottom = upper.y + upper.height / 2, lower.y - lower.height / 2
-    first, last = top + _ARROW_PX * route.is_upward, bottom - _ARROW_PX * (not route.is_upward)
+    top = upper.y + upper.height / 2
+    bottom = lower.y - lower.height / 2
+    first = top + _ARROW_PX * route.is_upward
+    last = bottom - _ARROW_PX * (not route.is_upward)
     path = f"M{xs[0]:.1f} {first:.1f}"
     for (one, other), (x, next_x) in zip(pairwise(route.boxes), pairwise(xs), strict=True):
-        y, next_y = max(first, one.y + one.room / 2), min(last, other.y - other.room / 2)
+        y = max(first, one.y + one.room / 2)
+        next_y = min(last, other.y - other.room / 2)
         middle = (y + next_y) / 2
         path += f"V{y:.1f}C{x:.1f} {middle:.1f} {next_x:.1f} {middle:.1f} {next_x:.1f} {next_y:.1f}"
     path += f"V{last:.1f}"
@@ -159,7 +171,8 @@ def _state(box: Box, state: str, loops: Sequence[str], *, is_current: bool, is_l
 
 
 def _rectangle(box: Box, inset: float, paint: str) -> str:
-    width, height = box.width - 2 * inset, box.height - 2 * inset
+    width = box.width - 2 * inset
+    height = box.height - 2 * inset
     return (
         f'<rect x="{box.x - width / 2:.1f}" y="{box.y - height / 2:.1f}" width="{width:.1f}"'
         f' height="{height:.1f}" rx="{9 - inset:g}" {paint}/>'

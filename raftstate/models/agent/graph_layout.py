@@ -16,10 +16,13 @@ from statistics import fmean
 Size = tuple[float, float]
 Edge = tuple[str, str]
 
-GAP_X, GAP_Y = 22, 20
+GAP_X = 22
+GAP_Y = 20
 _SWEEPS = 8
-_BOXES_MAX, _MOVES_MAX = 20_000, 60_000
-"""Together, these keep a layout to a few seconds. A large graph gets fewer rounds of moves."""
+_BOXES_MAX = 20_000
+"""The most boxes that a graph's edges may need. With `_MOVES_MAX`, this keeps a layout to a few seconds."""
+_MOVES_MAX = 60_000
+"""Roughly the most moves in a layout. A large graph gets fewer rounds of moves."""
 
 
 class TooLargeError(Exception):
@@ -71,7 +74,8 @@ def lay_out(
     for edge, size in edges.items():
         upper, lower = sorted(edge, key=ranks.__getitem__)
         crossed = range(2 * ranks[upper] + 1, 2 * ranks[lower])
-        is_upward, between = upper != edge[0], [Box(0, 0) for _ in crossed]
+        is_upward = upper != edge[0]
+        between = [Box(0, 0) for _ in crossed]
         label = between[-1 if is_upward else 0]  # next to where the edge begins
         label.width, label.height = size
         for layer, box in zip(crossed, between, strict=True):
@@ -97,7 +101,8 @@ def _ranks(names: Sequence[str], edges: Sequence[Edge]) -> dict[str, int]:
     # Order the nodes by depth-first search, in reverse postorder for each root.
     for root in (name for name in names if name not in seen):
         seen.add(root)
-        path, finished = [root], []
+        path = [root]
+        finished = []
         while path:
             new = next((each for each in targets[path[-1]] if each not in seen), None)
             if new is None:
@@ -116,7 +121,8 @@ def _ranks(names: Sequence[str], edges: Sequence[Edge]) -> dict[str, int]:
 
 def _order_layers(layers: list[list[Box]]) -> list[list[Box]]:
     """Sort each layer by the positions of its neighbours, down and up in turns. Keep the fewest crossings."""
-    best, fewest = layers, None
+    best = layers
+    fewest = None
     for sweep in range(_SWEEPS):
         layers = [[*layer] for layer in layers]
         for fixed, layer in pairwise(layers[::-1] if sweep % 2 else layers):
@@ -128,7 +134,8 @@ def _order_layers(layers: list[list[Box]]) -> list[list[Box]]:
             layer.sort(key=wanted.__getitem__)
         crossings = sum(_count_crossings(*pair) for pair in pairwise(layers))
         if fewest is None or crossings < fewest:
-            best, fewest = layers, crossings
+            best = layers
+            fewest = crossings
     return best
 
 
@@ -154,7 +161,8 @@ def _set_x(layers: list[list[Box]]) -> None:
 def _straighten(layers: list[list[Box]], lines: list[list[Box]]) -> None:
     """Put the boxes of each long edge below one another, as far as there is room."""
     pairs = [pair for layer in layers for pair in pairwise(layer)]
-    lefts, rights = {right: left for left, right in pairs}, dict(pairs)
+    lefts = {right: left for left, right in pairs}
+    rights = dict(pairs)
     for line in [line for line in lines if len(line) > 1] * _SWEEPS:  # one may make room for another
         runs: list[tuple[list[Box], float, float]] = []
         for box in line:
@@ -178,11 +186,14 @@ def _min_distance(one: Box, other: Box) -> float:
 
 def _position_layers(layers: list[list[Box]]) -> None:
     """Stack the layers from the top down, and shift the drawing so that its left edge is at x = 0."""
-    left, top = min(box.x - box.width / 2 for layer in layers for box in layer), 0.0
+    left = min(box.x - box.width / 2 for layer in layers for box in layer)
+    top = 0.0
     for layer in layers:
         room = max(box.height for box in layer)
         for box in layer:
-            box.x, box.y, box.room = box.x - left, top + room / 2, room
+            box.x = box.x - left
+            box.y = top + room / 2
+            box.room = room
         reach = max((abs(box.x + left - each.x) for box in layer for each in box.below), default=0)
         top += room + GAP_Y + min(reach / 5, 2 * GAP_Y)  # flat curves would run into one another
 

@@ -40,8 +40,10 @@ TIMEOUT = "timeout"
 NO_DATA = codec.encode(None)
 _STATE_BYTES_MAX = 30
 """In keys, a longer state is replaced by its hash, so that it fits beside an owner and a name."""
-_CLEARED_PER_NEW, _DRAWN_FROM = 2, 100
-"""`clear_some` deletes up to 2 expired agents, picked at random from the 100 that expired first."""
+_CLEARED_PER_NEW = 2
+"""`clear_some` deletes up to this many expired agents."""
+_DRAWN_FROM = 100
+"""It picks them at random from this many that expired first."""
 _ENDED_MS = 1
 """The deadline of the record that a delete leaves while it works."""
 
@@ -215,7 +217,8 @@ def list_of(store: Store | None, owner: str | None, state: str | None) -> tuple[
 
 
 def _lists(store: Store, record: AgentRecord) -> list[ListRow]:
-    owners, states = dict.fromkeys((None, record.owner)), dict.fromkeys((None, record.state))
+    owners = dict.fromkeys((None, record.owner))
+    states = dict.fromkeys((None, record.state))
     rows = [(*list_of(store, owner, state), record.changed_ms) for owner in owners for state in states]
     times = ("until", record.until_ms), (TIMEOUT, record.timeout_ms)
     return [*rows, *(row for row in times if row[1])]

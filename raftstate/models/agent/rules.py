@@ -36,8 +36,11 @@ from raftstate.models.codec.codec import encode_row
 
 States = Mapping[str, Mapping[str, str]]
 
-HAND_OVER, TAKE_OVER, BACK = "hand over", "take over", "back"
-NAME_CHARACTERS_MAX, TEXT_CHARACTERS_MAX = 200, 2_000
+HAND_OVER = "hand over"
+TAKE_OVER = "take over"
+BACK = "back"
+NAME_CHARACTERS_MAX = 200
+TEXT_CHARACTERS_MAX = 2_000
 TABLE_BYTES_MAX = 32_000
 """The limit of an encoded table. It is low because each event writes the table again."""
 
@@ -144,7 +147,8 @@ class Rules:
         Raises FailedPreconditionError if this program's table lacks the agent's state.
         """
         record = old or AgentRecord(self._name, created_ms=now_ms, changed_ms=now_ms)
-        table, schema = self.table or record.table, self._schema or record.schema
+        table = self.table or record.table
+        schema = self._schema or record.schema
         state = record.state or (first_state(table, record.event) if table else None)
         if state is not None and state not in table:
             raise FailedPreconditionError(
@@ -179,7 +183,8 @@ class Rules:
         """Return the agent's data after an event. Raises InvalidArgumentError if it does not fit the type."""
         if sending.noted.sent == NO_DATA:
             return record.data
-        old, sent = codec.decode_noted(record.data), codec.decode_noted(sending.noted.sent)
+        old = codec.decode_noted(record.data)
+        sent = codec.decode_noted(sending.noted.sent)
         return check_and_encode(merge_data(old, sent, sending.given, self.kind), self.kind, record.schema)
 
     def accepted(
@@ -188,7 +193,8 @@ class Rules:
         """Return the outcome of an event that the agent takes, at this position of its history."""
         noted = replace(noted, target=target, data=data, previous=record.position)
         noted = _with_times(record, noted, now_ms)
-        counts, spent = dict(record.counts), dict(record.spent_ms)
+        counts = dict(record.counts)
+        spent = dict(record.spent_ms)
         if record.state is not None and target is not None:
             transition = record.state, noted.event, target
             counts[transition] = counts.get(transition, 0) + 1

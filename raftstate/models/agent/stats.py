@@ -50,7 +50,8 @@ class _Sums:
         self._idle_ms: Counter[str] = Counter()
         self._spent_ms: Counter[str] = Counter()
         self._transitions: Counter[tuple[str, str, str]] = Counter()
-        self._refused = self._invalid = 0
+        self._refused = 0
+        self._invalid = 0
 
     def add(self, record: AgentRecord) -> None:
         if (state := record.state) is not None:

@@ -46,7 +46,8 @@ async def fire_timeouts(store: Store, timeout: Timeout) -> None:
 
     If the client lacks a right or a key for some timeouts, this fires the others, and then raises the error.
     """
-    rows, refusals = AgentRows(store), list[RaftstateError]()
+    rows = AgentRows(store)
+    refusals = list[RaftstateError]()
 
     async def fire(row: Row) -> None:
         _, due_ms, id = rows.elements(row.key)
@@ -88,7 +89,8 @@ async def keep_firing(store: Store) -> None:
     The few workers on duty poll. The others are needed only if those lack a right or a key. So they fire
     late, and use a watch while no timeout is near.
     """
-    is_on_duty, polls_left = duty.get(), 0
+    is_on_duty = duty.get()
+    polls_left = 0
     while True:
         polls_left -= 1
         try:
@@ -97,7 +99,8 @@ async def keep_firing(store: Store) -> None:
             return
         except RaftstateError as error:  # no agent may end a worker
             log.debug("timeouts are not fired now: %s", error)
-            next_ms, revision = math.inf, 0
+            next_ms = math.inf
+            revision = 0
         if is_on_duty():
             await asyncio.sleep(min(LOOK_S, max(_PAUSE_S_MIN, _left_s(next_ms))))
         elif polls_left > 0 or not revision or _left_s(next_ms) < LOOK_S:

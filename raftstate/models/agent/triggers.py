@@ -31,7 +31,8 @@ async def prepare_triggers(
 ) -> Change:
     """Return the change to jobs that goes with an accepted event. `record`: the agent after it."""
     change = Change()
-    queue, waking = record.starts.get(noted.event), record.wakes.get(noted.event)
+    queue = record.starts.get(noted.event)
+    waking = record.wakes.get(noted.event)
     if queue is None and waking is None:
         return change
     payload = {

@@ -136,7 +136,8 @@ async def pack(state: bytes, last: Loaded | None) -> Packed:
     """
     difference = None
     if last is not None:
-        chain, base = reach(last.chain), last.state
+        chain = reach(last.chain)
+        base = last.state
         if len(chain) < len(last.chain):
             base = await _state_of(chain)
         payload = await in_thread(len(state) // _DIFFERENCE_SPEED, compress, state, base)
@@ -179,7 +180,8 @@ async def load(id: str, read: Read, known: dict[str, Link], last: Loaded | None 
                 links = links | await read((base, *link.bases))
             if base not in links or base in found:
                 break
-            link = found[base] = links[base]
+            link = links[base]
+            found[base] = link
         if base is None:
             chain = (*reversed(found.values()),)
             return Loaded(await _state_of(chain), chain)
@@ -188,7 +190,9 @@ async def load(id: str, read: Read, known: dict[str, Link], last: Loaded | None 
                 f"checkpoint {id} of {link.owner!r} can't be restored: it is the difference to {base}, which"
                 " was deleted; list() shows the others"
             )
-        missing, known = base, {}  # read again: a prune may just have stored this one whole
+        # Read again: a prune may just have stored this one whole.
+        missing = base
+        known = {}
 
 
 async def _state_of(chain: Chain) -> bytes:

@@ -129,7 +129,8 @@ def batches_with_last(
         item_bytes = size_of(item)
         if batch and (len(batch) == count_max or size_bytes + item_bytes > bytes_max):
             yield batch, False
-            batch, size_bytes = [], 0
+            batch = []
+            size_bytes = 0
         batch.append(item)
         size_bytes += item_bytes
     yield batch, True

@@ -86,7 +86,8 @@ class Chunks:
         page = await self.store.range(
             *span, limit=_PAGE_ROWS, revision=revision, skip_count=True, timeout=timeout
         )
-        parts, offset = [], start
+        parts = []
+        offset = start
         for row in page.kvs:
             chunk_start = cast(int, unpack(row.key)[-1]) - len(row.value)
             if chunk_start > offset or offset >= end:

@@ -134,7 +134,9 @@ class Claim:
         finally:
             if not is_taken:
                 await release_lease(lease)
-        self._lease, self._is_lost, self.token = lease, False, done.revision
+        self._lease = lease
+        self._is_lost = False
+        self.token = done.revision
         self._monitor = _LoopMonitor(self._ttl_s / 10)
         log.debug("claimed", what=self._what, token=self.token)
         return None

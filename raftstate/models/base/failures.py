@@ -15,7 +15,9 @@ import msgspec
 from raftstate._util.address import hide_secrets
 from raftstate.models.codec import codec
 
-_TEXT_MAX, _TRACEBACK_MAX, _ARGUMENTS_BYTES_MAX = 1_000, 4_000, 2_000
+_TEXT_MAX = 1_000
+_TRACEBACK_MAX = 4_000
+_ARGUMENTS_BYTES_MAX = 2_000
 _SEARCHED_MAX = 50_000
 """Secrets are hidden before a text is cut, since a cut may remove their names. This bounds the time."""
 _PACKAGE = f"{Path(__file__).parents[2]}{os.sep}"

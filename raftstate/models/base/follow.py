@@ -194,7 +194,8 @@ class _SharedWatch:
             self.revision = (await anext(self._watch)).revision
         except OutOfRangeError as error:
             # The history is gone, so anything may have changed up to there.
-            self._watch, self.revision = None, cast(int, error.detail["compacted_revision"])
+            self.revision = cast(int, error.detail["compacted_revision"])
+            self._watch = None
         except RaftstateError:
             self._watch = None
             raise
@@ -321,7 +322,8 @@ class AsyncFollower(AsyncClosing, Generic[U]):
 
     async def close(self) -> None:
         """End the iteration, also for a task or thread that waits in it."""
-        self._is_closed, self._shared_watches = True, []
+        self._is_closed = True
+        self._shared_watches = []
         if self._closing is not None and not self._closing.done():
             self._closing.set_result(None)
 
@@ -348,7 +350,9 @@ class AsyncFollower(AsyncClosing, Generic[U]):
 
     def _bind_to_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Go on from the same position on this event loop. The shared tasks belong to a loop."""
-        self._loop, self._reading, self._closing = loop, None, None
+        self._loop = loop
+        self._reading = None
+        self._closing = None
         self._news = self._news._replace(more=True)
         self._shared_watches = [
             _shared_watches.setdefault((loop, self._store.outside, prefix), _SharedWatch(self._store, prefix))
@@ -388,7 +392,8 @@ class AsyncFollower(AsyncClosing, Generic[U]):
     def _pause_after(self, error: RaftstateError) -> None:
         for shared in self._shared_watches[:1]:  # there is none after `close`
             shared.warn(error)
-        self._is_failing, self._reread_at = True, time.monotonic() + _PAUSE_S
+        self._is_failing = True
+        self._reread_at = time.monotonic() + _PAUSE_S
 
     async def _read(self, end: float | None) -> None:
         if self._reading is None:
@@ -408,7 +413,9 @@ class AsyncFollower(AsyncClosing, Generic[U]):
         self._is_failing = False
 
     def _shared_read(self) -> asyncio.Task[tuple[News, int]]:
-        shared, read_news, position = self._shared_watches[0], self._read_news, self._position
+        shared = self._shared_watches[0]
+        read_news = self._read_news
+        position = self._position
 
         async def read() -> tuple[News, int]:
             revision = await shared.now()

@@ -44,7 +44,8 @@ class _Group:
         self._ranges: set[_Range] = set()
         """The compared ranges."""
         self._written: set[bytes] = set()
-        self._compares = self._size_bytes = 0
+        self._compares = 0
+        self._size_bytes = 0
 
     def admit(self, change: Change) -> bool:
         """Return whether a change can join the group. If so, record its keys and its size."""
@@ -65,7 +66,8 @@ class _Group:
         self._ranges |= ranges
         self._compared |= compared
         self._written |= written
-        self._compares, self._size_bytes = compares, size_bytes
+        self._compares = compares
+        self._size_bytes = size_bytes
         return True
 
     def merged(self) -> Change:
@@ -98,7 +100,8 @@ class Merger:
         if not self._open.admit(change):
             self.flush()
             self._open.admit(change)
-        group, outcome = self._open, self._loop.create_future()
+        group = self._open
+        outcome = self._loop.create_future()
         group.changes[outcome] = change
         if not may_wait and not group.is_due:
             self._set_timer(self._loop.call_soon(self.flush))
@@ -118,7 +121,8 @@ class Merger:
         self._set_timer(None)
         group, self._open = self._open, _Group()
         if group.changes:
-            group.sending = task = self._loop.create_task(self._send(group), context=self._context.copy())
+            task = self._loop.create_task(self._send(group), context=self._context.copy())
+            group.sending = task
             self._sending.add(task)
             task.add_done_callback(partial(self._finish_group, group))
 

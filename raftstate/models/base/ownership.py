@@ -169,8 +169,10 @@ class OwnedStore(MiddlewareStore):
     ) -> None:
         super().__init__(store, self.commit)
         self.encryption: Encryption = encryption
-        self._start, self._end = start, end
-        """The thing's range of keys. Without `_end`, it is the single key `_start`."""
+        self._start = start
+        """The start of the thing's range of keys."""
+        self._end = end
+        """The end of that range. Without it, the range is the single key `_start`."""
         self.given = given
         self._rules = rules
         self._bound_owner: str | None = None
@@ -213,13 +215,16 @@ class OwnedStore(MiddlewareStore):
 
     def _remember(self, row: Row | None) -> None:
         """Make this the row that writes compare, and take the owner from it. None: the thing has no row."""
-        rules, self._is_loaded = self._rules, True
+        rules = self._rules
+        self._is_loaded = True
         self._anchor = None if row is None else (row.key, row.create_revision)
         if row is None or (rules.has_expired is not None and rules.has_expired(row)):
-            self._exists, self._stored_owner = False, None
+            self._exists = False
+            self._stored_owner = None
             return
         # During a migration to encryption, a row may name an owner but not be encrypted for it yet.
-        self._exists, self._stored_owner = True, row.owner or (rules.named(row) if rules.named else None)
+        self._stored_owner = row.owner or (rules.named(row) if rules.named else None)
+        self._exists = True
         if row.owner and not self._bound_owner and self.given in (None, row.owner):
             self._bound_owner = None if rules.follows else row.owner
 
@@ -288,7 +293,8 @@ class OwnedStore(MiddlewareStore):
     def _note_created(self, change: Change, revision: int) -> None:
         for each in change.operations:
             if type(each) is Put and self._covers(each.key):
-                self._anchor, self._exists = (each.key, revision), True
+                self._anchor = (each.key, revision)
+                self._exists = True
                 self._stored_owner = each.owner or None
 
 

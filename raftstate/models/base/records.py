@@ -81,7 +81,8 @@ def _both_ms(store: Store) -> tuple[int, int]:
     """Return this machine's time and the store's. They are equal unless the clocks are far apart."""
     clocks = clocks_of(store)
     while True:
-        apart_ms, own_ms = clocks.apart_ms, now_ms()
+        apart_ms = clocks.apart_ms
+        own_ms = now_ms()
         if abs(clocks.apart_ms - apart_ms) < 1_000:  # else the clock was set between the two
             return own_ms, own_ms + apart_ms
 
@@ -223,7 +224,8 @@ class Records(Generic[R]):
 
     async def listed(self, start: bytes, end: bytes, *, timeout: Timeout = None) -> AsyncIterator[R]:
         """Yield the records in [start, end) of a list, each once, expired ones included; see `ListReader`."""
-        reader, seen = ListReader(self._store, timeout), set[str]()
+        reader = ListReader(self._store, timeout)
+        seen = set[str]()
         async for page in reader.pages(start, end):
             for record in await self.of_page(page, reader):
                 if record.id not in seen and self.is_within(record, start, end):

@@ -114,7 +114,8 @@ class ListReader:
         while start < end:
             page = await self.page(start, end, size, keys_only=keys_only)
             yield page
-            start, size = page.kvs[-1].key + b"\x00" if page.more else end, max(size, PAGE_ROWS)
+            start = page.kvs[-1].key + b"\x00" if page.more else end
+            size = max(size, PAGE_ROWS)
 
 
 async def read_keys(
@@ -156,11 +157,13 @@ async def delete_in_batches(store: Store, start: bytes, end: bytes, timeout: Tim
 
     Raises ConflictError if a claim has ended.
     """
-    found, more = False, True
+    found = False
+    more = True
     while more:
         rows = await read_keys(store, start, end, DELETED_KEYS_MAX, timeout)
         if rows.kvs:
-            found, start = True, rows.kvs[-1].key + b"\x00"
+            found = True
+            start = rows.kvs[-1].key + b"\x00"
             part = Delete(rows.kvs[0].key, range_end=start)
             if not (await store.txn().then(part).commit(timeout=timeout)).succeeded:
                 raise claim_ended()

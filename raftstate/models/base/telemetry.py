@@ -80,7 +80,8 @@ def trace_add(queue: str, id: str) -> Block:
     """Return the block in which a job is added. `current_context` is its creation context there."""
     if not _is_on():
         return _NOTHING
-    attributes, names = _messaging("send", "send", queue), {"messaging.message.id": id}
+    attributes = _messaging("send", "send", queue)
+    names = {"messaging.message.id": id}
     operation = _Operation(f"send {queue}", "messaging.client.operation.duration", attributes, names)
     return _observe(operation._replace(counter="messaging.client.sent.messages", kind="PRODUCER"))
 
@@ -100,7 +101,8 @@ def trace_job(queue: str, id: str, tries: int, job_trace: str) -> Block:
     """Return the block around a job's function."""
     if not _is_on():
         return _NOTHING
-    attributes, names = _messaging("process", "process", queue), {"messaging.message.id": id}
+    attributes = _messaging("process", "process", queue)
+    names = {"messaging.message.id": id}
     operation = _Operation(f"process {queue}", "messaging.process.duration", attributes, names, tries)
     return _observe(
         operation._replace(counter="messaging.client.consumed.messages", kind="CONSUMER", job_trace=job_trace)
@@ -113,7 +115,8 @@ def trace_step(name: str, function: object) -> Block:
         return _NOTHING
     function = unwrap_partial(function)
     code = getattr(function, "__qualname__", type(function).__qualname__)
-    attributes, names = {"code.function.name": code}, {"raftstate.step": name}
+    attributes = {"code.function.name": code}
+    names = {"raftstate.step": name}
     return _observe(_Operation(f"step {code}", "raftstate.step.duration", attributes, names))
 
 
@@ -179,7 +182,8 @@ def _messaging(operation: str, kind: str, queue: str) -> Attributes:
 
 @block
 def _observe(operation: _Operation) -> Generator[None]:
-    begun_s, ending = time.perf_counter(), {"raftstate.outcome": "done"}
+    begun_s = time.perf_counter()
+    ending = {"raftstate.outcome": "done"}
     # `closing` ends the span without the error, which OpenTelemetry's `@contextmanager` could replace.
     with closing(ExitStack()) as stack:
         span = stack.enter_context(_span(operation))
@@ -236,7 +240,8 @@ def _span(operation: _Operation) -> AbstractContextManager[Any]:
 
 def _measure(operation: _Operation, seconds: float, ending: Attributes) -> None:
     if metrics := _metering():
-        provider, attributes = metrics.get_meter_provider(), {**operation.attributes, **ending}
+        provider = metrics.get_meter_provider()
+        attributes = {**operation.attributes, **ending}
         _instrument(provider, operation.histogram, "s").record(seconds, attributes)
         if operation.counter:
             _instrument(provider, operation.counter, "{message}").add(1, attributes)

@@ -172,7 +172,8 @@ class Expiry:
 
     def _guarded_store(self, stamp: Row, intervals: Sequence[Interval]) -> Store:
         """Return a store that writes only while nobody else has written to the thing."""
-        revision, one_at_a_time = stamp.mod_revision, asyncio.Lock()
+        revision = stamp.mod_revision
+        one_at_a_time = asyncio.Lock()
 
         async def commit(change: Change, otherwise: Sequence[Any], timeout: Timeout) -> Committed:
             async with one_at_a_time:  # each may move the stamp that the next one compares
@@ -223,7 +224,8 @@ async def unchanged_ranges(
     """
     guarded = []
     for start, end in intervals:
-        count, cut = 0, end
+        count = 0
+        cut = end
         async with aclosing(scan(store, start, end, keys_only=True, timeout=timeout)) as rows:
             async for row in rows:
                 if row.mod_revision > revision:
@@ -269,7 +271,8 @@ async def clear_few(store: Store, prefix: tuple[Element, ...], clear: Clear, tim
 
 async def _next_names(store: Store, kind: str, timeout: Timeout) -> list[str]:
     """Return the names of the next few things of a kind, and move its cursor behind them."""
-    (first, last), cursor = prefix_range((kind,)), _cursors[kind]
+    first, last = prefix_range((kind,))
+    cursor = _cursors[kind]
     names: list[str] = []
     for start, end in ((cursor, last), (first, cursor)):
         async with aclosing(names_in(store, start, end, timeout)) as found:

@@ -21,7 +21,12 @@ from raftstate.errors import InvalidArgumentError
 
 Element = None | bytes | str | int | tuple["Element", ...]
 
-_NONE, _BYTES, _STR, _INT_ZERO, _TUPLE, _END = 0x05, 0x06, 0x07, 0x20, 0x30, 0x00
+_NONE = 0x05
+_BYTES = 0x06
+_STR = 0x07
+_INT_ZERO = 0x20
+_TUPLE = 0x30
+_END = 0x00
 _INT_BYTES_MAX = 8
 
 

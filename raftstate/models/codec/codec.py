@@ -118,7 +118,8 @@ def decode_noted(raw: bytes, keys: Collection[Key] | None = None) -> Any:
             return _DECODER.decode(raw)
         except (msgspec.DecodeError, ValueError):
             pass  # `decode` says what is wrong
-    plain, note = decode(raw, keys=keys), note_in(raw)
+    plain = decode(raw, keys=keys)
+    note = note_in(raw)
     return plain if note is None else Noted(plain, note)
 
 

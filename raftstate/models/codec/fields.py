@@ -142,7 +142,8 @@ class _Layout(NamedTuple):
 def _layout_of(kind: Any) -> _Layout:
     names = {field.key: field.name for field in fields_of(kind)}
     required = frozenset(field.key for field in fields_of(kind) if field.is_required)
-    places, tag = None, None
+    places = None
+    tag = None
     if issubclass(kind, msgspec.Struct):
         config = kind.__struct_config__
         tag = None if config.tag is None else (config.tag_field or "type", config.tag)

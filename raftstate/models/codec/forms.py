@@ -119,7 +119,8 @@ def _form_of_class(hint: Any, kind: Any, in_model: bool) -> Form:
 
 
 def _form_of_record(form: Form) -> Form:
-    hints, all_fields = hints_of(form.hint), fields_of(form.kind)
+    hints = hints_of(form.hint)
+    all_fields = fields_of(form.kind)
     fields: dict[Any, Any] = {field.key: hints[field.name].hint for field in all_fields}
     required = frozenset(field.key for field in all_fields if field.is_required)
     config = getattr(form.kind, "__struct_config__", None)
@@ -139,7 +140,8 @@ def _forms_of_model(kind: Any) -> list[Form]:
     if is_custom or models.is_sdk_class(kind):
         return [Form(kind, kind, "custom", in_model=True)]
     kind.model_rebuild()  # a model that names a later class is not complete before its first use
-    known, custom = kind.model_fields, models.custom_fields(kind)
+    known = kind.model_fields
+    custom = models.custom_fields(kind)
     fields = {name: Custom if name in custom else each.annotation for name, each in known.items()}
     if kind.__pydantic_root_model__:
         return [form._replace(kind=kind) for form in forms_of(fields["root"], in_model=True)]

@@ -134,7 +134,8 @@ def bind(hint: Any, bound: dict[Any, Any]) -> Any:
     """
     if hint is typing.Self or isinstance(hint, TypeVar):
         return bound.get(hint, Any)
-    origin, args = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    args = get_args(hint)
     # A generic Pydantic model is a real class, so `get_args` does not show its variables.
     if variables := getattr(hint, "__pydantic_generic_metadata__", {}).get("parameters"):
         return hint[tuple(bind(it, bound) for it in variables)] if bound.keys() & variables else hint

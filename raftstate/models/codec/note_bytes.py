@@ -23,11 +23,14 @@ MARK = b"\xc1notes"
 """The prefix of encoded notes. No valid MessagePack begins with its first byte, 0xC1."""
 _LONG = struct.Struct(">BI")
 """The long header of an array or a map: its first byte, and its length."""
-_LONG_ARRAY, _LONG_MAP = 0xDD, 0xDF
+_LONG_ARRAY = 0xDD
+_LONG_MAP = 0xDF
 _HEADER_BYTES = {0xDE: 3, _LONG_MAP: 5}
 """The size of a map's header, by its first byte. The header of a short map has one byte."""
-_MAPS, _ARRAYS = {*range(0x81, 0x90), 0xDE, _LONG_MAP}, {*range(0x91, 0xA0), 0xDC, _LONG_ARRAY}
-"""The bytes with which a map and an array begin, except for the short forms of empty ones."""
+_MAPS = {*range(0x81, 0x90), 0xDE, _LONG_MAP}
+"""The bytes with which a map begins, except for the short form of an empty one."""
+_ARRAYS = {*range(0x91, 0xA0), 0xDC, _LONG_ARRAY}
+"""The same for an array."""
 _ITEMS = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _ENTRIES = msgspec.msgpack.Decoder(dict[Any, msgspec.Raw])
 _NOTE = msgspec.msgpack.Decoder(Note)
@@ -66,7 +69,8 @@ def attach(plain: bytes, notes: bytes) -> bytes:
     Notes whose checksum does not fit belong to another value, and are ignored.
     """
     content = msgspec.msgpack.decode(notes, type=bytes) if notes else b""
-    checksum, note = content[:8], content[8:]
+    checksum = content[:8]
+    note = content[8:]
     return with_note(plain, msgspec.Raw(note)) if note and checksum == xxh3_64_digest(plain + note) else plain
 
 

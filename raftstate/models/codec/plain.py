@@ -30,8 +30,10 @@ _PLAIN = DIRECT | {dict, list, tuple}
 _KEYS = frozenset({str, int, bytes})
 _ORDERED = frozenset({str, int, bytes, float})
 _ENCODER = msgspec.msgpack.Encoder()
-_LEVELS_MAX, _PARTS_MAX = 100, 10_000_000
-"""`is_plain` gives up beyond these, since a state may hold itself."""
+_LEVELS_MAX = 100
+"""`is_plain` gives up beyond this depth, since a state may hold itself."""
+_PARTS_MAX = 10_000_000
+"""It also gives up at a level with more parts than this."""
 
 
 class UnsupportedError(Exception):
@@ -94,7 +96,8 @@ def is_plain(value: object) -> bool:
     """
     if type(value) is list and DIRECT.issuperset(map(type, value)):
         return True
-    level, kinds = [value], {type(value)}
+    level = [value]
+    kinds = {type(value)}
     for _ in range(_LEVELS_MAX):
         if not kinds <= _PLAIN:
             return False

@@ -411,7 +411,8 @@ def _dropped_keys(value: Any, saved: Any) -> Iterator[tuple[str, object]]:
 @lru_cache(maxsize=1_024)
 def known_keys(kind: Any) -> frozenset[str] | None:
     """Return the keys that a class reads. None: the class decides what becomes of unknown keys."""
-    decorators, known = kind.__pydantic_decorators__, kind.model_fields
+    decorators = kind.__pydantic_decorators__
+    known = kind.model_fields
     aliases = [field.validation_alias for field in known.values() if field.validation_alias is not None]
     if "extra" in kind.model_config or kind.__pydantic_root_model__ or reads_input_itself(kind):
         return None

@@ -52,7 +52,8 @@ def certainly_comes_back(value: Any, hint: Any) -> bool:
         return is_plain(value)
     if hint is Any:
         return is_plain(value)
-    origin, args = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    args = get_args(hint)
     if origin in UNIONS:
         members = [each for each in args if each is not type(None)]
         if value is None and len(members) < len(args):

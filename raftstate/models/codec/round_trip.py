@@ -43,7 +43,8 @@ def _parts_to_compare(value: Any, back: Any) -> _Parts | None:
     if _has_fields(value) or (is_named_tuple(type(value)) and type(back) is Sketch):
         if _class_of(value) is not _class_of(back):
             return None
-        mine, theirs = _fields(value), _fields(back)
+        mine = _fields(value)
+        theirs = _fields(back)
         return ((part, theirs.get(name), f".{name}") for name, part in mine.items())
     if _has_fields(back):
         return () if isinstance(value, dict | list | tuple) or is_plain(value) else None
@@ -57,7 +58,8 @@ def _parts_to_compare(value: Any, back: Any) -> _Parts | None:
     if isinstance(value, set | frozenset) and isinstance(back, set | frozenset):
         if value == back:
             return ()
-        value, back = sorted(value, key=_sort_key), sorted(back, key=_sort_key)
+        value = sorted(value, key=_sort_key)
+        back = sorted(back, key=_sort_key)
     if isinstance(value, _LISTS) and isinstance(back, _LISTS) and len(value) == len(back):
         if is_named_tuple(type(value)) and not isinstance(back, tuple):
             return None
@@ -101,12 +103,14 @@ def _are_equal(one: Any, other: Any) -> bool:
 
 def _has_factory_of(value: defaultdict[Any, Any], back: defaultdict[Any, Any]) -> bool:
     """Return whether the one that came back makes the same defaults, as far as one can tell."""
-    mine, theirs = value.default_factory, back.default_factory
+    mine = value.default_factory
+    theirs = back.default_factory
     return theirs is mine or (theirs is not None and not isinstance(mine, type))
 
 
 def _difference(value: object, back: object) -> str:
-    name, other = type(value).__name__, _class_of(back).__name__
+    name = type(value).__name__
+    other = _class_of(back).__name__
     if type(value) is type(back):
         return f"it is {value!r:.80}, and would come back as {back!r:.80}. Convert it to plain data"
     return f"it is a {name}, and would come back as a {other}. {ADVICE}"

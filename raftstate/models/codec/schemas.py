@@ -51,7 +51,8 @@ def schema_of_class(kind: Any) -> Schema:
 
 
 def _schema(hint: Any, defs: dict[str, Schema]) -> Schema:
-    origin, args = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    args = get_args(hint)
     for format, kind in FORMATS.items():
         if hint is kind:
             return {"type": ["string", "number"] if kind is Decimal else "string", "format": format}
@@ -94,7 +95,8 @@ def _has_named_fields(kind: Any) -> bool:
 
 
 def _schema_of_fields(hint: Any, defs: dict[str, Schema]) -> Schema:
-    kind, hints = get_origin(hint) or hint, hints_of(hint)
+    kind = get_origin(hint) or hint
+    hints = hints_of(hint)
     properties = {field.key: _schema(hints[field.name].hint, defs) for field in fields_of(kind)}
     required = [field.key for field in fields_of(kind) if field.is_required]
     config = kind.__struct_config__ if issubclass(kind, msgspec.Struct) else None
@@ -114,7 +116,8 @@ def from_json(data: Any, hint: Any) -> Any:
             return Noted({key: split(each)[0] for key, each in parts.items()}, data.note)
         return Noted([split(each)[0] for each in parts] if type(parts) is list else parts, data.note)
     hint = unwrap_hint(hint)
-    origin, args = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    args = get_args(hint)
     kind = origin or hint
     if origin is Annotated:
         return from_json(data, args[0])

@@ -37,14 +37,19 @@ def annotation_of(function: Any, name: str, args: tuple[object, ...], named: Map
             owner, function = function, (get_origin(function) or function).__init__
         elif issubclass(type(function), functools.partial):
             partial: Any = function
-            function, args, named = partial.func, (*partial.args, *args), {**partial.keywords, **named}
+            function = partial.func
+            args = (*partial.args, *args)
+            named = {**partial.keywords, **named}
         elif type(function) is types.MethodType:
             owner = function.__self__ if isinstance(function.__self__, type) else _class_of(function.__self__)
-            function, args = function.__func__, (None, *args)
+            function = function.__func__
+            args = (None, *args)
         elif hasattr(function, "__wrapped__"):
             function = inspect.unwrap(function, stop=lambda each: type(each) is types.MethodType)
         elif callable(function) and type(type(function).__call__) is types.FunctionType:
-            owner, function, args = _class_of(function), type(function).__call__, (None, *args)
+            owner = _class_of(function)
+            function = type(function).__call__
+            args = (None, *args)
         else:
             return Any
     if function is asyncio.to_thread and name == RESULT and args:
@@ -125,7 +130,8 @@ def _resolve(written: Any, function: types.FunctionType, names: dict[str, Any]) 
     try:
         return resolve(written, function.__globals__, names)
     except NameError as error:
-        package, name = function.__module__, error.name or ""
+        package = function.__module__
+        name = error.name or ""
         while package := package.rpartition(".")[0]:
             if name not in names and isinstance(found := getattr(sys.modules.get(package), name, None), type):
                 return _resolve(written, function, {**names, name: found})
@@ -176,7 +182,8 @@ def _local_names(function: types.FunctionType, owner: type | None) -> dict[str, 
 
 def _awaited_type(hint: Any) -> Any:
     inner = unwrap_hint(hint)
-    origin, args = get_origin(inner), get_args(inner)
+    origin = get_origin(inner)
+    args = get_args(inner)
     if inner is typing.NoReturn or inner is typing.Never:
         return Any
     if (origin or inner) in _AWAITED:

@@ -74,7 +74,8 @@ def with_noted_parts(saved: Any) -> Any:
     plain, note = split(saved)
     if note is UNKNOWN or type(plain) not in (dict, list):
         return plain
-    parts, for_all = plain.copy(), note.parts.get(_ALL)
+    parts = plain.copy()
+    for_all = note.parts.get(_ALL)
     for key, part in plain.items() if type(plain) is dict else enumerate(plain):
         if (found := note.parts.get(key, for_all)) is not None:
             parts[key] = Noted(part, found)

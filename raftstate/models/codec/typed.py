@@ -238,15 +238,18 @@ def _with_keys(native: Any, saved: object) -> object:
 
 def _sketch_class(hint: Any, saved: Any) -> object:
     """Convert to a TypedDict, a named tuple, a model or a class with fields."""
-    kind, note = get_origin(hint) or hint, split(saved)[1]
+    kind = get_origin(hint) or hint
+    note = split(saved)[1]
     # A library may return a subclass of what it has annotated. One in the same module needs no import.
     if note.name != kind.__name__ and is_of_library(kind):
         for each in kind.__subclasses__():
             if (each.__name__, each.__module__) == (note.name, kind.__module__):
-                kind = hint = each
+                kind = each
+                hint = each
     if models.is_model_class(kind):
         return _restore_model(kind, saved)
-    hints, saved = hints_of(hint), with_noted_parts(saved)
+    hints = hints_of(hint)
+    saved = with_noted_parts(saved)
     if is_named_tuple(kind):
         names = note.detail or list(hints)
         if not isinstance(saved, list) or len(saved) > len(names):
@@ -322,8 +325,11 @@ def _read_fields(kind: Any, parts: dict[str, Any], note: Note) -> tuple[dict[str
 
     Return their values, and the errors of those that don't fit. The model may still know how to read these.
     """
-    hints, custom, is_sdk = hints_of(kind), models.custom_fields(kind), models.is_sdk_class(kind)
-    stored, errors = {}, dict[str, Exception]()
+    hints = hints_of(kind)
+    custom = models.custom_fields(kind)
+    is_sdk = models.is_sdk_class(kind)
+    stored = {}
+    errors = dict[str, Exception]()
     for name, part in parts.items():
         plain, own = split(part)
         was_stored = bool(own.name) if type(part) is Noted else note.is_of_class
@@ -357,7 +363,8 @@ def _part(hint: Hint, saved: object, key: object) -> object:
 
 def _sketch_choice(stand_in: _StandIn, saved: Any) -> object:
     """Convert to the member of an enum, or the value of a `Literal`, that is saved like this."""
-    hint, saved = stand_in.hint, split(saved)[0]
+    hint = stand_in.hint
+    saved = split(saved)[0]
     for choice in _choices(hint):
         if is_saved_alike(choice, saved):
             return choice
@@ -378,7 +385,8 @@ def _sketch_one_of(union: _StandIn, saved: Any) -> object:
     if is_scalar and not note.name and any(type(plain) in member.direct for _, member in union.members):
         return plain
     # Try the members that the note names, or all if it names none of them.
-    fits, errors = [], []
+    fits = []
+    errors = []
     for member in named or (member for _, member in union.members):
         try:
             fits.append((member, sketch_of(member.native, saved)))
@@ -454,7 +462,8 @@ def native_type(hint: Any) -> Any:
     if is_alias(hint):
         return _stand_in(hint, _sketch_one_of)
     hint = unwrap_hint(hint)
-    origin, args = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    args = get_args(hint)
     kind = origin or hint
     # msgspec takes literals of ints, strings and None, and enums of only ints or only strings.
     if origin is Literal or (isinstance(kind, enum.EnumType) and not issubclass(kind, enum.Flag)):
@@ -550,7 +559,8 @@ def _bound_fields(hint: Any, own: Any) -> dict[str, Any]:
     for base in vars(kind).get("__orig_bases__", kind.__bases__):
         origin = get_origin(base) or base
         if hasattr(origin, "__orig_bases__") and (fields.is_record_class(origin) or is_typed_dict(origin)):
-            inherited, in_base = _bound_fields(bind(base, bound), own), _annotations(origin)
+            inherited = _bound_fields(bind(base, bound), own)
+            in_base = _annotations(origin)
             found |= {name: each for name, each in inherited.items() if in_base[name] == declared.get(name)}
     return found
 

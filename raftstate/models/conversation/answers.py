@@ -105,7 +105,8 @@ class AsyncAnswer:
         except BaseException:
             await self._exit_stack.aclose()
             raise
-        self._flushing, self._is_open = asyncio.create_task(self._keep_flushing()), True
+        self._flushing = asyncio.create_task(self._keep_flushing())
+        self._is_open = True
         return self
 
     async def __aexit__(
@@ -209,7 +210,8 @@ class AsyncAnswer:
 
     async def _prepare_claim(self, lease: Lease) -> Change:
         seen, change = await self._prepare_head_write()
-        notes, question = self._chat._notes(seen.head), self._question
+        notes = self._chat._notes(seen.head)
+        question = self._question
         writer = self._by or this_worker()
         rows = (
             Put(notes.key("answer", question), encode_row(Begun(question, self._attempt))),
@@ -229,7 +231,8 @@ class AsyncAnswer:
 
     async def _flush(self, *, is_last: bool = False) -> None:
         """Store the buffered text as the next part. `is_last`: also give up the claim."""
-        waiting, question = "".join(self._waiting), self._question
+        waiting = "".join(self._waiting)
+        question = self._question
         self._waiting = [waiting[:PART_CHARACTERS_MAX], waiting[PART_CHARACTERS_MAX:]]
         text = self._waiting[0]
 

@@ -248,7 +248,8 @@ class AsyncConversation(ConversationQuestions):
         migrations. Others may write meanwhile. If this is interrupted, repeat it.
         """
         count = len(self._migrations or ())
-        position = migrated = 0
+        position = 0
+        migrated = 0
 
         async def prepare(entry: LogEntry) -> Change:
             versions = versions_of(entry)

@@ -74,12 +74,14 @@ class ConversationDetails:
         migrations: Migrations | None = None,
     ) -> None:
         self.name = name
-        self._store = store = owned_conversation(store, name, owner)
+        store = owned_conversation(store, name, owner)
+        self._store = store
         self._options: dict[str, Any] = {
             "now": now, "title": title, "metadata": metadata, "keep": keep, "migrations": migrations
         }  # fmt: skip
         """The arguments with which it can be opened again, on another store or for an owner."""
-        self._owner = owner = plain_owner(owner)
+        owner = plain_owner(owner)
+        self._owner = owner
         self._now = now
         self._migrations = migrations
         self._index = ConversationIndex(store, name, keep_ms_of(keep))

@@ -47,16 +47,19 @@ class Draft:
 
         In the first case nothing is written, so readers don't see the answer start over.
         """
-        chat, question = self._chat, self._question
+        chat = self._chat
+        question = self._question
         head = await chat._head(timeout=None)
         if head is not None:
             begun = (await chat._unfinished(head, revision=None, timeout=None)).get(question)
             if begun and begun.is_draft:
                 stored_text = await chat._notes(head).text(question, offset=0, revision=None, timeout=None)
                 if stored_text == text:
-                    self._attempt, self._offset = begun.attempt, len(text)
+                    self._attempt = begun.attempt
+                    self._offset = len(text)
                     return
-        self._attempt, self._offset = secrets.randbits(32) + 1, 0  # the id is never `_NO_DRAFT`
+        self._attempt = secrets.randbits(32) + 1  # the id is never `_NO_DRAFT`
+        self._offset = 0
         await self._write(
             lambda notes: (self._put_begun(notes, is_draft=True), notes.drop_text(question)), starts_over=True
         )
@@ -90,7 +93,8 @@ class Draft:
         stored attempt must be this one. If a condition fails, the writer gives up its draft, and raises
         nothing.
         """
-        chat, question = self._chat, self._question
+        chat = self._chat
+        question = self._question
 
         async def prepare() -> Change:
             seen, change = await chat._begin_write(timeout=None)

@@ -102,7 +102,8 @@ class _Poll:
 
     async def _emit_edits(self) -> bool:
         """Emit the edits of messages that the reader has. Return whether there are more."""
-        edits, seen = await self._notes.edits(self._revision), self._position
+        edits = await self._notes.edits(self._revision)
+        seen = self._position
         newest = edits[-1].revision if edits else 0
 
         def pass_edits(revision: int) -> None:
@@ -130,7 +131,8 @@ class _Poll:
         """Emit the next messages. Return whether there are more."""
         entries, more = await entries_after(self._chat._log, self._head, self._position.messages)
         for entry in entries:
-            self._position.messages, self._position.last = entry.position, checksum_of(entry.id)
+            self._position.messages = entry.position
+            self._position.last = checksum_of(entry.id)
             for question in versions_of(entry)[0].answers if self._position.answers else ():
                 self._position.answers.pop(question, None)
             self._emit("message", partial(message_of, entry, self._chat._migrations))

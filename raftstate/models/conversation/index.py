@@ -149,7 +149,8 @@ class ConversationIndex:
         The change is refused unless the stored row equals `seen`. `moves`: whether the conversation becomes
         its owner's newest.
         """
-        index_row, owner = self.row_of(head), decode_row(head.label, Label, self._what).owner
+        index_row = self.row_of(head)
+        owner = decode_row(head.label, Label, self._what).owner
         keep_ms = self._keep_ms
         if keep_ms is None:
             keep_ms = index_row.keep_ms if index_row else FOR_EVER
@@ -168,7 +169,8 @@ class ConversationIndex:
         subject = where(self._key)
         unchanged = subject.missing() if old is None else subject.value == encode_row(old)
         operations = [Delete(self._key) if new is None else Put(self._key, encode_row(new))]
-        old_list_key, new_list_key = self.list_key(old), self.list_key(new)
+        old_list_key = self.list_key(old)
+        new_list_key = self.list_key(new)
         if old_list_key not in (None, new_list_key):
             operations.append(Delete(old_list_key))
         if new_list_key not in (None, old_list_key):
@@ -265,8 +267,10 @@ class ConversationIndex:
         """Make the index row fit the log, after an older release or an interrupted delete. This tries once:
         if somebody writes meanwhile, that write updates the index row.
         """
-        index, log = ConversationIndex(self._store, self._name), self.log()
-        row, seen = await index.refresh(timeout), await log.stored(timeout)
+        index = ConversationIndex(self._store, self._name)
+        log = self.log()
+        row = await index.refresh(timeout)
+        seen = await log.stored(timeout)
         index_row = index.row_of(seen.head)
         has_new_writes = row is not None and seen.revision > row.mod_revision
         if index_row and not has_new_writes:

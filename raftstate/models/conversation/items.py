@@ -135,7 +135,8 @@ def _call_id(item: Any) -> str | None:
 
 def _answered_by(item: Any) -> str | None:
     """Return the id of the call whose output an item is; None: it is no output."""
-    kind, id = field_of(item, "type"), None
+    kind = field_of(item, "type")
+    id = None
     if kind == "mcp_approval_response":
         id = item.get("approval_request_id")
     elif isinstance(kind, str) and kind.endswith("_output"):

@@ -111,7 +111,8 @@ async def _recent(
 ) -> list[ConversationSummary]:
     start, end = period.checked().span(pack(prefix))
     found: dict[str, ConversationSummary] = {}
-    reader, more = ListReader(store, timeout), start < end
+    reader = ListReader(store, timeout)
+    more = start < end
     while more and len(found) < limit:
         page = await reader.page(start, end, min(limit - len(found), PAGE_ROWS))
         for summary in await asyncio.gather(*(_summary(store, owner, row, timeout) for row in page.kvs)):
@@ -139,7 +140,8 @@ async def _summary(store: Store, owner: str, row: Row, timeout: Timeout) -> Conv
         return None  # it was erased just now
     if last is None:
         return None
-    details, at = details_of(head), moment_of(-cast(int, unpack(row.key)[2]))
+    details = details_of(head)
+    at = moment_of(-cast(int, unpack(row.key)[2]))
     return ConversationSummary(name, details.title, at, message_of(last), details.metadata, details.assigned)
 
 

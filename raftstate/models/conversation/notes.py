@@ -186,7 +186,8 @@ def with_text(answer: Part, key: bytes, value: bytes) -> Part | None:
     place, _, _, kind, question, end = [*unpack(key), None, None, None, None][:6]
     if (place, kind, question) != (NOTES, "text", name_component(answer.question, "message", _ID_BYTES_MAX)):
         return None
-    text, missing = decode_row(value, str, "a part of an answer"), cast(int, end) - len(answer.text)
+    text = decode_row(value, str, "a part of an answer")
+    missing = cast(int, end) - len(answer.text)
     if missing > len(text):
         return None
     return answer if missing <= 0 else msgspec.structs.replace(answer, text=answer.text + text[-missing:])

@@ -123,7 +123,8 @@ class ConversationQuestions(ConversationDetails):
         """Return the change that marks questions as answered. Raises ConflictError."""
         if not questions:
             raise ConflictError(f"no message of {self._what} waits for this answer; nothing was stored")
-        notes, change = self._notes(head), Change()
+        notes = self._notes(head)
+        change = Change()
         unfinished = await notes.unfinished(None, timeout)
         for question in questions:
             change += await self._require_pending(question, timeout)

@@ -91,7 +91,8 @@ def _data_in(block: Any) -> str | bytes:
 
 def _count_tokens(media: str, data: str | bytes) -> int:
     if isinstance(data, str) and (url := _DATA_URL.match(data)):
-        media, data = url[1] or media, data[url.end() :]
+        media = url[1] or media
+        data = data[url.end() :]
     if media.startswith("image"):
         return _IMAGE_TOKENS
     if media.startswith(("audio", "video")):

@@ -202,7 +202,8 @@ class Files:
 
         `times`: when it was changed, and its deadline; None: its `keep` begins now.
         """
-        size, count = draft.size + len(rest), draft.count + bool(rest)
+        size = draft.size + len(rest)
+        count = draft.count + bool(rest)
         head = FileRecord(name, content=draft.id, size=size, count=count, keep_ms=keep_ms)
 
         async def prepare() -> Change:
@@ -293,7 +294,8 @@ class Files:
 
     async def clear(self) -> int:
         """Delete all expired files, and the contents that no file has. Return the number of the files."""
-        deleted, more = 0, True
+        deleted = 0
+        more = True
         while more:
             count, more = await self._expire(_EXPIRED_AT_ONCE)
             deleted += count

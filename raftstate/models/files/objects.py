@@ -138,7 +138,8 @@ class AsyncFileReader(_OpenFile, AsyncClosing):
         self._line_end: re.Pattern[Any] = _LINE_END if text is None else _TEXT_LINE_ENDS[text.newline]
         self._decoder: codecs.IncrementalDecoder | io.IncrementalNewlineDecoder | None = None
         if text is not None:
-            self._decoder = decoder = codecs.getincrementaldecoder(text.encoding)(text.errors)
+            decoder = codecs.getincrementaldecoder(text.encoding)(text.errors)
+            self._decoder = decoder
             if not text.newline:
                 self._decoder = io.IncrementalNewlineDecoder(decoder, translate=text.newline is None)
 
@@ -160,7 +161,8 @@ class AsyncFileReader(_OpenFile, AsyncClosing):
         size = -1 if size is None else size
         async with self._lock:
             await self._load_head()
-            parts, count = [], len(self._buffer) - self._at
+            parts = []
+            count = len(self._buffer) - self._at
             try:
                 while (size < 0 or count < size) and (part := await self._next_part()) is not None:
                     parts.append(part)
@@ -194,7 +196,9 @@ class AsyncFileReader(_OpenFile, AsyncClosing):
             position = origins[whence] + offset
             self._at += position - self.tell()
             if not 0 <= self._at <= len(self._buffer):
-                self._buffer, self._at, self._fetched = b"", 0, position
+                self._buffer = b""
+                self._at = 0
+                self._fetched = position
             return position
 
     def tell(self) -> int:
@@ -205,7 +209,9 @@ class AsyncFileReader(_OpenFile, AsyncClosing):
 
     async def close(self) -> None:
         """Close the file."""
-        self.closed, self._buffer, self._at = True, self._buffer[:0], 0
+        self.closed = True
+        self._buffer = self._buffer[:0]
+        self._at = 0
 
     def as_bytes(self) -> AsyncFileReader:
         """Return a new reader of the same file, for bytes."""
@@ -219,7 +225,8 @@ class AsyncFileReader(_OpenFile, AsyncClosing):
 
     def _extend_buffer(self, parts: list[Any]) -> None:
         if parts:
-            self._buffer, self._at = self._buffer[:0].join([self._buffer[self._at :], *parts]), 0
+            self._buffer = self._buffer[:0].join([self._buffer[self._at :], *parts])
+            self._at = 0
 
     def _take(self, count: int) -> Any:
         self._at += count
@@ -300,7 +307,8 @@ class AsyncFileWriter(_OpenFile):
     async def write(self, data: ReadableBuffer | str) -> int:
         """Write bytes, or a str in a text mode. Return their number."""
         if isinstance(data, str) and self._encoder is not None:
-            count, data = len(data), self._encoder.encode(data)
+            count = len(data)
+            data = self._encoder.encode(data)
         elif not isinstance(data, str) and self._encoder is None:
             count = memoryview(data).nbytes
         else:
@@ -359,7 +367,8 @@ class AsyncFileWriter(_OpenFile):
             try:
                 self._check_no_failure()
                 await self._send(CHUNK_BYTES)
-                rest, must_be_new = bytes(self._buffer), self.mode[0] == "x"
+                rest = bytes(self._buffer)
+                must_be_new = self.mode[0] == "x"
                 await self._files.put(self.name, self._draft, rest, self._keep_ms, must_be_new=must_be_new)
             finally:
                 await self._end()

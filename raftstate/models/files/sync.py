@@ -21,11 +21,13 @@ def sync_file(file: AsyncFileReader | AsyncFileWriter, run: Run) -> IO[Any]:
     text = file.text
     opened: io.IOBase
     if isinstance(file, AsyncFileReader):
-        opened = reader = io.BufferedReader(_Reader(run(file.as_bytes().__aenter__()), run), _READ_BYTES)
+        opened = io.BufferedReader(_Reader(run(file.as_bytes().__aenter__()), run), _READ_BYTES)
+        reader = opened
         if text is not None:
             opened = io.TextIOWrapper(reader, text.encoding, text.errors, text.newline)
     else:
-        opened = writer = _Writer(run(file.__aenter__()), run)
+        opened = _Writer(run(file.__aenter__()), run)
+        writer = opened
         if text is not None:
             # Line ends are stored as they are written, on every system.
             opened = _TextWriter(cast(Any, writer), text.encoding, text.errors, "\n", write_through=True)
@@ -38,7 +40,8 @@ class _Reader(io.RawIOBase):
     def __init__(self, inner: AsyncFileReader, run: Run) -> None:
         self._async = inner
         self._run = run
-        self.name, self.mode = inner.name, inner.mode
+        self.name = inner.name
+        self.mode = inner.mode
 
     def readable(self) -> bool:
         return True
@@ -67,7 +70,8 @@ class _Writer(io.BufferedIOBase):
     def __init__(self, inner: AsyncFileWriter, run: Run) -> None:
         self._async = inner
         self._run = run
-        self.name, self.mode = inner.name, inner.mode[0] + "b"
+        self.name = inner.name
+        self.mode = inner.mode[0] + "b"
 
     @property
     def closed(self) -> bool:

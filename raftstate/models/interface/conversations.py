@@ -49,7 +49,8 @@ class NativeConversation:
 
     async def messages_up_to(self, length: int) -> AsyncIterator[tuple[Message, Native | None]]:
         """Yield the messages up to a position, each with the framework's messages that it holds."""
-        chat, position = self.conversation, 0
+        chat = self.conversation
+        position = 0
         while position < length:
             page = await chat._log.page(after=position, limit=PAGE)
             if not page:

@@ -47,7 +47,8 @@ class WorkflowStep:
     """A step with a small, plain result. It needs no claim. `store`: None means the workflow's own."""
 
     def __init__(self, workflow: AsyncWorkflow, name: str, store: Store | None = None) -> None:
-        self._workflow, self._name = workflow, name
+        self._workflow = workflow
+        self._name = name
         self._store = workflow._store if store is None else store
         self._key = step_key(CheckpointRows(self._store, workflow.name), name)
         self._read_revision = 0

@@ -25,7 +25,9 @@ class RunningJob:
     """The run behind a job's context. It has no state of its own, so a run may have many of these."""
 
     def __init__(self, context: AsyncJobContext) -> None:
-        self._job, self._typed, self._run = context._job, context._shared, context._job._run
+        self._job = context._job
+        self._typed = context._shared
+        self._run = context._job._run
         self.what = self._job._what
         """The job's name in messages."""
 

@@ -10,7 +10,8 @@ from raftstate.models.workflow.events import PAGE, AsyncEvents, Event
 
 async def events_with_revisions(events: AsyncEvents) -> AsyncIterator[tuple[Event, int]]:
     """Yield all events, each with the revision that has stored it."""
-    position, has_events = 0, await events.exist(None)
+    position = 0
+    has_events = await events.exist(None)
     while has_events and (page := await events._log.page(after=position, limit=PAGE)):
         for entry in page:
             yield events._event(entry), entry.created

@@ -32,7 +32,9 @@ from raftstate.models.maintenance.langgraph_markers import (
 from raftstate.protocol.compare import Compare
 from raftstate.protocol.operations import Delete
 
-KIND, HEAD, RUN = "graph", "head", "run"
+KIND = "graph"
+HEAD = "head"
+RUN = "run"
 RUNS = "langgraph-run"
 INDEX = "langgraph-index"
 _UUID_EPOCH = datetime(1582, 10, 15, tzinfo=UTC)
@@ -101,7 +103,8 @@ async def delete_thread(store: Store, thread: str, timeout: Timeout = None) -> N
 
 
 async def _delete_rows(store: Store, thread: str, timeout: Timeout) -> None:
-    (start, end), head_key = prefix_range((KIND, thread)), pack((KIND, thread, HEAD, ""))
+    start, end = prefix_range((KIND, thread))
+    head_key = pack((KIND, thread, HEAD, ""))
     while True:
         head = await store.get(head_key, timeout=timeout)
         unchanged = unmoved(head_key, head)

@@ -71,7 +71,8 @@ async def clear_few_markers(store: Store, timeout: Timeout) -> None:
 
 async def clear_markers(store: Store, timeout: Timeout) -> None:
     """Delete the old markers. Stop at a full page that has none: the few others aren't worth reading all."""
-    (first, end), start = _SPAN, _random_key()
+    first, end = _SPAN
+    start = _random_key()
     for span in ((start, end), (first, start)):
         async for rows in scan_pages(store, *span, _PAGE_ROWS, timeout):
             if not await _clear(store, rows, timeout) and len(rows) == _PAGE_ROWS:

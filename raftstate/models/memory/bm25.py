@@ -43,8 +43,10 @@ _QUESTION_WORDS = frozenset(
 )
 _QUESTION_WEIGHT = 0.1
 """These words are rare in texts, so they would count much. But they say nothing about a question's topic."""
-_SATURATION, _LENGTH_WEIGHT = 1.2, 0.75
-"""BM25's k1 and b, at their usual values."""
+_SATURATION = 1.2
+"""BM25's k1, at its usual value."""
+_LENGTH_WEIGHT = 0.75
+"""BM25's b, at its usual value."""
 
 
 def normalized(form: Literal["NFC", "NFKD"], text: str) -> str:

@@ -48,7 +48,8 @@ class BatchResult:
 async def embed_and_store(opened: Opened, memories: Sequence[MemoryRecord]) -> BatchResult:
     """Store embeddings for one batch. If `embed` fails, halve the batch, so one text blocks no others."""
     assert opened.embed is not None
-    result, failures_in_a_row = BatchResult(), 0
+    result = BatchResult()
+    failures_in_a_row = 0
     embedded: list[tuple[MemoryRecord, bytes]] = []
     to_try = [memories]
     while to_try and failures_in_a_row < _FAILURES_MAX:
@@ -79,7 +80,8 @@ async def embed_missing(opened: Opened, found: SearchHit) -> int:
     When only refused texts are left, each search retries one of them. A failure is logged, and the search
     still finds these memories by their words.
     """
-    missing, refusals = found.unembedded, found.checks.refusals
+    missing = found.unembedded
+    refusals = found.checks.refusals
     untried = [memory for memory in missing if memory.id not in refusals]
     if untried:
         batch = nlargest(EMBED_BATCH_SIZE, untried, key=lambda memory: memory.updated_us)
@@ -105,7 +107,8 @@ async def check_model(opened: Opened, found: SearchHit, query: bytes | None) -> 
 
     To find that out, it embeds the oldest memory again, once for each index, and compares the two vectors.
     """
-    checks, has_other_model = found.checks, found.has_other_lengths
+    checks = found.checks
+    has_other_model = found.has_other_lengths
     if opened.embed is not None and found.oldest is not None:
         checks.is_compared = True
         text, stored = found.oldest

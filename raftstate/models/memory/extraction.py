@@ -116,8 +116,10 @@ def _candidates(answer: str) -> Iterator[tuple[int, Any]]:
         try:
             data, at = json.JSONDecoder().raw_decode(answer, start)
         except json.JSONDecodeError as error:
-            data, at = error, max(error.pos, start + 1)
-        before, after = answer[:start].rstrip(" \t"), answer[at:].strip("`.* \t\r\n")
+            data = error
+            at = max(error.pos, start + 1)
+        before = answer[:start].rstrip(" \t")
+        after = answer[at:].strip("`.* \t\r\n")
         begins_line = not before or before.endswith(("\n", "```", "```json", ">"))
         ends_line = not answer[at:].partition("\n")[0].strip("`. \t\r")
         is_from_example = isinstance(data, list) and all(each in EXAMPLE for each in data)  # or it is empty

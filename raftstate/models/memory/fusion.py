@@ -12,20 +12,23 @@ from raftstate.models.memory.rows import MemoryRecord
 Scores = Mapping[str, float]
 """By the ids of memories."""
 
-_FIXED_WORDS_SHARE, _ADAPTIVE_WORDS_SHARE = 0.35, 0.55
+_FIXED_WORDS_SHARE = 0.35
+_ADAPTIVE_WORDS_SHARE = 0.55
 _SPREAD_MIN = 0.05
 """Smaller differences between cosines are mostly noise, and must not be magnified."""
 _CONVINCING_SCORE = 4.0
 """A match by words gets the full share from this score on. One word among a few facts scores far less."""
 
-_NEIGHBORS, _NEIGHBOR_SHARE = (-2, -1, 1, 2), 0.3
+_NEIGHBORS = (-2, -1, 1, 2)
+_NEIGHBOR_SHARE = 0.3
 _ANSWER_SHARE = 0.8
 _QUESTION_MARKS = frozenset("?\uff1f\u061f")
 
 
 def fixed(cosines: Scores, by_words: Scores) -> dict[str, float]:
     """Return a weighted sum of the cosine, and of the score by words relative to the best one."""
-    best, share = max(by_words.values(), default=1.0), _FIXED_WORDS_SHARE
+    best = max(by_words.values(), default=1.0)
+    share = _FIXED_WORDS_SHARE
     return {id: (1 - share) * cosine + share * by_words.get(id, 0) / best for id, cosine in cosines.items()}
 
 

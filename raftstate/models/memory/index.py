@@ -123,7 +123,8 @@ class Index:
         self._clear()
 
     def _clear(self) -> None:
-        self._serial, self._mark = 0, b""
+        self._serial = 0
+        self._mark = b""
         self._unread: list[str] = []
         """Memories that have changed up to the commit `_serial`, and must still be read."""
         self._records: dict[str, MemoryRecord] = {}
@@ -148,7 +149,8 @@ class Index:
         if ids is None:
             await self._load(rows)
         self._unread += ids or []
-        self._serial, self._mark = head.serial, head.mark
+        self._serial = head.serial
+        self._mark = head.mark
         while self._unread:
             await self._put_all(await self.entries(rows, self._unread[-_READ_TOGETHER:]))
             del self._unread[-_READ_TOGETHER:]
@@ -158,7 +160,8 @@ class Index:
         if not self._mark or head.serial < self._serial:
             return None
         ids: dict[str, None] = {}
-        mark, span = self._mark, (rows.key("change", self._serial + 1), rows.key("change", head.serial + 1))
+        mark = self._mark
+        span = (rows.key("change", self._serial + 1), rows.key("change", head.serial + 1))
         if head.serial > self._serial:
             for row in [row async for row in scan(rows.store, *span, timeout=rows.timeout)]:
                 changed = decode_row(row.value, Changed, "a change of memories")
@@ -192,7 +195,8 @@ class Index:
     def put(self, id: str, entry: Entry) -> Entry:
         """Add, replace or remove a memory. Return what was there before."""
         new, vector = entry
-        old, old_vector = self._records.pop(id, None), self._vectors.pop(id, None)
+        old = self._records.pop(id, None)
+        old_vector = self._vectors.pop(id, None)
         if old is not None:
             self._size_bytes -= _size_bytes(old, old_vector)
             if self._words is not None:
@@ -234,7 +238,8 @@ class Index:
             best = await self._compute(self._with_neighbors, query, matches)
         else:
             best, others = await self._rank(query)
-        unembedded, oldest = [each for each in others if each.id not in self._vectors], None
+        unembedded = [each for each in others if each.id not in self._vectors]
+        oldest = None
         if query.wants_oldest and self._vectors and not self._checks.is_compared:
             id = min(self._vectors, key=lambda id: self._records[id].updated_us)
             oldest = self._records[id].text, self._vectors[id]
@@ -266,7 +271,8 @@ class Index:
         cosines = {record.id: cosine for record, cosine in near}
         # A memory without a fitting embedding counts as just near enough, so that its words decide.
         default_cosine = near[: query.limit][-1][1] if near else 0.0
-        without_vector, unscored = {each.id for each in others}, []
+        without_vector = {each.id for each in others}
+        unscored = []
         for record, _ in by_words:
             if record.id in without_vector:
                 cosines[record.id] = default_cosine
@@ -298,9 +304,12 @@ class Index:
 
     def _by_vector(self, query: Query, vector: bytes) -> tuple[Ranked, list[MemoryRecord]]:
         """Return the nearest memories with their cosines, and the memories without a usable embedding."""
-        ids, vectors, others = [*self._vectors], [*self._vectors.values()], []
+        ids = [*self._vectors]
+        vectors = [*self._vectors.values()]
+        others = []
         if query.filters or len(ids) < len(self._records) or set(map(len, vectors)) != {len(vector)}:
-            ids, vectors = [], []
+            ids = []
+            vectors = []
             for record in filter(query.admits, self._records.values()):
                 embedding = self._vectors.get(record.id, b"")
                 if len(embedding) == len(vector):
@@ -368,7 +377,8 @@ async def search(rows: MemoryRows, query: Query) -> SearchHit:
     cached = _indexes.pop(key, None)
     if cached is not None and query.vector is not None and not cached.has_vectors:
         cached = None
-    index = _indexes[key] = cached or Index(query.vector is not None)
+    index = cached or Index(query.vector is not None)
+    _indexes[key] = index
     async with index.lock:
         size_bytes = index.size_bytes
         try:
@@ -384,7 +394,8 @@ async def search(rows: MemoryRows, query: Query) -> SearchHit:
 
 async def _search_together(index: Index, rows: MemoryRows, outside: MemoryRows, query: Query) -> SearchHit:
     """Search within `together`. Its uncommitted writes are put into the index for this search only."""
-    committed, head = await outside.head(), await rows.head()
+    committed = await outside.head()
+    head = await rows.head()
     assert head is not None
     changed = None
     if committed is not None:
@@ -392,7 +403,8 @@ async def _search_together(index: Index, rows: MemoryRows, outside: MemoryRows, 
         changed = await index.changed_ids(rows, head)
     if changed is None:
         # These are the owner's first memories, or somebody has written since the function began.
-        index, changed = Index(query.vector is not None), []
+        index = Index(query.vector is not None)
+        changed = []
         await index.catch_up(rows, head)
     before = {id: index.put(id, entry) for id, entry in (await index.entries(rows, changed)).items()}
     try:
@@ -404,10 +416,12 @@ async def _search_together(index: Index, rows: MemoryRows, outside: MemoryRows, 
 
 def _trim() -> None:
     """Drop the indexes of closed event loops, and those that have not been used for the longest time."""
-    size_bytes = count = 0
+    size_bytes = 0
+    count = 0
     for key, index in reversed(_indexes.copy().items()):
         if not key.loop.is_closed():
-            size_bytes, count = size_bytes + index.size_bytes, count + 1
+            size_bytes = size_bytes + index.size_bytes
+            count = count + 1
         if key.loop.is_closed() or count > KEPT_MAX or (size_bytes > KEPT_BYTES_MAX and count > 1):
             _indexes.pop(key, None)
 

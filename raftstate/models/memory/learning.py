@@ -194,7 +194,8 @@ async def _store_answer(rows: MemoryRows, answer: _Answer, place: ListRow, note:
 
     async def store_some(draft: Draft) -> tuple[list[MemoryRecord], list[_Lesson]]:
         batch: list[MemoryRecord] = []
-        key, batch_key = rows.key(*place), rows.key(*progress.batch_place(answer.messages[0]))
+        key = rows.key(*place)
+        batch_key = rows.key(*progress.batch_place(answer.messages[0]))
         if await draft.read(key) != note or await draft.read(batch_key) is not None:
             return batch, []
         lessons = await _without_deleted(draft, answer, remaining)

@@ -49,7 +49,8 @@ log = hiding_logger("raftstate.models.memory")
 
 _RENEWED_TOGETHER_MAX = 10
 """How many memories one call renews within `together`, where all must fit into one transaction."""
-_LINE_TOKENS_MIN, _LINES_MAX = 4, 1_000
+_LINE_TOKENS_MIN = 4
+_LINES_MAX = 1_000
 
 
 class AsyncMemory:
@@ -113,7 +114,8 @@ class AsyncMemory:
         self.owner = owner
         self._embed_query = None if embed_query is None else for_lists(embed_query)
         self._is_adaptive = fusion == "adaptive"
-        self._is_hybrid, self._with_neighbors = hybrid, neighbors
+        self._is_hybrid = hybrid
+        self._with_neighbors = neighbors
         self._rows = MemoryRows(store, owner, timeout)
         self._opened = Opened(self._rows, embed, Caller())
         self._keep_ms = keep_ms_of(keep)
@@ -381,7 +383,8 @@ class AsyncMemory:
         """
         if self._opened.embed is None:
             raise FailedPreconditionError("there is no model for the embeddings; open the memory with embed=")
-        count, step = 0, self._opened.caller.step
+        count = 0
+        step = self._opened.caller.step
         ids = await step(self._rows.ids())
         failure: Exception | None = None
         for first in range(0, len(ids), EMBED_BATCH_SIZE):

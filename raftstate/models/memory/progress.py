@@ -100,7 +100,8 @@ async def last_shared(opened: Opened, chat: Chat, page: list[Message]) -> Messag
             page = await caller.call("chat", chat.messages, after=page[0].position - 1)
         for message_hash in hashes:
             if page and _hash(page[0]) == message_hash:
-                last, page = page[0], page[1:]
+                last = page[0]
+                page = page[1:]
     return last
 
 
@@ -127,6 +128,7 @@ async def _position_in_parent(rows: MemoryRows, reads_key: bytes) -> int:
     note = await rows.value_at(*note_place(name))
     if note is None:
         return 0
-    position, parent = _position_in(note), AsyncConversation(rows.store, name)
+    position = _position_in(note)
+    parent = AsyncConversation(rows.store, name)
     found = await parent.messages(after=position - 1, limit=1, timeout=rows.timeout)
     return position if found and note_of(found[0]) == note else 0

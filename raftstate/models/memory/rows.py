@@ -239,7 +239,8 @@ class MemoryRows(Records[MemoryRecord]):
         await self.find_place()
         start, end = self.list_of(kind, period)
         found: dict[str, MemoryRecord] = {}
-        reader, count = ListReader(self.store, self.timeout), min(limit, _PAGE_ROWS_MAX)
+        reader = ListReader(self.store, self.timeout)
+        count = min(limit, _PAGE_ROWS_MAX)
         while start < end and len(found) < limit:
             page = await reader.page(start, end, count)
             # A memory that was written to since the page was read has a new time, but still belongs here.

@@ -14,7 +14,8 @@ class Remembered(SyncWrapper[AsyncRemembered], MemoryFields):
 
     def __init__(self, inner: AsyncRemembered) -> None:
         super().__init__(inner, finish)
-        self.new, self.relevance = inner.new, inner.relevance
+        self.new = inner.new
+        self.relevance = inner.relevance
 
     @property
     def _record(self) -> MemoryRecord:  # type: ignore[override]  # only the async object writes it

@@ -45,8 +45,12 @@ T = TypeVar("T")
 log = hiding_logger("raftstate.models.keeping")
 
 RECORD_BYTES_MAX = 100_000
-_OPERATIONS_FULL, _BYTES_FULL = 100, 1_000_000
-"""A draft of this size takes no further edit. The edit that crosses it still fits into etcd's limits."""
+_OPERATIONS_FULL = 100
+"""A draft with this many operations takes no further edit. The edit that crosses it still fits into etcd's
+limits.
+"""
+_BYTES_FULL = 1_000_000
+"""The same for a draft's size."""
 _READ_AHEAD = 24
 _CLEARED_PER_OTHER = 200
 """How many expired memories of each other owner a new owner's first add deletes. Once it has deleted so many
@@ -75,7 +79,8 @@ class Draft:
         self.rows = rows
         self._row = row
         self._head = head_of(row) or MemoryHead(rows.owner, token_bytes(16))
-        self._count, self._time_us = self._head.count, self._head.time_us
+        self._count = self._head.count
+        self._time_us = self._head.time_us
         self._values: dict[bytes, bytes | None] = {}
         self._operations: dict[bytes, Put | Delete] = {}
         self._size_bytes = 0
@@ -135,7 +140,8 @@ class Draft:
 
     async def add(self, fact: Fact) -> MemoryRecord:
         """Add a memory, or count it once more. Return it."""
-        old, now_us = await self.same_as(fact.record), self._next_time_us()
+        old = await self.same_as(fact.record)
+        now_us = self._next_time_us()
         if old is None and fact.record.is_separate:
             merged = await self.same_as(replace(fact.record, is_separate=False))
             if merged is not None and merged.decoded_metadata() == fact.record.decoded_metadata():
@@ -263,7 +269,8 @@ class Draft:
         """Return the commit. It is empty if nothing was written."""
         if not self._operations:
             return Change()
-        rows, old = self.rows, self._head
+        rows = self.rows
+        old = self._head
         head = MemoryHead(old.owner, old.birth, self._count, old.serial + 1, token_bytes(8), self._time_us)
         self.write(rows.head_key, encode_row(head))
         self.write(rows.key("change", head.serial), encode_row(Changed(old.mark, head.mark, [*self._ids])))
@@ -364,7 +371,8 @@ async def _edit_range(
     limit: int | None,
 ) -> int:
     """Edit the memories whose rows are in [start, end). Return how often the edit has returned True."""
-    count, size = 0, min(limit or 1_000, 1_000)
+    count = 0
+    size = min(limit or 1_000, 1_000)
     while True:
         page = await read_keys(rows.store, start, end, size, rows.timeout)
         ids = [*map(rows.id_in, page.kvs)]

@@ -50,10 +50,12 @@ async def _delete_stale_rows(rows: JobRows, timeout: Timeout) -> None:
     if not any([await has_keys(store, *span, timeout) for span in (guarded, rows.span("added"), *by_id)]):
         return
     records = scan(store, *rows.span("record"), keys_only=True, timeout=timeout)
-    revisions, created = {}, {}
+    revisions = {}
+    created = {}
     async for row in records:
         id = unpack(row.key)[-1]
-        revisions[id], created[id] = row.mod_revision, row.create_revision
+        revisions[id] = row.mod_revision
+        created[id] = row.create_revision
     outdated = [
         [row.key]
         async for row in scan(store, *rows.span("added"), keys_only=True, timeout=timeout)

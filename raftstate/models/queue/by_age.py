@@ -62,7 +62,10 @@ class ByAge:
     def __init__(
         self, rows: JobRows, index: ListRow, reader: ListReader, is_page: bool, after: bytes = b""
     ) -> None:
-        self._rows, self._index, self._reader, self._after = rows, index, reader, after
+        self._rows = rows
+        self._index = index
+        self._reader = reader
+        self._after = after
         self._may_count = is_page and index[0] == "owner"
         self._times: ListRow = "added", index[1] if index[0] == "owner" else WHOLE_QUEUE
         self._heap: list[tuple[bytes, int, Entry | _Read]] = []
@@ -103,7 +106,8 @@ class ByAge:
                     async for rest in self._reader.pages(start, tree_end, KEYS_PER_PAGE, keys_only=True):
                         found += self._entries_of(rest.kvs)
                 start = tree_end
-            lowest, size = start.removeprefix(self._rows.key(*self._index)), min(4 * size, KEYS_PER_PAGE)
+            lowest = start.removeprefix(self._rows.key(*self._index))
+            size = min(4 * size, KEYS_PER_PAGE)
             self._push(lowest, partial(self._read_index, start, end, size))
         times = await self._times_of([each for each in found if may_be_backdated(each.id)])
         for _, created_ms, id, row in found:
@@ -112,7 +116,8 @@ class ByAge:
 
     def _entries_of(self, rows: Sequence[Row]) -> list[Entry]:
         """Return rows of the index with the times in their keys."""
-        length, entries = len(self._rows.key(*self._index)), []
+        length = len(self._rows.key(*self._index))
+        entries = []
         for row in rows:
             created_ms, id = cast("tuple[int, Element]", unpack(row.key[length:]))
             entries.append(Entry(created_ms, created_ms, id, row))
@@ -130,8 +135,10 @@ class ByAge:
 
     async def _read_time_rows(self, entries: list[Entry]) -> dict[tuple[int, Element], int]:
         """Like `_times_of`. It gives up if so many rows belong to other jobs that the records are cheaper."""
-        rows, times = self._rows, {}
-        length, keys_left = len(rows.key(*self._times)), _KEYS_PER_RECORD * len(entries)
+        rows = self._rows
+        times = {}
+        length = len(rows.key(*self._times))
+        keys_left = _KEYS_PER_RECORD * len(entries)
         span = (
             rows.key(*self._times, entries[0].created_ms),
             rows.key(*self._times, entries[-1].created_ms + 1),
@@ -154,7 +161,8 @@ class ByAge:
         deleted. Pages then miss the added ones until `upkeep`. Old children expire first, so the oldest must
         still be there.
         """
-        rows, times = self._rows, await self._count(*self._times, created_ms)
+        rows = self._rows
+        times = await self._count(*self._times, created_ms)
         if times.count <= _LARGE_TREE or times.count != (await self._count(*self._index, created_ms)).count:
             return False
         oldest = await rows.of(times.kvs, timeout=self._reader.timeout)
@@ -163,7 +171,8 @@ class ByAge:
 
     async def _count(self, *prefix: Element) -> RangeResult:
         """Return the first key with a prefix, and their number. It is much cheaper to count the present."""
-        span, reader = self._rows.span(*prefix), self._reader
+        span = self._rows.span(*prefix)
+        reader = self._reader
         present = await self._rows.store.range(*span, limit=1, keys_only=True, timeout=reader.timeout)
         if present.revision == reader.revision or present.count <= _LARGE_TREE:
             return present
@@ -172,7 +181,8 @@ class ByAge:
     async def _read_tree(self, created_ms: int, after: bytes, size: int) -> None:
         """Like `_read_index`, from the time rows of a tree alone."""
         rows = self._rows
-        prefix, listed = rows.key(*self._times, created_ms), rows.key(*self._index, created_ms)
+        prefix = rows.key(*self._times, created_ms)
+        listed = rows.key(*self._index, created_ms)
         end = rows.span(*self._times, created_ms)[1]
         page = await self._reader.page(prefix + after + b"\x00", end, size, keys_only=True)
         for row in page.kvs:

@@ -104,7 +104,8 @@ class Definition(Generic[In, Out]):
         self._schedule = schedule
         self._parameter = _data_parameter(function)
         self._is_async = _is_async(function)
-        self.__module__, self.__doc__ = function.__module__, function.__doc__
+        self.__module__ = function.__module__
+        self.__doc__ = function.__doc__
 
     def __repr__(self) -> str:
         return f"<definition of job {self.name!r}>"

@@ -72,7 +72,8 @@ def follow(rows: JobRows, id: str, after: str | None) -> AsyncFollower:
     """Return an iterator over the updates of a job."""
 
     async def poll(text: str, revision: int) -> News:
-        cursor, found = _decode(text), []
+        cursor = _decode(text)
+        found = []
         row = await rows.store.get(rows.key_of(id), revision=revision)
         job = None if row is None else rows.decode(row.value, row.mod_revision)
         if job is None or job.is_expired(rows.store):
@@ -89,7 +90,8 @@ def follow(rows: JobRows, id: str, after: str | None) -> AsyncFollower:
             if has_missed:
                 found.append(FoundUpdate(str(cursor), "trimmed"))
         state = state_checksum(job)
-        has_ended, is_new = job.status in ENDED, cursor.job not in (state, job.revision)
+        has_ended = job.status in ENDED
+        is_new = cursor.job not in (state, job.revision)
         if is_new and not has_ended:
             cursor = cursor._replace(job=state)
             found.append(FoundUpdate(str(cursor), "status", partial(status_of, job)))

@@ -66,7 +66,8 @@ class Message(NamedTuple):
         """Return the change that records the message's id. It is refused if the job has that id already."""
         if self.id is None:
             return Change()
-        key, sent = keys.message_id(self.id), replace(Sent.of(self.topic, self.data), sent_ms=later_ms(store))
+        key = keys.message_id(self.id)
+        sent = replace(Sent.of(self.topic, self.data), sent_ms=later_ms(store))
         return Change((unmoved(key, None),), (Put(key, encode_row(sent)),))
 
 
@@ -130,7 +131,8 @@ def _needs_hand_over(job: JobRecord, wait: WaitRecord) -> bool:
 
 async def take_back(rows: JobRows, job: JobRecord) -> None:
     """Move a message that was handed over into the inbox of a job that was just claimed."""
-    names, keys = job.resumes_after or (), rows.keys_of(job)
+    names = job.resumes_after or ()
+    keys = rows.keys_of(job)
     if len(names) < 2:
         return
     start, end = below(keys.of_run(StepRow.ORDER))
@@ -218,7 +220,8 @@ async def _has_awaited_message(rows: JobRows, job: JobRecord, timeout: Timeout) 
         row = await rows.store.get(keys.named(StepRow.WAIT, name), timeout=timeout)
         wait = None if row is None else decode_row(row.value, WaitRecord, "a wait")
         if wait is not None and wait.topic is not None:
-            is_open, span = not wait.ended_ms, below(keys.message(wait.topic))
+            is_open = not wait.ended_ms
+            span = below(keys.message(wait.topic))
             if is_open and await has_keys(rows.store, *span, timeout):
                 return True
     return False
@@ -326,7 +329,8 @@ def require_under_way(rows: JobRows, job: JobRecord) -> None:
 
 def missing_error(rows: JobRows, known: JobRecord) -> NotFoundError:
     """Return the error for a job that is not stored. `known`: the job as it was last seen."""
-    store, why = rows.store, "was deleted, or has outlived `keep`"
+    store = rows.store
+    why = "was deleted, or has outlived `keep`"
     if isinstance(store, OneCommit) and store._may_be_pending(rows.key_of(known.id), known.revision):
         why = "is not there yet, or is gone again: it appears when the transaction of its connection= commits"
     return NotFoundError(f"{rows.name_of(known.id)} {why}", field="id")

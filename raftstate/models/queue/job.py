@@ -257,7 +257,8 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
 
     async def _until_ended(self, revision: int, end: float | None) -> JobRecord | None:
         """Return the job when it ends after this revision; None: it must be read again."""
-        key, limit = self._rows.key_of(self.id), asyncio.timeout_at(end)
+        key = self._rows.key_of(self.id)
+        limit = asyncio.timeout_at(end)
         try:
             async with limit, self._rows.store.watch(key, start_revision=revision + 1) as watch:
                 async for event in watch:
@@ -335,9 +336,8 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
         """
         message = inbox.Message.of(topic, data, id)
         with telemetry.trace_signal(self.queue, self.id, message.topic, self._record.trace):
-            self._message_count = count = await inbox.send(
-                self._rows, self._record, message, timeout, self._message_count
-            )
+            count = await inbox.send(self._rows, self._record, message, timeout, self._message_count)
+            self._message_count = count
         return count is not None
 
     async def cancel(self, *, tidy: bool = False, timeout: Timeout = None) -> bool:

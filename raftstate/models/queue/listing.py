@@ -162,7 +162,9 @@ class Listing(NamedTuple):
 
     async def _in_order(self, spans: list[_Span]) -> AsyncIterator[_Page]:
         """Yield the jobs after the cursor, in the order of their keys."""
-        reader, after, prefix = ListReader(self.rows.store, self.timeout), self.after, self.rows.key()
+        reader = ListReader(self.rows.store, self.timeout)
+        after = self.after
+        prefix = self.rows.key()
         for number, (start, end) in enumerate(spans):
             if after is not None and number < after.span:
                 continue
@@ -182,12 +184,14 @@ class Listing(NamedTuple):
         """Yield the jobs of an index. Its keys give the order, so this reads only the records of a page."""
         reader = ListReader(self.rows.store, self.timeout)
         in_order = self._newest_rows if self.selection.newest_first else self._oldest_rows
-        part, size = [], self._first_page_size
+        part = []
+        size = self._first_page_size
         async for each in in_order(index, reader):
             part.append(each)
             if len(part) == size:
                 yield await self._read(part, reader)
-                part, size = [], PAGE_ROWS
+                part = []
+                size = PAGE_ROWS
         yield await self._read(part, reader)
 
     async def _oldest_rows(self, index: list[ListRow], reader: ListReader) -> AsyncIterator[_Placed]:
@@ -225,7 +229,8 @@ class Listing(NamedTuple):
 
     async def _read(self, placed: list[_Placed], reader: ListReader) -> _Page:
         """Return the jobs of some rows of an index, in that order."""
-        positions, rows = {row.key: position for position, row in placed}, [row for _, row in placed]
+        positions = {row.key: position for position, row in placed}
+        rows = [row for _, row in placed]
         jobs = await self.rows.of(rows, timeout=self.timeout, read_at=reader.revision)
         return [(positions[key], job) for key, job in _with_keys(rows, jobs)]
 

@@ -151,7 +151,8 @@ async def finish(
     """
     start, end = below(rows.keys_of(job).next_data())
     # Unguarded jobs rarely have start rows. Assume that there are none: if there are, this compare fails.
-    after, change = done, Change((where(start, range_end=end).missing(),))
+    after = done
+    change = Change((where(start, range_end=end).missing(),))
     if job.is_guarded:
         after, change = await _decide(rows, rules, done)
     while not await commit(await rows.prepare(job, after) + change):

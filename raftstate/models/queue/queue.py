@@ -214,10 +214,8 @@ class AsyncQueue(Generic[In, Out]):
         check_long_name(id, "id")
         if owner is not None:
             check_long_name(owner, "owner")
-        encoded, sent = (
-            adding.encode_data(data, self._rules.data_shape),
-            Message.of(topic, message, message_id),
-        )
+        encoded = adding.encode_data(data, self._rules.data_shape)
+        sent = Message.of(topic, message, message_id)
         job = adding.new_job(encoded, id, 0, priority, None, key)
         start = mailbox.Start(job, encoded, owner, checked_labels(labels))
         await self._store_limits(timeout)
@@ -299,7 +297,8 @@ class AsyncQueue(Generic[In, Out]):
         count = 0
         async for position, record in listing.jobs():
             if (job := await self._load_job(record, listing.timeout)) is not None:
-                job.cursor, count = position.cursor, count + 1
+                job.cursor = position.cursor
+                count = count + 1
                 yield job
                 if count == listing.limit:
                     return

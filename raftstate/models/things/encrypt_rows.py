@@ -223,7 +223,8 @@ class Mover:
     async def _rehash_label_row(self, rows: JobRows, row: Row, is_clear: bool) -> Change:
         """Replace a row that lists a job by a label with the rows that list the job now, unless it is one."""
         key = rows.key("record", unpack(row.key)[-1])
-        found, listed = await self._store.get(key), []
+        found = await self._store.get(key)
+        listed = []
         change = Change((unmoved(row.key, row), unmoved(key, found)))
         if found is not None:
             job = rows.decode(found.value, 0)
@@ -238,7 +239,8 @@ class Mover:
         """Write a job together with its copy in a list, because workers assume that both have one
         revision.
         """
-        job, listed = await rows.stored(rows.decode(row.value, 0).id), rows.elements(row.key)[:-1]
+        job = await rows.stored(rows.decode(row.value, 0).id)
+        listed = rows.elements(row.key)[:-1]
         if listed != ("record",) and (job is None or listed not in lists_of(job)):
             return Change((unmoved(row.key, row),), (Delete(row.key),))  # see `JobRows.repair`
         if job is None or (job.status == "running" and await self._is_alive(rows, job.worker)):
@@ -286,7 +288,8 @@ class Mover:
         # A new `birth` makes processes drop their search indexes. It is also the key for the hashes of
         # facts, which old backups must not contain.
         head = replace(head, birth=token_bytes(16))
-        old, new = MemoryRows(self._store, head.owner, None), MemoryRows(self._store, head.owner, None)
+        old = MemoryRows(self._store, head.owner, None)
+        new = MemoryRows(self._store, head.owner, None)
         new.use_hashed_place()
         if await self._store.get(new.head_key) is not None:
             if not head.count:  # erased, as advised below; the notes of `learn_from` have kept the head

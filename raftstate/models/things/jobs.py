@@ -39,9 +39,11 @@ _NO_WORKER = -1
 class Jobs(RecordModel):
     """Jobs and schedules. A path is the queue and the id."""
 
-    KIND, PLACES = "job", ("queue",)
+    KIND = "job"
+    PLACES = ("queue",)
     LISTS = (*WAITING, *RUNNING, *_OTHER_LISTS, *_LISTS_BY_AGE)
-    EXPIRING, NAMES_OWNERS = {"jobs": clear_queues}, True
+    EXPIRING = {"jobs": clear_queues}
+    NAMES_OWNERS = True
 
     def records(self, path: Names) -> JobRows:
         return JobRows(self.store, path[0])
@@ -76,7 +78,8 @@ class Jobs(RecordModel):
             raise DataLossError("its data are missing")
 
     async def lists(self, path: Names) -> list[Put]:
-        job, found = await self.record(path), await super().lists(path)
+        job = await self.record(path)
+        found = await super().lists(path)
         return found if job is None else [*found, *await label_index_rows(self.records(path), job)]
 
     async def family(self, path: Names) -> tuple[Names, int]:
@@ -143,7 +146,8 @@ class Jobs(RecordModel):
 
     async def repair_lists(self, path: Names, listed: Collection[bytes]) -> None:
         await super().repair_lists(path, listed)
-        job, rows = await self.record(path), self.records(path)
+        job = await self.record(path)
+        rows = self.records(path)
         if job is not None and job.is_restricted:
             await rows.ensure_limits_row()
         # A list row with a value holds a copy of the record, and must have the record's revision.
@@ -161,7 +165,8 @@ class Jobs(RecordModel):
 
     async def _collect_outcomes(self, path: Names) -> tuple[Parent, JobLink] | None:
         """Give a job the outcomes of its children. Return its own parent, and that one's link to it."""
-        job, rows = await self.record(path), self.records(path)
+        job = await self.record(path)
+        rows = self.records(path)
         if job is None:
             return None
         if job.status != "done":
@@ -199,7 +204,8 @@ class Jobs(RecordModel):
         stored = {unpack(row.key)[-1]: row async for row in scan(self.store, *rows.span("group"))}
         changes = [Change((), (Delete(row.key),)) for name, row in stored.items() if name not in groups]
         for name, jobs in groups.items():
-            first, last_turn = min(jobs, key=lambda job: job.turn), max(job.turn for job in jobs)
+            first = min(jobs, key=lambda job: job.turn)
+            last_turn = max(job.turn for job in jobs)
             if first.turn:
                 changes.append(rows.change(first, replace(first, turn=0)))
             # A group's row holds the next turn, and then the hash of the group's owner.

@@ -57,7 +57,8 @@ class Conversations(Model):
 
     KIND = "conversation"
     PLACES = (*chat_keys.OWN_PLACES, chat_keys.OWNED, chat_keys.RECENT)
-    EXPIRING, NAMES_OWNERS = {"conversations": clear_conversations}, True
+    EXPIRING = {"conversations": clear_conversations}
+    NAMES_OWNERS = True
 
     def path_of(self, names: Names) -> Names:
         return names[-1:] if self.is_list_row(names) else names[1:2]
@@ -124,8 +125,12 @@ class Conversations(Model):
 class Agents(RecordModel):
     """Agents with their histories."""
 
-    KIND, PLACES, LISTS = "agent", ("agent",), ("by", "until", TIMEOUT)
-    EXPIRING, NAMES_OWNERS, OWNER_LIST = {"agents": clear_agents}, True, "by"
+    KIND = "agent"
+    PLACES = ("agent",)
+    LISTS = ("by", "until", TIMEOUT)
+    EXPIRING = {"agents": clear_agents}
+    NAMES_OWNERS = True
+    OWNER_LIST = "by"
 
     def records(self, path: Names) -> AgentRows:
         return AgentRows(self.store)
@@ -150,8 +155,11 @@ class Agents(RecordModel):
 class Files(RecordModel):
     """Files with their contents."""
 
-    KIND, PLACES, LISTS = "file", ("file",), ("name", "until")
-    EXPIRING, NAMES_OWNERS = {"files": files.clear_files}, True
+    KIND = "file"
+    PLACES = ("file",)
+    LISTS = ("name", "until")
+    EXPIRING = {"files": files.clear_files}
+    NAMES_OWNERS = True
 
     def records(self, path: Names) -> Records[files.FileRecord]:
         return files.Files(self.store, None).heads
@@ -186,8 +194,12 @@ class Files(RecordModel):
 class WebSessions(RecordModel):
     """Web sessions, by their handles."""
 
-    KIND, PLACES, LISTS = "session", ("web session",), ("owner", "until")
-    EXPIRING, NAMES_OWNERS, OWNER_LIST = {"sessions": clear_sessions}, True, "owner"
+    KIND = "session"
+    PLACES = ("web session",)
+    LISTS = ("owner", "until")
+    EXPIRING = {"sessions": clear_sessions}
+    NAMES_OWNERS = True
+    OWNER_LIST = "owner"
 
     def records(self, path: Names) -> SessionRows:
         return SessionRows(self.store, None)
@@ -200,7 +212,9 @@ class WebSessions(RecordModel):
 class CacheEntries(RecordModel):
     """The entries of Django's cache."""
 
-    KIND, PLACES, LISTS = "cache entry", ("django cache",), ("until",)
+    KIND = "cache entry"
+    PLACES = ("django cache",)
+    LISTS = ("until",)
     EXPIRING = {"cache": clear_cache}
 
     def records(self, path: Names) -> CacheRows:
@@ -210,8 +224,10 @@ class CacheEntries(RecordModel):
 class Memories(Model):
     """All memories of an owner are one thing, because their commits form a chain."""
 
-    KIND, PLACES = "memory", ("memory",)
-    EXPIRING, NAMES_OWNERS = {"memories": clear_memories}, True
+    KIND = "memory"
+    PLACES = ("memory",)
+    EXPIRING = {"memories": clear_memories}
+    NAMES_OWNERS = True
 
     def path_named(self, name: str) -> Names:
         return (owner_component(name, self.KIND, self.store),)
@@ -229,7 +245,8 @@ class Memories(Model):
     async def clear_leftover_root(self, path: Names, backup: Model) -> None:
         """Delete an empty head, which `memory.delete()` keeps for the notes of `learn_from`."""
         row = await self.root_row(path)
-        head, saved = head_of(row), head_of(await backup.root_row(path))
+        head = head_of(row)
+        saved = head_of(await backup.root_row(path))
         if row is None or head is None or saved is None or head.count != 0 or saved.count <= 0:
             return
         await backup.check(path)
@@ -248,7 +265,8 @@ class Memories(Model):
         head = head_of(await self.root_row(path))
         if head is None:
             return []
-        rows, puts = MemoryRows(self.store, head.owner, None), []
+        rows = MemoryRows(self.store, head.owner, None)
+        puts = []
         if rows.head_key != self.root(path):
             rows.use_hashed_place()
         separate = await rows.separate_ids(head)
@@ -268,7 +286,8 @@ class Memories(Model):
         await delete_in_batches(self.store, *span_of((self.KIND, *path)))  # the head sorts first
 
     async def repair_lists(self, path: Names, listed: Collection[bytes]) -> None:
-        root, rows = await self.root_row(path), await self._record_rows(path)
+        root = await self.root_row(path)
+        rows = await self._record_rows(path)
         head = head_of(root)
         sealed_for = next((row.owner for row in (root, *rows) if row is not None), None)
         owner = sealed_for or path[0]
@@ -286,8 +305,10 @@ class Memories(Model):
 class Workflows(Model):
     """Workflows with their steps and events."""
 
-    KIND, PLACES = "workflow", ("workflow", "workflow events")
-    EXPIRING, NAMES_OWNERS = {"workflows": workflows.clear_workflows}, True
+    KIND = "workflow"
+    PLACES = ("workflow", "workflow events")
+    EXPIRING = {"workflows": workflows.clear_workflows}
+    NAMES_OWNERS = True
 
     def path_named(self, name: str) -> Names:
         return (name_component(name),)
@@ -333,7 +354,8 @@ class Workflows(Model):
 class Threads(Model):
     """Threads of LangGraph."""
 
-    KIND, PLACES = "thread", (threads.KIND, threads.RUNS)
+    KIND = "thread"
+    PLACES = (threads.KIND, threads.RUNS)
     EXPIRING = {"threads": threads.clear_threads}
 
     def path_of(self, names: Names) -> Names:
@@ -377,13 +399,15 @@ class Threads(Model):
 class OpenAISessions(Model):
     """Sessions of the OpenAI Agents SDK."""
 
-    KIND, PLACES = "OpenAI session", ("openai session",)
+    KIND = "OpenAI session"
+    PLACES = ("openai session",)
 
 
 class ClaudeSessions(Model):
     """Sessions of the Claude Agent SDK, with the transcripts of their subagents."""
 
-    KIND, PLACES = "Claude session", ("claude transcript", "claude session", "claude part")
+    KIND = "Claude session"
+    PLACES = ("claude transcript", "claude session", "claude part")
 
     def path_of(self, names: Names) -> Names:
         return names[1:3]

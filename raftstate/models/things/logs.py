@@ -47,7 +47,8 @@ class LogRows(Log):
             raise DataLossError(f"{self._unit} {missing[0]} is missing{more}")
 
     async def _missing_positions(self, head: LogHead) -> list[int]:
-        first, encryption = head.first, self._store.encryption
+        first = head.first
+        encryption = self._store.encryption
         # A fork outlives its parent's owner, whose entries are then missing.
         if head.past and encryption is not None and encryption.has_forgotten:
             first = max(first, head.inherited_length + 1)
@@ -56,7 +57,8 @@ class LogRows(Log):
 
     async def mark_lost(self) -> None:
         """Mark the missing entries as lost, so that readers skip them and raise no error."""
-        head, root = await self.head(), await self._store.get(self.head_key)
+        head = await self.head()
+        root = await self._store.get(self.head_key)
         if head is None or root is None:
             return
         id_keys = {
@@ -64,7 +66,8 @@ class LogRows(Log):
             async for row in scan(self._store, head.key("id"), head.key("id") + b"\xff")
         }
         for position in await self._missing_positions(head):
-            [span], id = head.spans(position, position), token_hex(8)
+            [span] = head.spans(position, position)
+            id = token_hex(8)
             placeholder = LogEntry(id, position, LOST, self._entry_key(head, span.branch, position, id), 0)
             change = Change((), (self._put(placeholder),))
             if (span.branch, position) in id_keys:  # without its entry, no delete would find it

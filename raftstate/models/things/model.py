@@ -165,7 +165,8 @@ class Model:
             root = await self.root_row(path)
             if root is None:
                 return Change()
-            change, keys = Change((unmoved(root.key, root),)), {root.key}
+            change = Change((unmoved(root.key, root),))
+            keys = {root.key}
             with suppress(DataLossError):  # then `repair_lists` finds the rows
                 keys.update(each.key for each in await self.lists(path))
             for log in logs:
@@ -182,7 +183,8 @@ class Model:
 
     async def repair_lists(self, path: Names, listed: Collection[bytes]) -> None:
         """Make the lists agree with the thing. `listed`: the keys that list it now."""
-        root, wanted = await self.root_row(path), await self.lists(path)
+        root = await self.root_row(path)
+        wanted = await self.lists(path)
         missing = [each for each in wanted if each.key not in listed]
         stale = map(Delete, set(listed) - {each.key for each in wanted})
         owner = None if root is None else root.owner

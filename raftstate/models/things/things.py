@@ -101,7 +101,8 @@ class Things:
             held |= dict.fromkeys(await self.models[each.kind].held(each.path), each)
         found = {}
         for key in keys:
-            names, thing = _names_of(key), self.thing_of(key)
+            names = _names_of(key)
+            thing = self.thing_of(key)
             if thing is not None and self.models[thing.kind].is_list_row(names):
                 continue
             thing = thing or held.get(names[:3]) or held.get(names[:4])

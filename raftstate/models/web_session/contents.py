@@ -58,7 +58,8 @@ class Write(NamedTuple):
             return self.raw
         if self.raw == self.start:  # a default that nobody has changed
             return theirs
-        start, ours = codec.decode(self.start), codec.decode(self.raw)
+        start = codec.decode(self.start)
+        ours = codec.decode(self.raw)
         other = _MISSING if theirs is None else codec.decode(theirs)
         if is_number(start) and is_number(ours) and (is_number(other) or theirs is None):
             return codec.encode((0 if theirs is None else other) + (ours - start), "session")
@@ -104,7 +105,8 @@ def _only_removes(start: list[Any], new: list[Any]) -> bool:
 
 def _without(items: list[Any], removed: Counter[bytes]) -> list[Any]:
     """Return a list without some items, which are given encoded. Of equal items, the first ones go."""
-    kept, seen = [], Counter[bytes]()
+    kept = []
+    seen = Counter[bytes]()
     for item in items:
         raw = codec.encode(item)
         seen[raw] += 1
@@ -133,7 +135,8 @@ class Contents(dict[str, Any]):
 
     def __getitem__(self, key: str) -> Any:
         self._check_open()
-        value, start = super().__getitem__(key), self._starts.get(key)
+        value = super().__getitem__(key)
+        start = self._starts.get(key)
         if start is None:
             return value
         start.was_read = True
@@ -190,7 +193,8 @@ class Contents(dict[str, Any]):
         """Make a default the start of a key, unless the request has deleted or replaced a stored value."""
         if key in self._saved or not isinstance(key, str):
             return None
-        start = self._starts[key] = _Start(self._encode(key, default), default, was_read=True)
+        start = _Start(self._encode(key, default), default, was_read=True)
+        self._starts[key] = start
         return start
 
     def _encode(self, key: str, value: Any) -> bytes:
@@ -202,18 +206,22 @@ class Contents(dict[str, Any]):
         super().clear()
         super().update(values)
         self._starts = {key: _Start(raw, values[key]) for key, raw in rows.items()}
-        self._saved, self._is_open, self._was_cleared = rows, True, False
+        self._saved = rows
+        self._is_open = True
+        self._was_cleared = False
 
     def _forget_saved(self) -> None:
         """Count all values as new."""
-        self._saved, self._starts = {}, {}
+        self._saved = {}
+        self._starts = {}
 
     def _writes(self) -> dict[str, Write]:
         """Return what has changed. Raises InvalidArgumentError if a value can't be stored."""
         values = {key_as_text(key): value for key, value in self.items()}
         writes = {key: Write(None) for key in self._saved if key not in values}
         for key, value in values.items():
-            raw, start = self._encode(key, value), self._starts.get(key)
+            raw = self._encode(key, value)
+            start = self._starts.get(key)
             if super().get(key, _MISSING) is not value:  # `session[1] = x` has replaced the key "1"
                 start = None
             if raw != self._saved.get(key):

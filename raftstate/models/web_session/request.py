@@ -61,8 +61,9 @@ class SessionRequest:
         self.keep_ms = keep_ms
         self.migrations = migrations
         id = id if is_token(id, HANDLE_LENGTH + SECRET_LENGTH) else ""
-        self.handle, self.secret = id[:HANDLE_LENGTH], id[HANDLE_LENGTH:]
-        """The secret is empty if the session comes from a list."""
+        self.handle = id[:HANDLE_LENGTH]
+        self.secret = id[HANDLE_LENGTH:]
+        """Empty if the session comes from a list."""
         self.owner: str | None = None
         self.record: SessionRecord | None = None
         """As it was last read or written; None: the session is not stored."""
@@ -100,7 +101,9 @@ class SessionRequest:
         contents._fill(self._migrate_values(found))
         self.record, self._seen = found
         self._blocked_keys = None
-        self.handle, self.owner, self._has_new_secret = found.record.id, found.record.owner, False
+        self.handle = found.record.id
+        self.owner = found.record.owner
+        self._has_new_secret = False
 
     def begin(self, contents: Contents) -> None:
         """Begin a new, empty session. Its id is never one that a visitor has chosen."""
@@ -109,8 +112,11 @@ class SessionRequest:
         self.owner = None
 
     def _take_new_id(self) -> None:
-        self.handle, self.secret = random_token(HANDLE_LENGTH), random_token(SECRET_LENGTH)
-        self.record, self._seen, self._has_new_secret = None, {}, False
+        self.handle = random_token(HANDLE_LENGTH)
+        self.secret = random_token(SECRET_LENGTH)
+        self.record = None
+        self._seen = {}
+        self._has_new_secret = False
         self._blocked_keys = None
 
     def _matches_secret(self, record: SessionRecord) -> bool:
@@ -121,7 +127,8 @@ class SessionRequest:
         if self.owner not in (None, owner):
             self._abandoned = self.handle if self.record else self._abandoned
             self.begin(contents)
-        self.owner, self.has_logged_in = owner, True
+        self.owner = owner
+        self.has_logged_in = True
         self.change_id()
 
     def change_id(self, *, is_emptied: bool = False) -> None:
@@ -132,7 +139,8 @@ class SessionRequest:
         Nor do they overwrite a value, which may be the next visitor's.
         """
         self._is_emptied = is_emptied
-        self.secret, self._has_new_secret = random_token(SECRET_LENGTH), True
+        self.secret = random_token(SECRET_LENGTH)
+        self._has_new_secret = True
 
     async def end(self, contents: Contents) -> bool:
         """Delete the session, and begin a new one. Return whether it was still stored."""
@@ -213,7 +221,8 @@ class SessionRequest:
                 return False  # its owner was forgotten
             if done.succeeded:
                 self.record = old if new is old else replace(new, revision=done.revision)
-                self.owner, self._has_new_secret = new.owner, False
+                self.owner = new.owner
+                self._has_new_secret = False
                 return True
             # Another request has saved first. Take over what it wrote, and try again.
             head, *rows = done.responses
@@ -254,7 +263,8 @@ class SessionRequest:
         self, change: Change, old: SessionRecord | None, new: SessionRecord, written: Collection[str]
     ) -> Change:
         """Return the change, encrypted for the session's owner. A login also re-encrypts earlier values."""
-        encryption, timeout = self.rows.store.encryption, self.rows.timeout
+        encryption = self.rows.store.encryption
+        timeout = self.rows.timeout
         if encryption is None or await encryption.phase(timeout) == "announced":
             return change
         has_same_owner = old is not None and old.owner == new.owner
@@ -321,7 +331,8 @@ class SessionRequest:
         schema = len(self.migrations or ())
         if found is None or found.record.schema >= schema:
             return Change()
-        raws, key = self._migrate_values(found), self.rows.key_of(self.handle)
+        raws = self._migrate_values(found)
+        key = self.rows.key_of(self.handle)
         deletes = (Delete(row.key) for name, row in found.rows.items() if name not in raws)
         puts = (Put(key + pack((name,)), raw) for name, raw in raws.items())
         record = self.rows.change(found.record, replace(found.record, schema=schema))

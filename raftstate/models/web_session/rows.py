@@ -32,8 +32,10 @@ from raftstate.models.base.store import Row, Store, Timeout, compare_clocks, is_
 from raftstate.models.base.tuples import unpack
 from raftstate.protocol.operations import Delete
 
-HANDLE_LENGTH, SECRET_LENGTH = 14, 26
-"""In characters of 5 bits. Together they fit the 40 characters that Django's tables have for an id."""
+HANDLE_LENGTH = 14
+"""In characters of 5 bits."""
+SECRET_LENGTH = 26
+"""In the same characters. With the handle, it fits the 40 characters that Django's tables have for an id."""
 _LETTERS = re.compile("[a-z2-7]*")
 
 

@@ -205,7 +205,8 @@ async def sessions(
     store: Store, owner: str | EllipsisType, migrations: Migrations | None, timeout: Timeout
 ) -> AsyncIterator[AsyncWebSession]:
     """Yield sessions with their values; see `ModelCalls.sessions`."""
-    rows, migrations = SessionRows(store, timeout), _check_migrations(migrations)
+    rows = SessionRows(store, timeout)
+    migrations = _check_migrations(migrations)
     if owner is not ...:
         owner_component(owner, "session")
     async for record in rows.living(None if owner is ... else owner):

@@ -244,7 +244,8 @@ class AsyncEvents:
 
     async def _count_before(self, head: LogHead, positions: range, moment: datetime, timeout: Timeout) -> int:
         """Return how many of the events at these positions were before a moment."""
-        low, high = 0, len(positions)
+        low = 0
+        high = len(positions)
         while low < high:
             middle = (low + high) // 2
             [entry] = await self._log.read(head, positions[middle], positions[middle], timeout)
@@ -265,7 +266,8 @@ class AsyncEvents:
         """Return the first `limit` matching events, in the log's order. `positions` may run backwards."""
         found: builtins.list[Event] = []
         while positions and len(found) < limit:
-            part, positions = positions[:PAGE], positions[PAGE:]
+            part = positions[:PAGE]
+            positions = positions[PAGE:]
             page = await self._log.read(head, min(part), max(part), timeout)
             found += filter(matches, map(self._event, page[:: part.step]))
         return found[:limit][:: positions.step]

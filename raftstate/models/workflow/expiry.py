@@ -86,7 +86,8 @@ class WorkflowExpiry(Indexed):
 
     def leave_as_stored(self) -> None:
         """Set no `keep` from now on, so that writes don't undo what another program has set."""
-        self._keep_ms, self._should_clear_others = None, False
+        self._keep_ms = None
+        self._should_clear_others = False
 
     async def has_expired(self, timeout: Timeout) -> bool:
         """See `Expiry.has_expired`. Raises InvalidArgumentError for another owner's workflow."""
@@ -128,7 +129,8 @@ class WorkflowExpiry(Indexed):
             if not self.takes_stamp(change):
                 return await send(store, change, timeout, otherwise)
             while True:
-                stored_ms, keep_ms = self._stored_keep_ms(), self.keep_ms
+                stored_ms = self._stored_keep_ms()
+                keep_ms = self.keep_ms
                 stamps = () if keep_ms is None else (self.stamp(keep_ms),)
                 done = await send(
                     store, change + Change(self._same_keep(stored_ms), stamps), timeout, otherwise
@@ -182,7 +184,8 @@ class WorkflowExpiry(Indexed):
                 if (entry := self._entry_after(change, owner)) is not None:
                     return await self.commit(store, change, entry, otherwise, timeout)
             elif self.ends(change):
-                self._stored_owner = self._active_at = None
+                self._stored_owner = None
+                self._active_at = None
                 return await self.commit(store, change, None, otherwise, timeout)
             return await send(store, change, timeout, otherwise)
 
@@ -191,13 +194,16 @@ class WorkflowExpiry(Indexed):
     def _entry_after(self, change: Change, owner: str | None) -> IndexEntry | None:
         """Return the index entry for a change; None: the change writes no checkpoint, step, event or run."""
         old = self.entry or IndexEntry(self._name)
-        at_us, is_claimed, outcome = old.at_us, old.is_claimed, old.outcome
+        at_us = old.at_us
+        is_claimed = old.is_claimed
+        outcome = old.outcome
         run_puts = [
             each for each in change.operations if type(each) is Put and each.key.startswith(self._runs_key)
         ]
         if run_puts:
             run = decode_run(run_puts[0].value)
-            is_claimed, outcome = run.ended_at is None, run.outcome
+            is_claimed = run.ended_at is None
+            outcome = run.outcome
             if run.ended_at is not None and (outcome != "done" or not at_us):
                 at_us = max(at_us, microseconds(run.ended_at))
         elif self._active_at is None:
@@ -222,7 +228,8 @@ class WorkflowExpiry(Indexed):
         run = None if runs is None else runs.last
         with limiting_requests(timeout):
             at = await active_at(rows, run)
-        self._stored_owner = owner = plain_owner(owner)
+        owner = plain_owner(owner)
+        self._stored_owner = owner
         at_us = 0 if at is None else microseconds(at)
         outcome = None if run is None else run.outcome
         return IndexEntry(self._name, at_us, owner, self.due_after(Change()), claim is not None, outcome)

@@ -46,7 +46,8 @@ class _Position(NamedTuple):
 
 def _positions(stored: list[Row]) -> Iterator[tuple[_Position, bytes]]:
     """Yield the keys of rows in the order of their creation, each with the position behind it."""
-    steps, sequence = checksum_of(), 0
+    steps = checksum_of()
+    sequence = 0
     in_order = sorted(stored, key=lambda row: row.create_revision)
     for created, group in groupby(in_order, lambda row: row.create_revision):
         for number, row in enumerate(group, 1):

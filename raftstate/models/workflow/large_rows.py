@@ -119,11 +119,13 @@ class RowWriter:
         return Change((), (Put(self._key, row),)) + planned.extra
 
     async def _in_chunks(self, planned: Planned) -> Change:
-        payload, writer = planned.payload, self._chunk_writer
+        payload = planned.payload
+        writer = self._chunk_writer
         if writer is None or payload != self._chunked_payload:
             if writer is not None:
                 await writer.end()
-            writer = self._chunk_writer = ChunkWriter(self._chunks, self._key, self._what, self._timeout)
+            writer = ChunkWriter(self._chunks, self._key, self._what, self._timeout)
+            self._chunk_writer = writer
             self._chunked_payload = payload
         change = self._change(planned, _REFERENCE.pack(_MARK, writer.id, len(payload)))
         while writer.size < len(payload):

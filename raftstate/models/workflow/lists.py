@@ -206,7 +206,8 @@ async def summary_of(
     `entry`: the workflow's index entry. It supplies the time and the owner, and is repaired if it is out of
     date. `reads_owner`: read the owner from the workflow's rows instead.
     """
-    rows, expiry = CheckpointRows(store, name), WorkflowExpiry(store, name)
+    rows = CheckpointRows(store, name)
+    expiry = WorkflowExpiry(store, name)
     exists, has_expired, runs = await asyncio.gather(rows.exists(None), expiry.has_expired(None), _runs(rows))
     outcome, error = (None, None) if runs.last is None else (runs.last.outcome, runs.last.error)
     owner = plain_owner(await expiry.owner.stored(None)) if entry is None or reads_owner else entry.owner

@@ -71,7 +71,8 @@ class Recording:
 
     async def start(self) -> None:
         """Store that the run has begun. The caller has just claimed the workflow."""
-        rows, store = self._rows, self._rows.store
+        rows = self._rows
+        store = self._rows.store
         first, last, _ = await asyncio.gather(
             read_keys(store, *prefix_range(rows.prefix), 2),
             store.range(*run_span(rows), limit=1, skip_count=True),
@@ -92,7 +93,8 @@ class Recording:
         done = await send(store if self._is_first else self._expiry.with_index(self._fenced), change, None)
         if not done.succeeded:
             raise claim_ended()
-        self._record, self._revision = record, done.revision
+        self._record = record
+        self._revision = done.revision
 
     async def end(self, error: BaseException | None) -> None:
         """Store how the run has ended, and release the claim.

@@ -154,10 +154,12 @@ class CheckpointRows:
         This is a binary search, so it assumes that clocks never went back. A damaged or just deleted
         checkpoint counts as the next older one.
         """
-        low, high = 0, len(ids)
+        low = 0
+        high = len(ids)
         while low < high:
             middle = (low + high) // 2
-            saved_at, next_index = None, middle
+            saved_at = None
+            next_index = middle
             while saved_at is None and next_index < high:
                 saved_at = await self._saved_at(ids[next_index], timeout)
                 next_index += 1

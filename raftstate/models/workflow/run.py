@@ -92,7 +92,8 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
         expiry: WorkflowExpiry | None = None,
         record: bool = True,
     ) -> None:
-        prefix, what = prefix_of(name), f"workflow {name!r}"
+        prefix = prefix_of(name)
+        what = f"workflow {name!r}"
         self._unfenced = store
         self._claim = Claim(store, claim_key(prefix), what, as_seconds(ttl))
         self._timeout_s = None if timeout is None else duration_s(timeout, "timeout")

@@ -131,7 +131,9 @@ class Saver:
             schema=schema,
         )
         attempts = 0
-        record, chain, whole_size = draft, Chain(), WholeSize()
+        record = draft
+        chain = Chain()
+        whole_size = WholeSize()
 
         async def plan() -> Planned:
             nonlocal attempts, record, chain, whole_size
@@ -140,7 +142,8 @@ class Saver:
             attempts += 1
             packed = await pack(encoded, self._base() if attempts <= _ATTEMPTS else None)
             record = with_state(draft, packed, self._writer)
-            chain, whole_size = packed.chain, packed.whole_size
+            chain = packed.chain
+            whole_size = packed.whole_size
             puts = []
             if tag is not None:
                 tag_row = codec.encode_row(Tag(self._rows.workflow, tag, checkpoint_id))

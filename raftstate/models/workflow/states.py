@@ -77,7 +77,8 @@ class StateCalls:
         self._store = store
         self._clock = now
         self._expiry = expiry or WorkflowExpiry(store, name)
-        self._now = now = self._expiry.recording_clock(now)
+        now = self._expiry.recording_clock(now)
+        self._now = now
         self._rows = CheckpointRows(self._expiry.with_stamp(store), name)
         self._migrations = migrations
         writer = writer or secrets.token_bytes(8)

@@ -85,7 +85,8 @@ class AsyncWorkflow(StateCalls):
         `since`, `until`: only those saved from that moment on, and before that one.
         """
         check_whole(limit, "limit", 1)
-        wanted, period = wanted_metadata(metadata), Period(since, until).checked()
+        wanted = wanted_metadata(metadata)
+        period = Period(since, until).checked()
         if await self._expiry.has_expired(timeout):
             return []
         return await checkpoints(self._rows, limit, tag, wanted, period, timeout)
@@ -231,7 +232,8 @@ class AsyncWorkflow(StateCalls):
         choice = Choice(id, tag=tag).checked()
         async with self._lock.here():
             source = await self._rows.load(await self._id_of(choice, timeout), timeout)
-            self._saver.last, self._saver.sequence = source, None
+            self._saver.last = source
+            self._saver.sequence = None
             saving = self._saver.save(source.state, source.record.metadata, None, timeout, source)
             return (await self._reporter.watch("save", saving)).checkpoint
 
@@ -334,7 +336,8 @@ class AsyncWorkflow(StateCalls):
             if has_events:
                 # Delete what others have added meanwhile. This workflow's own claim, if any, is gone by now.
                 await self._open(self.name).events.delete(timeout, self._expiry.owner)
-            self._saver.last, self._saver.sequence = None, None
+            self._saver.last = None
+            self._saver.sequence = None
 
     def claim(
         self,

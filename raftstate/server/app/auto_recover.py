@@ -61,7 +61,8 @@ def recover_if_damaged(settings: NodeSettings, keys: MasterKeys | None = None) -
     `keys`: None for those of the environment. Raises `DataLossError` if the recovery fails, and the errors of
     a start and of the keys.
     """
-    file, data = settings.config_file, settings.data_path
+    file = settings.config_file
+    data = settings.data_path
     if file is None or not os.path.exists(data / "identity"):
         return
     if settings.join or not is_sole(settings, noted_members(data, settings.cluster.cluster_id)):

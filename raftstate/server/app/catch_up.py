@@ -110,7 +110,8 @@ class CatchUp:
 
     async def _sweep(self) -> None:
         machine = self._stores.machine
-        end_ns, windows = self._now_ns() + STEP_NS, machine.swept_windows
+        end_ns = self._now_ns() + STEP_NS
+        windows = machine.swept_windows
 
         def is_done() -> bool:
             # The next program would begin the same window again.
@@ -139,7 +140,8 @@ class CatchUp:
             )
 
     async def _cut_log(self) -> None:
-        checkpoints, cuts = self._applier.checkpoints, self._applier.log
+        checkpoints = self._applier.checkpoints
+        cuts = self._applier.log
         await self._until(lambda: not checkpoints.is_under_way)
         if self._stores.state.dirtied_bytes:
             self._applier.between_transactions(checkpoints.take)

@@ -73,7 +73,8 @@ class _Poll:
 
     async def take(self) -> None:
         """Ask until the cluster is known to exist, or all other members have said that they wait."""
-        settings, loop = self._settings, asyncio.get_running_loop()
+        settings = self._settings
+        loop = asyncio.get_running_loop()
         addresses = peer_addresses(settings, ())
         names = {member.id: member.name for member in settings.cluster.members}
         request = ReplaceRequest(self._local.incarnation, settings.own_peer_address, self._id)

@@ -23,8 +23,10 @@ from raftstate.server.rpc.watch import LEADER_SILENT_MS_MAX
 
 DRAIN_S_MAX = 15.0
 """Half of the time that the manual gives a node to stop."""
-PAUSE_S_MIN, PAUSE_FRACTION = 0.005, 0.1
-"""The pause after each stream: this fraction of the time that the last write took. So a busy cluster gets
+PAUSE_S_MIN = 0.005
+"""The shortest pause after each stream."""
+PAUSE_FRACTION = 0.1
+"""The pause after each stream is this fraction of the time that the last write took. So a busy cluster gets
 fewer newcomers.
 """
 HEAD_START_S = 0.1

@@ -27,12 +27,16 @@ from raftstate._util.threads import OwnThread
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.rpc.budgets.memory import ClientMemory
 
-SHORT_BYTES, FULL_BYTES = 96 << 20, 160 << 20
-"""This far beyond `client_memory_bytes`, memory is short: freed blocks are returned, and a surge ends calls.
-At the second mark, there is no room left. The rest of the bound is for what arrives before the node reacts.
+SHORT_BYTES = 96 << 20
+"""Memory is *short* at this much excess. Freed blocks are then returned, and a surge ends calls."""
+FULL_BYTES = 160 << 20
+"""At this much excess, requests have no room left. The rest of the node's memory bound is for the bytes that
+arrive before it reacts.
 """
-SURGE_BYTES, CALM_BYTES_A_SECOND = 48 << 20, 64 << 20
-"""The process *surges* if it grows by this much more than that rate and the clients' budget explain."""
+SURGE_BYTES = 48 << 20
+"""The process *surges* if it grows this much more than the calm rate and the clients' budget explain."""
+CALM_BYTES_A_SECOND = 64 << 20
+"""The calm rate: growth up to this speed is normal."""
 COLLECT_GROWTH_BYTES = 64 << 20
 """A collection may hold the event loop for a tenth of a second. So the next waits for this much growth."""
 TRIM_GAP_S = 0.05
@@ -57,19 +61,23 @@ class Heap(DriverPart):
     """
 
     def __init__(self, clients: ClientMemory, port: Port) -> None:
-        self._clients, self._port = clients, port
+        self._clients = clients
+        self._port = port
         self._trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
         self._trimmed_s = 0.0
         self._least_bytes = 0
         """The least `_beyond_bytes` since the last collection."""
         self._counted_bytes = 0.0
-        self._calm_bytes, self._calm_s = math.inf, 0.0
-        """What the memory outside the budget would have been without a surge, and when."""
+        self._calm_bytes = math.inf
+        """What the uncounted memory would have been at the last sample, without a surge."""
+        self._calm_s = 0.0
+        """The time of that sample."""
         self._statm: int | None = None
         # It stays open, because descriptors may be short later. A sandbox may forbid it.
         with suppress(FileNotFoundError, PermissionError):
             self._statm = os.open("/proc/self/statm", os.O_RDONLY)
-        self._wanted, self._is_stopped = threading.Event(), False
+        self._wanted = threading.Event()
+        self._is_stopped = False
         self._thread = OwnThread("raftstate-heap", self._watch)
         self._thread.start()
 
@@ -114,10 +122,12 @@ class Heap(DriverPart):
     def _surges(self, beyond_bytes: int) -> bool:
         """Take a sample, and return whether it shows a surge."""
         now_s = time.monotonic()
-        allowed_bytes, self._calm_s = (now_s - self._calm_s) * CALM_BYTES_A_SECOND, now_s
+        allowed_bytes = (now_s - self._calm_s) * CALM_BYTES_A_SECOND
+        self._calm_s = now_s
         # Memory stays for a while after its reservation has ended. That is no growth.
         self._counted_bytes = max(self._clients.used_bytes, self._counted_bytes - allowed_bytes / 2)
-        uncounted_bytes, calm_bytes = beyond_bytes - self._counted_bytes, self._calm_bytes + allowed_bytes
+        uncounted_bytes = beyond_bytes - self._counted_bytes
+        calm_bytes = self._calm_bytes + allowed_bytes
         self._calm_bytes = min(uncounted_bytes, calm_bytes)
         return uncounted_bytes > calm_bytes + SURGE_BYTES
 

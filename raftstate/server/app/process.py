@@ -37,10 +37,12 @@ SWITCH_INTERVAL_S = 0.0005
 """How long a thread may run while another waits for the interpreter. Python's default of 5 ms is a third of a
 heartbeat. With one busy thread, it delays the loop by 5 ms at p50, and this setting by 1.9 ms at p99.
 """
-RESTART_S_MIN, RESTART_S_MAX = 0.2, 10.0
-"""The wait before restarting a node that its disk has stopped. It is short at first, because the cluster
-needs the node. A disk that needs repair does not come back faster if it is tried more often.
+RESTART_S_MIN = 0.2
+"""The first wait before restarting a node that its disk has stopped. It is short, because the cluster needs
+the node.
 """
+RESTART_S_MAX = 10.0
+"""The longest such wait. A disk that needs repair does not come back faster if it is tried more often."""
 SHORTAGE_S_MAX = 1.0
 """The longest such wait while descriptors or memory are short."""
 
@@ -62,7 +64,8 @@ async def serve(settings: NodeSettings, *, ready: Callable[[], None] | None = No
             start.
         RaftstateError: the node has halted. The message says why, and what to do.
     """
-    stop, hurry = asyncio.Event(), asyncio.Event()
+    stop = asyncio.Event()
+    hurry = asyncio.Event()
     loop = asyncio.get_running_loop()
 
     def end(number: signal.Signals) -> None:
@@ -145,9 +148,11 @@ def _warn_if_unreachable(
     listen_option, advertise_option = options
     if is_loopback(split_address(listener)[0]):
         # If it is not the configured one, the cluster knows another address from an earlier start.
-        is_doubtful, option = not is_configured, listen_option
+        is_doubtful = not is_configured
+        option = listen_option
     else:
-        is_doubtful, option = not is_explicit and is_loopback(split_address(announced)[0]), advertise_option
+        is_doubtful = not is_explicit and is_loopback(split_address(announced)[0])
+        option = advertise_option
     if is_doubtful:
         message = f"other machines may not reach this node: start it with {option} HOST:PORT"
         log.warning(message, listens_on=listener, tells=announced)
@@ -221,7 +226,8 @@ class Restarts:
         """Unlock a directory after a run of its node, unless the disk has failed and no marker says so. The
         next host would trust the files. Then it stays `locked` for the next run, or until `close`.
         """
-        self.locked, keep_locked = directory, False
+        self.locked = directory
+        keep_locked = False
         try:
             with shortage_errors("running the node", directory.path):
                 yield

@@ -40,7 +40,9 @@ def port_security(settings: NodeSettings) -> PortSecurity:
     """Read the certificates that the settings name. Raises `ConfigError` if they can't be used."""
     paths = dict.fromkeys(path for path in (settings.tls_path, settings.peer_tls_path) if path is not None)
     found = {path: Certificates(path, is_node=True) for path in paths}
-    clients = metrics = peers = None
+    clients = None
+    metrics = None
+    peers = None
     if settings.tls_path is not None:
         certificates = found[settings.tls_path]
         clients = Security(certificates, asks=settings.client_certificates, takes_plain=settings.tls_optional)
@@ -53,13 +55,15 @@ def port_security(settings: NodeSettings) -> PortSecurity:
 async def warn_if_open(service: LocalService, settings: NodeSettings) -> None:
     """Log a warning if everybody in the network can read and change everything."""
     if settings.exposes_peers:
-        why, port = "nodes talk to each other without TLS", settings.peer_listener
+        why = "nodes talk to each other without TLS"
+        port = settings.peer_listener
         advice = "set up TLS (`raftstate certs`), or let only the other nodes reach this port"
     elif settings.exposes_clients:
         await _confirm_users(service)
         if not service.users.is_open:
             return
-        why, port = "this cluster has no users", settings.client_listener
+        why = "this cluster has no users"
+        port = settings.client_listener
         advice = "add some (`raftstate user add`), or set up TLS (`raftstate certs`)"
     else:
         return

@@ -63,7 +63,8 @@ class Sweeper:
         self._at = (0, 0)
         """The current or final position of the walk; (0, 0): there is no window."""
         self._target = 0
-        self._walked = self._walked_bytes = 0
+        self._walked = 0
+        self._walked_bytes = 0
         self.finished_windows = 0
         self._to_delete: list[tuple[bytes, bytes]] = []
         """Rows to delete, as (key in CHANGES, key of its milestone or nothing). They are in walking order at
@@ -97,12 +98,15 @@ class Sweeper:
         """Begin a window, if there is work left."""
         revision, sub, target = read_sweep(tables) or _NOT_BEGUN
         if revision >= target and compacted_revision > target:
-            revision, sub = target, 0  # for its deletions
+            revision = target  # for its deletions
+            sub = 0
         if revision > compacted_revision:
             return False
-        self._start = self._at = (revision, sub)
+        self._start = (revision, sub)
+        self._at = self._start
         self._target = compacted_revision
-        self._walked = self._walked_bytes = 0
+        self._walked = 0
+        self._walked_bytes = 0
         self._is_walking = True
         return True
 
@@ -110,7 +114,8 @@ class Sweeper:
         """Collect the rows made superfluous by the next changes of the window. Return the number of
         changes.
         """
-        walked = used_bytes = 0
+        walked = 0
+        used_bytes = 0
         to_delete = self._to_delete
         for row_key, row in change_rows(tables, *self._at, self._target + 1):
             if walked == changes_max or used_bytes >= SWEEP_BYTES_MAX:

@@ -65,7 +65,8 @@ class KeyCounter:
 
         Raises `DataLossError` if a row is damaged or missing.
         """
-        start, end = short_bound(start), end and short_bound(end)
+        start = short_bound(start)
+        end = end and short_bound(end)
         if end is not None and end <= start:
             return 0
         with self._lock:

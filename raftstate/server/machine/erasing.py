@@ -60,7 +60,8 @@ def erase_deleted(keyspace: Keyspace) -> list[bytes]:
 
 def _erase_versions(keyspace: Keyspace, key: bytes, deletion: tuple[int, int]) -> None:
     """Remove the values of the puts before a deletion, back to the key's creation or the compaction."""
-    tables, position = keyspace.tables, deletion
+    tables = keyspace.tables
+    position = deletion
     while True:
         revision, sub = position
         row_key = change_key(revision, sub)

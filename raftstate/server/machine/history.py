@@ -43,7 +43,9 @@ from raftstate.server.machine.rows.tables import ReadTables, Table, TwoWayTables
 from raftstate.server.machine.types import Code, Fault, KeyValue
 
 # Looking up a member of an enum costs as much as unpacking a row.
-_CHANGES, _INDEX, _MILESTONES = Table.CHANGES, Table.INDEX, Table.MILESTONES
+_CHANGES = Table.CHANGES
+_INDEX = Table.INDEX
+_MILESTONES = Table.MILESTONES
 _PUT = ChangeKind.PUT
 
 FIRST_REVISION = 2
@@ -167,7 +169,8 @@ def rows_back_at(tables: TwoWayTables, start: bytes, end: bytes | None, revision
     The past is read in windows, from the last to the first, so that only `rows_at` has to know how to find
     it. They begin small, because the caller may want just one key.
     """
-    start, end = short_bound(start), end and short_bound(end)
+    start = short_bound(start)
+    end = end and short_bound(end)
     if not revision:
         for key, row in tables.scan_back(_INDEX, start, end):
             yield key, read_index(key, row), None
@@ -179,7 +182,8 @@ def rows_back_at(tables: TwoWayTables, start: bytes, end: bytes | None, revision
             raise DataLossError(f"rows are out of order: {name_key(first)} lies before {name_key(end)}")
         # The values of a whole window could take too much memory.
         yield from reversed([(key, live, None) for key, live, _ in rows_at(tables, first, end, revision)])
-        end, rows = first, min(2 * rows, _WINDOW_ROWS_MAX)
+        end = first
+        rows = min(2 * rows, _WINDOW_ROWS_MAX)
 
 
 def _window_start(tables: TwoWayTables, start: bytes, end: bytes | None, rows: int) -> bytes:
@@ -223,7 +227,8 @@ def check_next(expected: Position, at: Position) -> Position:
     Raises `VanishedError` if there must have been another one in between.
     """
     # The number of changes in a revision is not stored. After each change, the next revision may begin.
-    (revision, sub), (expected_revision, expected_sub) = at, expected
+    revision, sub = at
+    expected_revision, expected_sub = expected
     if at == expected or (expected_sub and at == (expected_revision + 1, 0)):
         return revision, sub + 1
     raise VanishedError(
@@ -351,10 +356,12 @@ def _first_milestones(
     end_key = None if end is None else milestone_key(end, 0)
     # The row key without its revision: of the milestone yielded last, and of the last one that was sampled.
     # Every 8th row is sampled. Two samples in a row of the same key mean that a seek is worth it.
-    yielded = sampled = b""
+    yielded = b""
+    sampled = b""
     while seek is not None:
         rows = tables.scan(_MILESTONES, seek, end_key)
-        seek, passed = None, 0
+        seek = None
+        passed = 0
         for row_key, row in rows:
             if row_key[-MILESTONE_REVISION_BYTES:] > after:
                 key_part = row_key[:-MILESTONE_REVISION_BYTES]

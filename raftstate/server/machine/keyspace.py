@@ -54,7 +54,8 @@ from raftstate.server.machine.types import KEYS_SINCE, Code, Fault, KeyValue, co
 
 # Looking up a member of an enum costs as much as packing a row.
 _INDEX = Table.INDEX
-_PUT, _DELETE = ChangeKind.PUT, int(ChangeKind.DELETE)
+_PUT = ChangeKind.PUT
+_DELETE = int(ChangeKind.DELETE)
 
 NEVER: IndexRow = (0, 0, 0, 0, 0, 0)
 """The index row of a missing key: no previous change, version 0, nothing to subtract from the sums."""
@@ -193,10 +194,15 @@ class Keyspace:
 
     def put_all(self, pairs: Sequence[tuple[bytes, bytes]]) -> None:
         """Do the same as `put` for each pair, without a lease. Most of a busy node's time goes here."""
-        written, changes, sums, checksums = self.live, self.changes, self.sums, self.checksums
+        written = self.live
+        changes = self.changes
+        sums = self.sums
+        checksums = self.checksums
         unknown = sorted({key for key, _ in pairs if key not in written})
         written.update(read_indexes(unknown, self.tables.get_many(_INDEX, unknown)))
-        pack_head, pack_checksum, revision = CHANGE_HEADER.pack, CHECKSUM.pack, self.revision
+        pack_head = CHANGE_HEADER.pack
+        pack_checksum = CHECKSUM.pack
+        revision = self.revision
         for key, value in pairs:
             previous_revision, previous_sub, create, version, lease, previous_checksum = written[key] or NEVER
             revision += 1
@@ -231,8 +237,13 @@ class Keyspace:
         if not first_sub:
             self.revision += 1
         # A range may have 100,000 keys while everything else waits, so every saved call counts.
-        revision, sums, leases, sum_changes = self.revision, self.sums, self.leases, self.sum_changes
-        changes, milestones, checksums = self.changes, self.milestones, self.checksums
+        revision = self.revision
+        sums = self.sums
+        leases = self.leases
+        sum_changes = self.sum_changes
+        changes = self.changes
+        milestones = self.milestones
+        checksums = self.checksums
         for sub, (key, live) in enumerate(found, first_sub):
             previous_revision, previous_sub, _, _, lease, previous_checksum = live
             row_key = change_key(revision, sub)
@@ -279,7 +290,10 @@ class Keyspace:
 
     def _delete_rows(self, found: list[tuple[bytes, bytes]], first_sub: int) -> None:
         """Delete a part of a range, given with its rows of the index."""
-        removed, sum_changes, keys, bodies = [0] * BUCKETS, self.sum_changes, [], []
+        removed = [0] * BUCKETS
+        sum_changes = self.sum_changes
+        keys = []
+        bodies = []
         for found_key, row in found:
             key_checksum = checksum(found_key)
             previous, lease, live_checksum = read_index_links(found_key, row, key_checksum)
@@ -357,7 +371,8 @@ class Keyspace:
 
     def take_erased(self) -> set[bytes]:
         """Return the keys that were erased since this was last called."""
-        taken, self.erased = set(self.erased), []
+        taken = set(self.erased)
+        self.erased = []
         return taken
 
     def take_checksums(self) -> list[int]:
@@ -367,8 +382,10 @@ class Keyspace:
 
     def flush(self) -> None:
         """Write the gathered rows to the tables."""
-        written, keys = self.live, sorted(self.live)
-        pack, pack_checksum = INDEX_BODY.pack, CHECKSUM.pack
+        written = self.live
+        keys = sorted(self.live)
+        pack = INDEX_BODY.pack
+        pack_checksum = CHECKSUM.pack
         rows = [
             (key, pack_checksum(checksum(body := pack(*live), checksum(key))) + body)
             for key in keys

@@ -50,7 +50,10 @@ _ID_MASK = (1 << 63) - 1
 """Generated ids fit into a signed 64-bit integer, which other clients use."""
 _SEED = Struct("<QQIQQ")
 _FACT = Struct("<BQQQ")
-_GRANTED, _RENEWED, _ENDED, _TAKEN_OVER = 1, 2, 3, 6
+_GRANTED = 1
+_RENEWED = 2
+_ENDED = 3
+_TAKEN_OVER = 6
 
 
 @dataclass(slots=True, eq=False)
@@ -212,7 +215,8 @@ class Leases:
                 "unused ones expire",
             )
         owner = "" if self.caller is None else self.caller.rights.user
-        lease = self._by_id[id] = Lease(id, clock_ms, ttl_ms, 0, owner)
+        lease = Lease(id, clock_ms, ttl_ms, 0, owner)
+        self._by_id[id] = lease
         heappush(self._due, (lease.due_ms, id))
         if len(self._due) > 2 * len(self._by_id) + DUE_AT_ONCE_MAX:
             # A follower never calls `due`, so it would keep an entry for each lease that has ever ended.
@@ -315,7 +319,8 @@ class Leases:
             key: attachment_row(key) if is_attached else None for key, is_attached in self._attached.items()
         }
         for id in self._touched:
-            row_key, lease = lease_key(id), self._by_id.get(id)
+            row_key = lease_key(id)
+            lease = self._by_id.get(id)
             if lease is None:
                 rows[row_key] = None
             else:

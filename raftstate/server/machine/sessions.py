@@ -78,7 +78,9 @@ class AnswerRow(msgspec.Struct, frozen=True, order=True, gc=False):
     @classmethod
     def of(cls, row_key: bytes, row: bytes, answers: StoredAnswers) -> AnswerRow:
         """Describe a row that holds these answers."""
-        serials, counted_bytes, has_pairs = answers.serials[:], len(row), False
+        serials = answers.serials[:]
+        counted_bytes = len(row)
+        has_pairs = False
         for answer in answers.answers:
             serials.append(answer.serial)
             pairs = len(answer_pairs(answer))
@@ -216,7 +218,8 @@ class Sessions:
 
     def open(self, id: SessionId, clock_ms: int, ttl_ms: int) -> None:
         """Add a session. Serials start at 1, and so does its floor."""
-        session = self._by_index[id.index] = Session(id, clock_ms, ttl_ms, 1, self.user)
+        session = Session(id, clock_ms, ttl_ms, 1, self.user)
+        self._by_index[id.index] = session
         self.touch(session, clock_ms, 0)
 
     def touch(self, session: Session, clock_ms: int, floor: int) -> None:

@@ -34,7 +34,8 @@ from raftstate.server.machine.rows.user_records import (
 )
 from raftstate.server.machine.types import Fault, exhausted, failed_precondition, invalid
 
-READ, WRITE = "r", "w"
+READ = "r"
+WRITE = "w"
 OPERATIONS = ("members", "erase", "compact", "defragment", "transfer-leader", "backup", "status", "users")
 """Operations on the cluster as a whole. Each is a separate right."""
 ADMIN = "admin"
@@ -301,7 +302,8 @@ class Users:
             granted: list[Right] = []
             for role in self._by_name[name].roles:
                 granted += ALL_RIGHTS if role == ADMIN else self._roles[role]
-            rights = self._rights[name] = Rights(name, granted)
+            rights = Rights(name, granted)
+            self._rights[name] = rights
         return rights
 
     def mark_of(self, name: str) -> int:
@@ -310,7 +312,8 @@ class Users:
         if mark is None:
             user = self._by_name.get(name)
             roles = [] if user is None else [(role, self._roles.get(role)) for role in user.roles]
-            mark = self._marks[name] = 0 if user is None else xxh3_64_intdigest(msgspec.msgpack.encode(roles))
+            mark = 0 if user is None else xxh3_64_intdigest(msgspec.msgpack.encode(roles))
+            self._marks[name] = mark
         return mark
 
     @cached_property

@@ -71,7 +71,8 @@ class RevisionAges:
         return samples[0].revision if is_known else None
 
     def _forget_old(self, now_ns: int) -> None:
-        samples, kept_ns = self._samples, now_ns - self._retention_ns
+        samples = self._samples
+        kept_ns = now_ns - self._retention_ns
         while len(samples) > 1 and samples[1].monotonic_ns <= kept_ns:
             samples.popleft()
 

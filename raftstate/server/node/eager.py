@@ -21,7 +21,8 @@ from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
 
-_NEEDS_TASK, _ENDED = object(), object()
+_NEEDS_TASK = object()
+_ENDED = object()
 
 
 class _Thread(threading.local):
@@ -41,7 +42,8 @@ class Waiter(Generic[T]):
     __slots__ = ("_eager", "_future", "_is_done", "_on_cancel", "_value")
 
     def __init__(self, on_cancel: Callable[[Waiter[T]], None] | None = None) -> None:
-        self._is_done, self._on_cancel = False, on_cancel
+        self._is_done = False
+        self._on_cancel = on_cancel
         self._eager: Eager | None = None
         self._future: asyncio.Future[None] | None = None
 
@@ -56,7 +58,8 @@ class Waiter(Generic[T]):
         """
         if self._is_done:
             return
-        self._is_done, self._value = True, value
+        self._is_done = True
+        self._value = value
         eager, self._eager = self._eager, None
         if eager is not None:
             eager._waiter = None
@@ -102,7 +105,8 @@ class Eager:
         ended: Callable[[Any, Any, BaseException | None], None],
         context: Context | None = None,
     ) -> None:
-        self._coroutine, self._ended = coroutine, ended
+        self._coroutine = coroutine
+        self._ended = ended
         self._context = copy_context() if context is None else context
         self._waiter: Waiter[Any] | None = None
         self._task: asyncio.Task[Any] | None = None
@@ -113,7 +117,8 @@ class Eager:
     def step(self) -> None:
         """Run the coroutine until it waits or ends."""
         outer, _thread.running = _thread.running, self
-        result, failure = None, None
+        result = None
+        failure = None
         try:
             if self._must_cancel:
                 self._must_cancel = False
@@ -121,16 +126,19 @@ class Eager:
             else:
                 awaited = self._context.run(self._coroutine.send, None)
         except StopIteration as end:
-            awaited, result = _ENDED, end.value
+            awaited = _ENDED
+            result = end.value
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - `ended` gets it
-            awaited, failure = _ENDED, error
+            awaited = _ENDED
+            failure = error
         finally:
             _thread.running = outer
         if awaited is _ENDED:  # out here, so that the errors of others don't get this end as their context
             self._ended(self, result, failure)
             del failure  # its traceback refers to this frame
         elif type(awaited) is Waiter:
-            self._waiter, awaited._eager = awaited, self
+            self._waiter = awaited
+            awaited._eager = self
             if self._must_cancel:
                 self._interrupt()
         elif awaited is None:  # asyncio.sleep(0)
@@ -146,7 +154,8 @@ class Eager:
         if self._task is not None:
             self._task.cancel()
         else:
-            self._cancels, self._must_cancel = self._cancels + 1, True
+            self._cancels = self._cancels + 1
+            self._must_cancel = True
             self._interrupt()
 
     def uncancel(self) -> int:
@@ -160,14 +169,16 @@ class Eager:
     def _interrupt(self) -> None:
         waiter, self._waiter = self._waiter, None
         if waiter is not None:
-            waiter._is_done, waiter._eager = True, None
+            waiter._is_done = True
+            waiter._eager = None
             asyncio.get_running_loop().call_soon(self.step)
 
     async def _rest(self, awaited: object) -> Any:
         # A task that is cancelled before its first step doesn't tell its coroutine. So it is known only now.
         self._task = asyncio.current_task()
         if self._must_cancel:
-            self._cancels, self._must_cancel = self._cancels - 1, False
+            self._cancels = self._cancels - 1
+            self._must_cancel = False
             self.cancel()
         rest = _continue(self._coroutine, awaited)
         del awaited  # it may hold a large result

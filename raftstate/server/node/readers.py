@@ -48,7 +48,8 @@ class _Read:
         begin: Callable[[], Awaitable[tuple[LocalReader, ReadTransaction]]],
         end: Callable[[ReadTransaction], None],
     ) -> None:
-        self._begin, self._end = begin, end
+        self._begin = begin
+        self._end = end
 
     async def __aenter__(self) -> LocalReader:
         reader, self._tables = await self._begin()
@@ -246,7 +247,8 @@ class Readers:
         """Return the index that must be applied before any read. Raises `DataLossError` if a damaged log
         record prevents that; other nodes are being asked for it.
         """
-        index, damaged = self._committed_at_start, self._log.first_damaged_index
+        index = self._committed_at_start
+        damaged = self._log.first_damaged_index
         if damaged is not None and self._driver.applied_index < damaged <= index:
             raise DataLossError(
                 f"this node has applied {self._driver.applied_index} of the {index} entries that it knew to "

@@ -44,7 +44,8 @@ async def fit_to_version(
     Raises `NoLeaderError` or `ClosedError` if this node can't confirm the version, because it may be behind.
     """
     await service.freshness.confirm(timeout_s)
-    commands, faults = batch.commands, {}
+    commands = batch.commands
+    faults = {}
     if service.revision >= FIRST_REVISION:
         faults = {position: IN_USE for position in long if commands[position].HasField("raise_revision")}
     storing = [position for position in long if position not in faults and stores_long(commands[position])]

@@ -85,10 +85,14 @@ def run(raft: Raft, campaign: Campaign) -> None:
     """
     if campaign is Campaign.PRE_ELECTION:
         raft.become_pre_candidate()
-        request, response, term = MessageType.PRE_VOTE, MessageType.PRE_VOTE_RESP, raft.term + 1
+        request = MessageType.PRE_VOTE
+        response = MessageType.PRE_VOTE_RESP
+        term = raft.term + 1
     else:
         raft.become_candidate()
-        request, response, term = MessageType.VOTE, MessageType.VOTE_RESP, raft.term
+        request = MessageType.VOTE
+        response = MessageType.VOTE_RESP
+        term = raft.term
     last = raft.raft_log.last_entry_id()
     for node_id in raft.tracker.voter_nodes():
         if node_id == raft.id:
@@ -132,7 +136,8 @@ def _send_with_commit(raft: Raft, message: Message) -> None:
     if raft.commit_in_votes:
         log = raft.raft_log
         with suppress(Damaged):  # the log has noted the damage, and the election must go on
-            message.commit, message.commit_term = log.committed, log.term_or_zero(log.committed)
+            message.commit = log.committed
+            message.commit_term = log.term_or_zero(log.committed)
     raft.send(message)
 
 

@@ -264,7 +264,8 @@ class RaftLog:
                 held = entry.index <= last and self.match_term(entry.index, entry.term)
             except Damaged as error:
                 if unread is None:
-                    unread, unread_from = error, entry.index
+                    unread = error
+                    unread_from = entry.index
                 continue
             if not held:
                 # The last entry is readable, so this one really contradicts. It does not just lie beyond the

@@ -352,11 +352,9 @@ def restore(changer: Changer, conf_state: ConfState) -> tuple[TrackerConfig, dic
         ConfChangeError: no sequence of changes leads there, for instance because there are learners but no
             voters.
     """
-    add, add_learner, remove = (
-        ConfChangeType.ADD_NODE,
-        ConfChangeType.ADD_LEARNER_NODE,
-        ConfChangeType.REMOVE_NODE,
-    )
+    add = ConfChangeType.ADD_NODE
+    add_learner = ConfChangeType.ADD_LEARNER_NODE
+    remove = ConfChangeType.REMOVE_NODE
     outgoing = [ConfChangeSingle(add, node_id) for node_id in conf_state.voters_outgoing]
     incoming = [
         *(ConfChangeSingle(remove, node_id) for node_id in conf_state.voters_outgoing),

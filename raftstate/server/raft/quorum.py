@@ -66,7 +66,8 @@ class MajorityConfig(frozenset[int]):
         if not self:
             return VoteResult.WON
         quorum = len(self) // 2 + 1
-        granted = missing = 0
+        granted = 0
+        missing = 0
         for voter in self:
             vote = votes.get(voter)
             if vote is None:

@@ -250,7 +250,9 @@ class RawNode:
         raft = self.raft
         if raft.messages or raft.messages_after_append or raft.read_states:
             return True
-        log, hard, soft = raft.raft_log, self._hard_state, self._soft_state
+        log = raft.raft_log
+        hard = self._hard_state
+        soft = self._soft_state
         unstable = log.unstable
         return (
             hard.commit != log.committed
@@ -272,7 +274,9 @@ class RawNode:
             Damaged: a committed entry can't be read. Nothing was handed out.
         """
         raft = self.raft
-        log, hard, soft = raft.raft_log, self._hard_state, self._soft_state
+        log = raft.raft_log
+        hard = self._hard_state
+        soft = self._soft_state
         invariants.check(raft, hard)
         unstable = log.unstable
         ready = Ready(messages=raft.messages, read_states=raft.read_states)
@@ -286,9 +290,11 @@ class RawNode:
             or log.applying != log.committed
         ):
             self._add_storage_work(ready)
-        raft.messages, raft.read_states = [], []
+        raft.messages = []
+        raft.read_states = []
         if soft.lead != raft.lead or soft.role is not raft.state:
-            ready.soft_state = self._soft_state = SoftState(raft.lead, raft.state)
+            self._soft_state = SoftState(raft.lead, raft.state)
+            ready.soft_state = self._soft_state
         return ready
 
     def take_committed(self) -> list[Entry]:
@@ -302,7 +308,8 @@ class RawNode:
 
     def _add_storage_work(self, ready: Ready) -> None:
         raft = self.raft
-        log, unstable = raft.raft_log, raft.raft_log.unstable
+        log = raft.raft_log
+        unstable = raft.raft_log.unstable
         invariants.check_storage(raft)
         if log.applying < log.committed and not self.keeps_committed:
             ready.committed_entries = log.take_committed()  # first, because it may fail

@@ -44,7 +44,8 @@ class ReadOnlyQueue:
         if confirmed <= self._done:
             return []
         count = confirmed - self._done
-        taken, self.waiting = self.waiting[:count], self.waiting[count:]
+        taken = self.waiting[:count]
+        self.waiting = self.waiting[count:]
         self._done = confirmed
         return taken
 

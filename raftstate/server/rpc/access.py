@@ -94,7 +94,9 @@ class Caller:
         proof: Proof = _NO_PROOF,
         break_stream: Callable[[], None] = lambda: None,
     ) -> None:
-        self._gate, self._proof, self._break_stream = gate, proof, break_stream
+        self._gate = gate
+        self._proof = proof
+        self._break_stream = break_stream
         self.is_program = gate is None
         self.address = "(this process)" if gate is None else proof.address or "(unknown)"
         self._token_hash = hash_of(proof.token) if proof.token else b""
@@ -129,7 +131,8 @@ class Caller:
 
         Raises `ResourceExhaustedError`.
         """
-        gate, upload = self._gate, self.new_upload()
+        gate = self._gate
+        upload = self.new_upload()
         self.upload = upload
         if gate is not None and not upload.take(copies_bytes):
             if not gate.memory.has_room(size_bytes) or gate.heap_room()[0] < 0:
@@ -170,7 +173,8 @@ class Caller:
                 name = users.by_token(self._token_hash)
             else:
                 name = self._proof.certificate if self._proof.certificate in users else None
-            self._users, self._user = users, _NOBODY if name is None else (name, users.mark_of(name))
+            self._user = _NOBODY if name is None else (name, users.mark_of(name))
+            self._users = users
         return self._user
 
     @property
@@ -288,7 +292,8 @@ class Caller:
         if self._gate is None:
             yield
             return
-        running = self._streaming = current()
+        running = current()
+        self._streaming = running
         try:
             yield
         except asyncio.CancelledError:
@@ -418,7 +423,8 @@ def denied_commands(batch: pipeline_pb2.CommandBatch, rights: Rights | None) -> 
     faults: dict[int, Fault] = {}
     if rights is None:
         return faults
-    writable, readable = rights.keys["w"].prefixes, rights.keys["r"].prefixes
+    writable = rights.keys["w"].prefixes
+    readable = rights.keys["r"].prefixes
     for position, command in enumerate(batch.commands):
         if command.HasField("put"):  # nearly all commands are puts, and allowed
             put = command.put

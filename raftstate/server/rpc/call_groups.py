@@ -40,12 +40,16 @@ Result = TypeVar("Result")
 
 class _Group(Generic[Key, Request, Result]):
     def __init__(self, key: Key, deadline_s: float, may_linger: bool) -> None:
-        self.key, self.may_linger = key, may_linger
-        self.earliest_s = self.latest_s = deadline_s
-        """The range of the calls' deadlines, on the loop's clock."""
+        self.key = key
+        self.may_linger = may_linger
+        self.earliest_s = deadline_s
+        """The earliest of the calls' deadlines, on the loop's clock."""
+        self.latest_s = deadline_s
+        """The latest of them."""
         self.size_bytes = 0
         self.calls: dict[Waiter[Result], Request] = {}
-        self.began_s, self.began_cpu_ns = 0.0, 0
+        self.began_s = 0.0
+        self.began_cpu_ns = 0
         self.running: Eager | None = None
 
     def take(self, size_bytes: int, now_s: float, deadline_s: float) -> bool:
@@ -55,7 +59,8 @@ class _Group(Generic[Key, Request, Result]):
         has_room = self.size_bytes + size_bytes <= GROUP_BYTES_MAX and len(self.calls) < BATCH_COMMANDS_MAX
         if not has_room or earliest_s - now_s < (latest_s - now_s) * DEADLINE_FRACTION:
             return False
-        self.earliest_s, self.latest_s = earliest_s, latest_s
+        self.earliest_s = earliest_s
+        self.latest_s = latest_s
         return True
 
     def leave(self, call: Waiter[Result]) -> None:
@@ -113,7 +118,8 @@ class CallGroups(Generic[Key, Request, Result]):
 
         `may_linger`: whether it may wait for earlier groups.
         """
-        now_s, groups = self._loop.time(), self._open.setdefault(key, [])
+        now_s = self._loop.time()
+        groups = self._open.setdefault(key, [])
         for group in groups:
             if (may_linger or not group.may_linger) and group.take(size_bytes, now_s, now_s + timeout_s):
                 break
@@ -162,10 +168,12 @@ class CallGroups(Generic[Key, Request, Result]):
         groups.remove(group)
         if not groups:
             del self._open[group.key]
-        calls = group.calls = {each: request for each, request in group.calls.items() if not each.done()}
+        calls = {each: request for each, request in group.calls.items() if not each.done()}
+        group.calls = calls
         if calls:
             self._under_way[group.key] = self._under_way.get(group.key, 0) + len(calls)
-            group.began_s, group.began_cpu_ns = self._loop.time(), self._cpu_ns()
+            group.began_s = self._loop.time()
+            group.began_cpu_ns = self._cpu_ns()
             serving = self._serve(group.key, list(calls.values()), max(0.0, group.earliest_s - group.began_s))
             group.running = Eager(serving, partial(self._ended, group, list(calls)))
             group.running.step()
@@ -178,10 +186,12 @@ class CallGroups(Generic[Key, Request, Result]):
         results: Sequence[Result | Exception],
         error: BaseException | None,
     ) -> None:
-        loop, key = self._loop, group.key
+        loop = self._loop
+        key = group.key
         if others := self._under_way.pop(key) - len(calls):
             self._under_way[key] = others
-        group.running, group.calls = None, {}
+        group.running = None
+        group.calls = {}
         if error is not None:
             if not isinstance(error, Exception):  # all callers have gone, or the event loop ends
                 error = (IndefiniteError if self._write else ClosedError)("the node has stopped the call")

@@ -148,7 +148,8 @@ def answer_message(answer: Answer) -> pipeline_pb2.Answer:
     if answer.txn is not None:
         fill_txn(message.txn, answer.txn)
     if answer.lease is not None:
-        message.lease.id, message.lease.ttl_ms = answer.lease.id, answer.lease.ttl_ms
+        message.lease.id = answer.lease.id
+        message.lease.ttl_ms = answer.lease.ttl_ms
     return message
 
 
@@ -191,7 +192,8 @@ def _fill_operation(message: txn_pb2.ResponseOp, done: OperationDone) -> None:
         message.delete.deleted = done.deleted
         fill_kvs(message.delete.prev_kvs, done.prev_kvs)
     else:
-        message.range.more, message.range.count = done.more, done.count
+        message.range.more = done.more
+        message.range.count = done.count
         fill_kvs(message.range.kvs, done.kvs)
 
 

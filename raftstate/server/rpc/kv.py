@@ -80,8 +80,11 @@ class KVHandlers:
         """Store a value under a key."""
         command = pipeline_pb2.Command()
         put = command.put
-        put.key, put.value, put.lease = request.key, request.value, request.lease
-        put.prev_kv, put.needs = request.prev_kv, request.needs
+        put.key = request.key
+        put.value = request.value
+        put.lease = request.lease
+        put.prev_kv = request.prev_kv
+        put.needs = request.needs
         head, answer = await self.writes.apply(command, timeout_s, request.context)
         response = reply(kv_pb2.PutResponse, head, answer)
         if answer.prev_kvs:
@@ -92,7 +95,9 @@ class KVHandlers:
         """Delete a key, or a range of them."""
         command = pipeline_pb2.Command()
         delete = command.delete
-        delete.key, delete.range_end, delete.prev_kv = request.key, request.range_end, request.prev_kv
+        delete.key = request.key
+        delete.range_end = request.range_end
+        delete.prev_kv = request.prev_kv
         head, answer = await self.writes.apply(command, timeout_s, request.context)
         response = reply(kv_pb2.DeleteResponse, head, answer, deleted=answer.deleted)
         await self.loop_budget.spend(len(answer.prev_kvs))
@@ -152,12 +157,14 @@ class KVHandlers:
     ) -> tuple[SharedHeader, KeyValue | None]:
         """Return the parts of a get's response. Gets that want the same state share a read transaction."""
         encode_key(request.key)
-        caller, began_s = current_caller.get(), time.monotonic()
+        caller = current_caller.get()
+        began_s = time.monotonic()
         call = request, caller
         if caller.is_program:  # an embedded node answers without any wait
             [(head, found)] = await self._get_together(None, [call], timeout_s)
         else:
-            consistency, index = request.consistency, request.min_applied_index
+            consistency = request.consistency
+            index = request.min_applied_index
             bound = (request.max_staleness_ms, request.fail_if_stale) if consistency else None
             state = consistency, index, request.revision, bound
             # Only a linearizable get saves a round to the leader by waiting for others. It must not wait for
@@ -173,7 +180,8 @@ class KVHandlers:
         return head, found
 
     async def _get_together(self, _state: Hashable, calls: list[_Get], timeout_s: float) -> list[_Got]:
-        first, keys = calls[0][0], [request.key for request, _ in calls]
+        first = calls[0][0]
+        keys = [request.key for request, _ in calls]
         wanted = list(zip(dict.fromkeys(keys), repeat(first.revision)))
         pairs: dict[bytes, KeyValue | int | None] = {}
         large: dict[bytes, KeyValue | int | None] = {}

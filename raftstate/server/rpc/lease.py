@@ -42,7 +42,8 @@ class LeaseHandlers:
     ) -> lease_pb2.LeaseGrantResponse:
         """Grant a lease."""
         command = pipeline_pb2.Command()
-        command.lease_grant.id, command.lease_grant.ttl_ms = request.id, request.ttl_ms
+        command.lease_grant.id = request.id
+        command.lease_grant.ttl_ms = request.ttl_ms
         head, answer = await self._writes.apply(command, timeout_s, request.context)
         lease = outcome(answer.lease)
         return reply(lease_pb2.LeaseGrantResponse, head, answer, id=lease.id, ttl_ms=lease.ttl_ms)

@@ -61,8 +61,11 @@ Method = UnaryMethod | StreamMethod
 def methods_of(service: LocalService, kv: KVHandlers | None = None) -> dict[str, Method]:
     """Return a node's methods by name, grouped by service. `kv`: given if another contract shares it."""
     kv = kv or KVHandlers(service)
-    loop_budget, lease = kv.loop_budget, LeaseHandlers(service, kv.writes)
-    session, cluster, users = SessionHandlers(service), ClusterHandlers(service), UserHandlers(service)
+    loop_budget = kv.loop_budget
+    lease = LeaseHandlers(service, kv.writes)
+    session = SessionHandlers(service)
+    cluster = ClusterHandlers(service)
+    users = UserHandlers(service)
     methods: tuple[Method, ...] = (
         UnaryMethod("KV/Put", kv_pb2.PutRequest, kv.put, write=True),
         UnaryMethod("KV/Get", kv_pb2.GetRequest, kv.get, write=False),

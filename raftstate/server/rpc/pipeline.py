@@ -168,7 +168,8 @@ class _Pipeline:
             self._window.enter(1, len(raw))
             upload = None
             if len(raw) > LARGE_BYTES:
-                batch, upload = _outline(batch), current_caller.get().take_upload()
+                batch = _outline(batch)
+                upload = current_caller.get().take_upload()
                 self._reserved.add(upload)
             self._group.start(self._run(raw, batch, upload))
             del raw, batch  # an idle stream must not keep its last request
@@ -220,7 +221,8 @@ class _Pipeline:
                 denied = denied_commands(batch, await current_caller.get().rights(max_age_ms=0))
                 current_caller.get().count_refusals("permission_denied", len(denied))
             author = author_of_call(self._service)
-            faults, is_shortened = denied | check.faults, False
+            faults = denied | check.faults
+            is_shortened = False
             long = [at for at in check.long if at not in faults] if faults else check.long
             if too_new(batch, long, self._service.machine_version):
                 too_new_faults, is_shortened = await fit_to_version(self._service, batch, long, timeout_s)
@@ -253,7 +255,8 @@ class _Pipeline:
                 self._release(upload)
             if checked_key is not None:
                 self._service.checked.discard(checked_key)
-        counts, made_bytes = [], 0
+        counts = []
+        made_bytes = 0
         for answer in result.answers:
             pairs = answer_pairs(answer)
             counts.append(len(pairs))
@@ -314,9 +317,12 @@ class _Pipeline:
     def _replies(self, ready: Iterable[_Done]) -> Iterator[pipeline_pb2.BatchReply]:
         """Yield messages with all these answers, as few as the size limit allows."""
         reply = pipeline_pb2.BatchReply()
-        index = revision = size_bytes = 0
+        index = 0
+        revision = 0
+        size_bytes = 0
         for done in ready:
-            index, revision = max(index, done.entry_index), max(revision, done.revision)
+            index = max(index, done.entry_index)
+            revision = max(revision, done.revision)
             reply.serials.extend(done.serials)
             reply.revisions.extend(done.revisions)
             for answer in done.answers:

@@ -102,7 +102,8 @@ class PlainWrites:
             WrongClusterError, InvalidArgumentError: the context is invalid.
             DeadlineError: the command was not applied in time.
         """
-        service, address = self._service, current_caller.get().address
+        service = self._service
+        address = current_caller.get().address
         author = author_of_call(service)  # before any wait, because rights may change meanwhile
         is_numbered = False
         if context is not None:
@@ -112,9 +113,12 @@ class PlainWrites:
         size_bytes = _shared_bytes(command, kind)
         if size_bytes <= SHARED_BYTES_MAX and not is_numbered:
             now = asyncio.get_running_loop().time
-            deadline_s, counted_bytes = now() + timeout_s, max(size_bytes, CALL_BYTES_MIN)
-            open_bytes = self._open_bytes[address] = self._open_bytes.get(address, 0) + counted_bytes
-            key, call = (author, address if open_bytes > COMMON_BYTES_MAX else None), (command, address)
+            deadline_s = now() + timeout_s
+            counted_bytes = max(size_bytes, CALL_BYTES_MIN)
+            open_bytes = self._open_bytes.get(address, 0) + counted_bytes
+            self._open_bytes[address] = open_bytes
+            key = (author, address if open_bytes > COMMON_BYTES_MAX else None)
+            call = (command, address)
             try:
                 if kind != "lease_renew":
                     return await self._writes.call(key, call, size_bytes, timeout_s)
@@ -140,7 +144,8 @@ class PlainWrites:
         self, key: _GroupKey, calls: list[_Call], timeout_s: float
     ) -> list[Written | Exception]:
         # Under one name for all batches, the leader would take a fleet for a client that renews in a loop.
-        (author, _), (_, address) = key, calls[0]
+        author, _ = key
+        _, address = calls[0]
         is_busy = sum(each == address for _, each in calls) >= BUSY_CALLS_MIN
         self._busy_renewer = address if is_busy else ""
         return await self._write_group((author, address), calls, timeout_s)
@@ -174,7 +179,8 @@ class PlainWrites:
         try:
             raw, check = _checked(batch)
             left_out: dict[int, RefusedError] = {}
-            faults, is_shortened = check.faults, False
+            faults = check.faults
+            is_shortened = False
             if not faults and (new := too_new(batch, check.long, service.machine_version)):
                 if memory is None:
                     left_out = {at: _NotRunError(_LEFT_OUT) for at in new}
@@ -240,7 +246,9 @@ def _shared_bytes(command: Command, kind: str | None) -> int:
     size_bytes = command.ByteSize()
     if kind == "txn":
         txn = command.txn
-        compares, success, failure = txn.compares, txn.success, txn.failure
+        compares = txn.compares
+        success = txn.success
+        failure = txn.failure
         size_bytes += OPERATION_BYTES * (len(compares) + len(success) + len(failure))
         can_share = size_bytes <= SHARED_BYTES_MAX and not any(map(_RANGE_END, compares[:]))
         can_share = can_share and all(_can_share(op, op.WhichOneof("op")) for op in success[:] + failure[:])

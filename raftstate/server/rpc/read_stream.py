@@ -79,7 +79,8 @@ class ReadHandlers:
         await batches.run(self._read_batches(stream, batches))
 
     async def _read_batches(self, stream: Stream, batches: EagerGroup) -> None:
-        replies, room = _Replies(stream), asyncio.Semaphore(BATCHES_MAX)
+        replies = _Replies(stream)
+        room = asyncio.Semaphore(BATCHES_MAX)
         memory = current_caller.get().memory
 
         async def answer(batch: kv_pb2.ReadBatch, size_bytes: int) -> None:
@@ -140,10 +141,12 @@ class ReadHandlers:
 
     async def _get(self, gets: list[_Get], times: _Times, send: _Send) -> None:
         """Answer gets that have the same freshness requirements."""
-        waiting, memory = deque(gets), current_caller.get().new_answer()
+        waiting = deque(gets)
+        memory = current_caller.get().new_answer()
         try:
             while waiting:
-                reply, unanswered = kv_pb2.ReadReply(), list(waiting)
+                reply = kv_pb2.ReadReply()
+                unanswered = list(waiting)
                 try:
                     while size_bytes := await self._read(reply, waiting, times.fresh_s, memory):
                         await memory.wait(size_bytes, times.left_s())
@@ -189,7 +192,8 @@ class ReadHandlers:
         Return 0, or the memory that the next answer needs if there is room for none.
         """
         _, first = waiting[0]
-        size_bytes, of_past = 0, first.revision > 0
+        size_bytes = 0
+        of_past = first.revision > 0
         answers = reply.answers
         responses: list[kv_pb2.GetResponse] = []
         wanted = []
@@ -203,7 +207,8 @@ class ReadHandlers:
             else:
                 wanted.append((key, get.revision if of_past else 0))
         some = await reader.get_many(wanted, REPLY_BYTES_MAX, SMALL_BYTES_MAX)
-        postponed, missing_bytes = [], 0
+        postponed = []
+        missing_bytes = 0
         for each, found in zip(wanted, some, strict=False):
             more_bytes = (
                 len(found.value) if isinstance(found, KeyValue) else found if isinstance(found, int) else 0

@@ -90,7 +90,9 @@ class FrameServer(ABC):
 
     async def _answer(self, frames: Frames, method: Method, serving: Awaitable[None]) -> None:
         frames.send(Kind.OPENED)
-        kind, status, began_s = kind_of(method), StatusCode.CANCELLED, time.perf_counter()
+        kind = kind_of(method)
+        status = StatusCode.CANCELLED
+        began_s = time.perf_counter()
         self._meter.started[kind] += 1
         try:
             await serving
@@ -146,7 +148,8 @@ class StreamServer(FrameServer):
         try:
             for address in addresses:
                 listener = listen(address, port)
-                port = self.port = listener.getsockname()[1]
+                port = listener.getsockname()[1]
+                self.port = port
                 # uvloop's own server would accept only one connection in each turn of the loop.
                 self._servers.append(
                     await tls_listener.serve(
@@ -213,7 +216,8 @@ class ServedStream:
         return frame.body
 
     async def _reserve(self, size_bytes: int) -> None:
-        upload = self._caller.upload = self._caller.upload or self._caller.new_upload()
+        upload = self._caller.upload or self._caller.new_upload()
+        self._caller.upload = upload
         await upload.wait(size_bytes, None)
         upload.begin_transfer()
 

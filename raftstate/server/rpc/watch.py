@@ -109,7 +109,8 @@ class _Heartbeats:
 
     def _send_due(self) -> None:
         loop = asyncio.get_running_loop()
-        now, self._timer = loop.time(), None
+        now = loop.time()
+        self._timer = None
         for watches in list(takewhile(lambda each: self._due_at[each] <= now, self._due_at)):
             self.remove(watches)
             watches.heartbeat()

@@ -48,7 +48,8 @@ async def apply_item(
     service: LocalService, item: PlainItem, expected: type[Result], *, timeout_s: float, answer_bytes: int = 0
 ) -> tuple[int, int, Result]:
     """Apply an item for the call that is being served. See `LocalService.write` and `result_of`."""
-    item_by, client = authored(author_of_call(service), item), current_caller.get().address
+    item_by = authored(author_of_call(service), item)
+    client = current_caller.get().address
     index, revision, result = await service.write(
         item_by, commands=1, timeout_s=timeout_s, client=client, answer_bytes=answer_bytes
     )
@@ -77,7 +78,9 @@ def expected_bytes(
     `reading`: the positions of the commands that may return pairs. Returns `Request.answer_bytes`,
     `Request.basis`, and the size for each of those positions, if it is known.
     """
-    size_bytes, sizes, basis = 0, None, None
+    size_bytes = 0
+    sizes = None
+    basis = None
     if reading:
         commands = batch.commands
         estimate = service.answer_sizes([commands[position] for position in reading])

@@ -32,7 +32,10 @@ NICENESS = 5
 """On a busy processor, the child gets a third of another process's time. At 10 it hardly made progress."""
 
 _PROGRAM = f"import {__name__} as steps; steps.serve()"
-_READY, _ITEM, _END, _ERROR = range(4)
+_READY = 0
+_ITEM = 1
+_END = 2
+_ERROR = 3
 
 
 def _installation() -> tuple[int, int]:

@@ -27,7 +27,9 @@ from raftstate.server.storage.claim import is_claim
 from raftstate.server.storage.directory import DataDirectory, decode_identity, encode_identity
 from raftstate.server.storage.files import disk_errors, durable_remove, durable_write, fsync_directory, remove
 
-REPLACING, _BLANKING, _ASIDE = "replacing", "blanking", "aside"
+REPLACING = "replacing"
+_BLANKING = "blanking"
+_ASIDE = "aside"
 _KEPT = frozenset({"identity", "identity.new", "lock", "members", REPLACING, _BLANKING, _ASIDE})
 FOUNDING = "founding"
 """The agreement with the other founding members of the cluster (`members.founding`). It is removed with
@@ -71,7 +73,9 @@ def finish(directory: DataDirectory, populate: Callable[[Path], None]) -> bool:
         StorageError: the disk failed. The next call continues.
     """
     path = directory.path
-    replacing, blanking, aside = path / REPLACING, path / _BLANKING, path / _ASIDE
+    replacing = path / REPLACING
+    blanking = path / _BLANKING
+    aside = path / _ASIDE
     with disk_errors("replacing a node's data", path):
         if replacing.exists():
             make_folder(aside)

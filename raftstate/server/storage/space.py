@@ -60,7 +60,8 @@ def environment_space(environment: lmdb.Environment, tables_bytes: int) -> Space
     Raises:
         lmdb.Error: LMDB failed.
     """
-    info, main = environment.info(), environment.stat()
+    info = environment.info()
+    main = environment.stat()
     page_bytes = main["psize"]
     used_bytes = tables_bytes + pages_bytes(main)
     other_pages = info["last_pgno"] + 1 - _META_PAGES - used_bytes // page_bytes

@@ -80,7 +80,8 @@ class WaitBudget:
 
     def __init__(self) -> None:
         self._loop_thread = threading.get_ident()
-        self._repaid_at_s = self._cold_until_s = 0.0
+        self._repaid_at_s = 0.0
+        self._cold_until_s = 0.0
         _has_new_faults()  # those of the start don't count
 
     def is_cold(self) -> bool:

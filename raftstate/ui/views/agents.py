@@ -69,7 +69,8 @@ async def agents(
 ) -> Agents:
     """List agents, those first that have been idle longest."""
     await lists.prepare_owner(visitor, owner)
-    rows, name = AgentRows(visitor.store), list_of(visitor.store, owner or None, state or None)
+    rows = AgentRows(visitor.store)
+    name = list_of(visitor.store, owner or None, state or None)
     start, end = (
         whole if at is None else rows.key(*name, microseconds(at) // 1_000)
         for at, whole in zip(lists.period_of(since, until), rows.span(*name), strict=True)

@@ -18,8 +18,10 @@ from raftstate.ui.views.queues import Queue
 from raftstate.ui.views.workflows import WorkflowLine
 
 _SHOWN_MAX = 5
-_SAMPLE, _HINTS_S = 20, 1.0
+_SAMPLE = 20
 """How many jobs are sampled for hints, split among all queues; see `hints_for_queue`."""
+_HINTS_S = 1.0
+"""The time that the search for a queue's hints may take."""
 FAILED_SINCE = "7d"
 """A failed workflow stays until somebody runs or deletes it, but Home should not show it for ever."""
 

@@ -103,7 +103,8 @@ async def noted(
     The note is written first, so nothing is ever done without one. One commit for both would not do for
     large changes, such as a fork.
     """
-    rows, now = _Rows(visitor), now_ms()
+    rows = _Rows(visitor)
+    now = now_ms()
     who = visitor.name
     note = _Stored(
         id, now + _KEEP_MS, at_ms=now, who=who, what=what, why=why, outcome="unknown", subject=subject

@@ -73,13 +73,15 @@ async def conversations(
     limit: Limit = LIMIT,
 ) -> Page[ConversationLine]:
     """List conversations by name, or those of an owner with the newest first."""
-    period, store = lists.period_of(since, until), visitor.store
+    period = lists.period_of(since, until)
+    store = visitor.store
     if owner and not waiting:
         await lists.prepare_owner(visitor, owner)
         span = lists.named(RECENT, owner_component(owner, "conversation", store))
         source = lists.rows_of(ListReader(store))
     else:
-        span, source = lists.named(PENDING if waiting else LOG, prefix=prefix), lists.first_rows_of(store)
+        span = lists.named(PENDING if waiting else LOG, prefix=prefix)
+        source = lists.first_rows_of(store)
 
     async def shown(row: Row) -> ConversationLine | None:
         name = await _name_in(visitor, row)

@@ -67,21 +67,26 @@ class Dialogue(msgspec.Struct):
 
 def dialogue_in(picture: Picture, notes: list[Note]) -> Dialogue | None:
     """Return the dialogue; None: the picture has no answer of a model."""
-    dialogue, uses = Dialogue(bool(picture.left_out)), dict[str, ToolUse]()
+    dialogue = Dialogue(bool(picture.left_out))
+    uses = dict[str, ToolUse]()
     for track in picture.tracks:
-        name, last = track.name, track.bars[-1]
+        name = track.name
+        last = track.bars[-1]
         if track.kind == "step" and isinstance(turn := agent_result(track.result), ModelTurn):
             dialogue.input_tokens += turn.input_tokens
             dialogue.output_tokens += turn.output_tokens
             if track.is_dropped:
                 dialogue.dropped_turns += 1
             else:
-                tools, outer = [ToolUse(call) for call in turn.calls], _outer_tool(name, uses)
+                tools = [ToolUse(call) for call in turn.calls]
+                outer = _outer_tool(name, uses)
                 turns = dialogue.turns if outer is None else outer.turns
                 turns.append(Turn(name, turn.model, turn.text, turn.input_tokens, turn.output_tokens, tools))
                 uses |= {each.call.step: each for each in tools}
         elif track.call is not None and not track.is_dropped and (use := uses.get(track.call.step)):
-            use.status, use.result, use.error = last.status, track.text, last.error
+            use.status = last.status
+            use.result = track.text
+            use.error = last.error
             if track.wait is not None:
                 if last.status == "done":
                     use.status = "approved" if track.result is True else "denied"

@@ -38,7 +38,8 @@ async def files(
     limit: Limit = LIMIT,
 ) -> Page[FileInfo]:
     """List files by name."""
-    stored, period = Files(visitor.store, None), lists.period_of(since, until)
+    stored = Files(visitor.store, None)
+    period = lists.period_of(since, until)
 
     def shown(head: FileRecord) -> FileInfo | None:
         info = info_of(head)

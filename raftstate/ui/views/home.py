@@ -102,7 +102,8 @@ class Home(msgspec.Struct, frozen=True):
 
 async def home(visitor: Visitor) -> Home:
     """Show the work that needs a person, the nodes, what is wrong with them, the load, backups, and users."""
-    poller, contents = visitor.poller, Contents()
+    poller = visitor.poller
+    contents = Contents()
     findings = _findings(visitor)
     current = [] if poller.error else poller.nodes
     if visitor.database is not None:
@@ -195,7 +196,8 @@ def _nodes(known: list[NodeStatus], current: list[NodeStatus]) -> list[Node]:
 
 
 async def _contents(visitor: Visitor) -> Contents:
-    client, mark = visitor.client, wrapped_keys.REQUIRED
+    client = visitor.client
+    mark = wrapped_keys.REQUIRED
     if client.encryption is None and visitor.readable(span_of(mark)) and await client.get(mark):
         raise ConfigError(f"this store is encrypted, and this server has no keys; {NO_KEYS}")
     (listed, needed), (backup, backup_at), users = await asyncio.gather(
@@ -210,7 +212,8 @@ async def _queues_and_attention(visitor: Visitor) -> tuple[Page[Queue] | None, A
 
 
 async def _backup(visitor: Visitor) -> tuple[Check | None, datetime | None]:
-    keys, ids = span_of(backup_note.PREFIX), {node.cluster_id for node in visitor.poller.nodes}
+    keys = span_of(backup_note.PREFIX)
+    ids = {node.cluster_id for node in visitor.poller.nodes}
     if visitor.readable(keys) != [keys] or not ids:
         return None, None
     pair = await visitor.client.get(backup_note.LAST_KEY)

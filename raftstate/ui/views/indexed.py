@@ -39,7 +39,8 @@ async def page(
 
     Without `listed`, or if the visitor may not read the index, it is a page of the things in `by_name`.
     """
-    store, index_span = visitor.store, index.rows.span()
+    store = visitor.store
+    index_span = index.rows.span()
     may_read = visitor.readable(index_span) == [index_span]
 
     async def entry_of(name: str) -> IndexEntry | None:
@@ -54,7 +55,8 @@ async def page(
 
         return await lists.page(visitor, [by_name], lists.first_rows_of(store), show_by_name, after, limit)
     spans = [index.span(each, None if each == (CLAIMED,) else period) for each in listed]
-    reader, seen = ListReader(store), set[str]()
+    reader = ListReader(store)
+    seen = set[str]()
 
     async def show_from_index(row: Row) -> T | None:
         name = row.value.decode(errors="replace")

@@ -145,7 +145,8 @@ def _lifecycle(job: AsyncJob, logged: list[Entry]) -> Iterator[Entry]:
 
 def job_keys(visitor: Visitor, arguments: Any) -> list[Span]:
     """Return the keys that `job` shows."""
-    rows, id = JobRows(visitor.store, arguments.queue), arguments.id
+    rows = JobRows(visitor.store, arguments.queue)
+    id = arguments.id
     notes = span_about(visitor, _subject(arguments.queue, id))
     runs = named("queue", arguments.queue, "record", prefix=f"{id:.70}@")  # longer ids are hashed
     return [span_of(rows.key_of(id)), span_of(rows.key_in(id)), notes, runs]

@@ -40,8 +40,10 @@ _VERSIONS_MAX = 20
 _HISTORY_BYTES_MAX = 4 << 20
 _CHANGES_MAX = 12
 _TICK_S = 0.25
-_BURST, _BURST_S = 20, 2.0
-"""So many changes within this time are too many to show all."""
+_BURST = 20
+"""This many changes within `_BURST_S` are too many to show all."""
+_BURST_S = 2.0
+"""The time within which those changes are counted."""
 _AFTER_MODELS = b"\x08"
 """The keys of models sort first. At the root they come last, because people look for their own."""
 _NAME_OF_MODEL = re.compile(rb"\x07[^\x00]*\x00")
@@ -125,7 +127,8 @@ async def tree(visitor: Visitor, *, prefix: PrefixText = "", after: After = "", 
                 group = _folder_below(pair.key, len(prefix_bytes)) or pair.key + b"\x00"
                 groups.setdefault(group, []).append(pair)
             for number, pairs in enumerate(groups.values(), 1):
-                key, folder = pairs[0].key, _folder_below(pairs[0].key, len(prefix_bytes))
+                key = pairs[0].key
+                folder = _folder_below(pairs[0].key, len(prefix_bytes))
                 is_cut = found.more and number == len(groups)
                 if folder is None:
                     start = key + b"\x00"
@@ -214,7 +217,9 @@ def key_itself(_visitor: Visitor, arguments: Any) -> list[Span]:
 
 
 def _value(pair: KeyValue, bytes_max: int) -> Value:
-    start, text, encoded = pair.value[:bytes_max], None, None
+    start = pair.value[:bytes_max]
+    text = None
+    encoded = None
     try:
         pair.value.decode()
         text = start.decode(errors="ignore")  # the cut may split a character
@@ -235,14 +240,17 @@ async def with_changes(visitor: Visitor, read: Read[Tree], arguments: Any) -> As
     sampler = _Sampler(visitor)
     spans = visitor.readable(span_of(unescaped(arguments.prefix, "prefix")))
     sampling = asyncio.create_task(first_of([sampler.sample(span) for span in spans]))
-    read_at_count, shown_count, due_at = -1, -1, 0.0
+    read_at_count = -1
+    shown_count = -1
+    due_at = 0.0
     try:
         while not sampling.done():
             count = sampler.count
             is_due = read_at_count != count and time.monotonic() >= due_at
             if is_due:
                 view, rest_s = await timed(read)
-                read_at_count, due_at = count, time.monotonic() + max(rest_s, _BURST_S)
+                read_at_count = count
+                due_at = time.monotonic() + max(rest_s, _BURST_S)
             if is_due or shown_count != count:
                 shown_count = count
                 yield replace(view, changes=list(sampler.changes), has_gaps=sampler.has_gaps)
@@ -296,7 +304,8 @@ async def follow_keys(
     await watch.begin(visitor.client.timeout_s)
 
     async def updates() -> AsyncGenerator[Update]:
-        last, number = 0, 0
+        last = 0
+        number = 0
         async with watch:
             if not position:
                 yield Update(f"{watch.revision}-0", "start", None)

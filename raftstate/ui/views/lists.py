@@ -98,7 +98,8 @@ async def page(
 
     items: list[T] = []
     damaged: list[Damage] = []
-    looked, ends_at = 0, time.monotonic() + _SEARCH_S
+    looked = 0
+    ends_at = time.monotonic() + _SEARCH_S
     async with aclosing(_read_spans(visitor, spans, source, after)) as listed:
         ahead = await anext(listed, None)
         while ahead is not None:

@@ -78,13 +78,15 @@ async def memory(
     limit: Limit = LIMIT,
 ) -> Page[MemoryLine]:
     """List the memories of an owner, the newest first."""
-    rows, wanted = MemoryRows(visitor.store, owner, None), words.casefold().split()
+    rows = MemoryRows(visitor.store, owner, None)
+    wanted = words.casefold().split()
 
     # Not by `search`: the first one reads all memories of the owner.
     def shown(record: MemoryRecord) -> MemoryLine | None:
         if not all(word in record.searched.casefold() for word in wanted):
             return None
-        decision, updated_at = (record.because, record.result, record.score), moment_of(record.updated_us)
+        decision = (record.because, record.result, record.score)
+        updated_at = moment_of(record.updated_us)
         return MemoryLine(record.id, record.kind, record.text, *decision, record.times, updated_at)
 
     await lists.prepare_owner(visitor, owner)

@@ -133,7 +133,8 @@ async def of_job(visitor: Visitor, job: AsyncJob, round: int, rows: int) -> Pict
     """Return the picture of a job's round; None: it has not begun."""
     events, maps, left_out = await round_overview(job, round, rows)
     children = await asyncio.gather(*(_child_bar(visitor, each) for each in events if each.kind == "child"))
-    bars, steps = iter(children), AgentSteps()
+    bars = iter(children)
+    steps = AgentSteps()
     tries = [replace(_bar(each), worker=each.name) for each in events if each.kind == "try"]
     calls = _without_joins(
         Track(
@@ -166,7 +167,8 @@ def _without_joins(tracks: Iterable[Track]) -> list[Track]:
     kept: list[Track] = []
     places: dict[tuple[str, bool], int] = {}
     for track in tracks:
-        key, [bar] = (track.name, track.is_dropped), track.bars
+        key = (track.name, track.is_dropped)
+        [bar] = track.bars
         if track.kind in ("child", "map"):
             places[key] = len(kept)
         if track.kind != "wait" or key not in places or bar.status == "timed out":
@@ -238,14 +240,17 @@ def _attempt_track(item: FailedAttempt) -> Track:
 
 async def _step_track(rows: CheckpointRows, step: Step, row: Row) -> Track:
     began = step.done_at - timedelta(seconds=step.seconds or 0)
-    bar, result, is_large = Bar("done", began, step.done_at), None, step.size > _RESULT_BYTES_MAX
+    bar = Bar("done", began, step.done_at)
+    result = None
+    is_large = step.size > _RESULT_BYTES_MAX
     try:
         if not is_large and (record := await whole_step(rows, row, None)) is not None:
             result = result_in(record).value
     except DataLossError as error:
         bar = replace(bar, status="failed", error=f"this can't be read: {error}")
     if step.error is not None:
-        bar, result = replace(bar, status="failed", error=f"{step.error}: {result or ''}"), None
+        bar = replace(bar, status="failed", error=f"{step.error}: {result or ''}")
+        result = None
     return Track("step", step.name, [bar], result, is_large)
 
 
@@ -274,6 +279,7 @@ def _picture(tries: Track, calls: Iterable[Track], left_out: int, error: str | N
 
 def _append_attempt(earlier: Track, call: Track) -> Track:
     """Add a bar to a step's track. Trim it: a step's time includes failed attempts, and would hide them."""
-    [bar], last = call.bars, earlier.bars[-1]
+    [bar] = call.bars
+    last = earlier.bars[-1]
     began = max(bar.started_at, last.ended_at or last.started_at)
     return replace(call, bars=[*earlier.bars, replace(bar, started_at=min(began, bar.ended_at or began))])

@@ -35,7 +35,8 @@ LabelText = Annotated[str, Meta(description='Only jobs with all these labels: pl
 
 KEYS = lists.named("queue")
 _QUEUES_AT_ONCE = 500
-_SAMPLE, _HINTS_S = 10, 2.0
+_SAMPLE = 10
+_HINTS_S = 2.0
 
 
 class Queue(msgspec.Struct, frozen=True):
@@ -70,7 +71,9 @@ async def of_each_queue(visitor: Visitor, read: Callable[[str], Awaitable[T]]) -
     after: str | None = ""
     while after is not None:
         page = await _page_of_queues(visitor, read, after, _QUEUES_AT_ONCE)
-        items, damaged, after = items + page.items, damaged + page.damaged, page.next
+        items = items + page.items
+        damaged = damaged + page.damaged
+        after = page.next
     return Page(items, damaged, None, len(items), False)
 
 
@@ -123,7 +126,8 @@ async def jobs(
     With `labels`, `owner` or `waiting_for`, the oldest of each queue come first. `concern` lists the jobs
     that are on hold, or the cancelled ones with a warning. A hold does not count as a question here.
     """
-    period, reader = lists.period_of(since, until), ListReader(visitor.store)
+    period = lists.period_of(since, until)
+    reader = ListReader(visitor.store)
     wanted = JobFilter(status, group, owner, labels_from(labels) or {}, waiting_for, concern, period)
 
     async def shown(row: Row) -> JobLine | None:

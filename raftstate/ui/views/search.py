@@ -28,7 +28,8 @@ class Found(Page[JobLine], frozen=True):
 
 async def search(visitor: Visitor, *, text: Text = "", limit: Limit = LIMIT) -> Found:
     """Find jobs in all queues that you may read, the newest first."""
-    text, labels = text.strip(), {}
+    text = text.strip()
+    labels = {}
     with suppress(InvalidArgumentError):  # then it can only be an id or an owner
         labels = checked_labels(queues.labels_from(text))
 

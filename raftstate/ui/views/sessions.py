@@ -47,7 +47,8 @@ async def sessions(
     limit: Limit = LIMIT,
 ) -> Page[SessionLine]:
     """List web sessions. Without an owner, those that end soonest come first."""
-    rows, period = SessionRows(visitor.store, None), lists.period_of(since, until)
+    rows = SessionRows(visitor.store, None)
+    period = lists.period_of(since, until)
 
     def shown(record: SessionRecord) -> SessionLine | None:
         line = _line(record)

@@ -64,7 +64,8 @@ async def threads(
     limit: Limit = LIMIT,
 ) -> Page[ThreadLine]:
     """List the threads of LangGraph, the newest first; with `prefix`, by name."""
-    store, period = visitor.store, lists.period_of(since, until)
+    store = visitor.store
+    period = lists.period_of(since, until)
 
     async def shown(name: str, _entry: IndexEntry | None) -> ThreadLine | None:
         place = Namespace(name, "")

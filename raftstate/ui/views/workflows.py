@@ -130,7 +130,8 @@ async def workflows(
     With `prefix`, they come by name. Otherwise, with `owner` or `outcome`, the newest come first.
     """
     await lists.prepare_owner(visitor, owner)
-    wanted, listed = Wanted(status, outcome, owner or None, lists.period_of(since, until)), _BY_TIME
+    wanted = Wanted(status, outcome, owner or None, lists.period_of(since, until))
+    listed = _BY_TIME
     if prefix or (order == "name" and not owner and not outcome):
         listed = []
     elif owner:
@@ -186,7 +187,8 @@ async def _page(
             item.error,
         )
 
-    by_name, index = lists.named("workflow", prefix=prefix), workflow_index(store)
+    by_name = lists.named("workflow", prefix=prefix)
+    index = workflow_index(store)
     return await indexed.page(visitor, by_name, index, listed, wanted.period, shown, after, limit)
 
 
@@ -199,9 +201,11 @@ async def workflow(
     rows: Rows = ROWS,
 ) -> Workflow:
     """Show the picture of a workflow's runs, and its steps, checkpoints and events, the newest first."""
-    opened, period = visitor.client.workflow(name), Period(None, lists.moment_in(before, "before"))
+    opened = visitor.client.workflow(name)
+    period = Period(None, lists.moment_in(before, "before"))
     has_events = visitor.readable(opened.events.interval) and visitor.readable(lists.named("log"))
-    stored, expiry = CheckpointRows(visitor.store, name), WorkflowExpiry(visitor.store, name)
+    stored = CheckpointRows(visitor.store, name)
+    expiry = WorkflowExpiry(visitor.store, name)
     worker, owner, has_expired = await asyncio.gather(
         opened.owner(), expiry.owner.stored(None), expiry.has_expired(None)
     )

@@ -77,8 +77,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "nodes apply commands without checking them again",
         Edit(
             "raftstate/server/machine/commands/batch.py",
-            "faults, budget = checked.faults, keyspace.budget",
-            "faults, budget = {}, keyspace.budget",
+            "faults = checked.faults",
+            "faults = {}",
         ),
         caught_by="test_a_refused_command_gets_an_answer_and_the_rest_of_its_batch_runs",
     ),

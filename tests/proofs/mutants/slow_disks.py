@@ -106,7 +106,7 @@ MUTANTS = (
         "a leader demotes itself on the strength of the probe before its failed handover",
         Edit(
             "raftstate/server/node/members/membership.py",
-            "waiting.skips_handover, waiting.probe_index = True, None",
+            "waiting.skips_handover = True\n            waiting.probe_index = None",
             "waiting.skips_handover = True",
         ),
         caught_by="test_a_leader_keeps_its_vote_if_its_successor_s_disk_hangs_after_the_probe",

@@ -38,9 +38,8 @@ class FoundState:
     def __init__(self, data: Path) -> None:
         generation = _generation(data)
         record = _checkpoint(generation)
-        self.remains = remains = Remains(
-            generation.data_file, _is_row, None if record is None else record.meta
-        )
+        remains = Remains(generation.data_file, _is_row, None if record is None else record.meta)
+        self.remains = remains
         self.rows: dict[Table, dict[bytes, bytes]] = {table: {} for table in Table}
         """The rows of the checkpoint."""
         for page in filter(None, remains.current()):
@@ -101,7 +100,8 @@ def _table_of(page: Sequence[Row]) -> Table:
         return Table.CHANGES
     if all(_is_index_row(*row) for row in page):
         return Table.INDEX
-    size, key_bytes_min = CHECKSUM_BYTES + layout.MILESTONE_BODY.size, len(layout.milestone_key(b"k", 0))
+    size = CHECKSUM_BYTES + layout.MILESTONE_BODY.size
+    key_bytes_min = len(layout.milestone_key(b"k", 0))
     if all(len(row) == size and len(key) >= key_bytes_min for key, row in page):
         return Table.MILESTONES
     return Table.HOT

@@ -118,7 +118,8 @@ def _lost_writes(replayed: replay.Replayed, log: LogContent | None, last_found: 
 def _apply_deletes(saved: Salvage, entries: Iterable[Entry]) -> None:
     """Carry out the deletes, erases and forgets in entries that are intact, but can't be applied."""
     for command in commands_in(entries):
-        start, end = command.erase.key or command.delete.key, command.delete.range_end
+        start = command.erase.key or command.delete.key
+        end = command.delete.range_end
         if end:
             inside = (key for key in saved.pairs if start <= key and (end == b"\0" or key < end))
             deleted = [key for key in inside if not key.startswith(PREFIX)]
@@ -170,7 +171,8 @@ def install(
     saved: Salvage, data: Path, cluster_id: int, member: Member, settings: NodeSettings | None
 ) -> None:
     """Make the saved data the state of a new cluster. Until the last step, the damaged files stay in use."""
-    building, aside = data / _BUILDING, report.aside_folder(data, cluster_id)
+    building = data / _BUILDING
+    aside = report.aside_folder(data, cluster_id)
     map_bytes = (
         NodeSettings.model_fields["state_map_bytes"].default if settings is None else settings.state_map_bytes
     )
@@ -225,7 +227,8 @@ def _put_hot_rows(tables: WriteTables, saved: Salvage) -> Meta:
     rows = loaded | saved.hot
     for key in rows.keys() - {USERS_KEY}:
         renewed_ms, ttl_ms, _, owner, _ = read_lease(key, rows[key])
-        count = extra_weight = 0
+        count = 0
+        extra_weight = 0
         if key in loaded:
             _, _, count, _, extra_weight = read_lease(key, loaded[key])
         renewed_ms = min(renewed_ms, old.lease_clock_ms) if key in saved.hot else old.lease_clock_ms

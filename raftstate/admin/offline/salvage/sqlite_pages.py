@@ -13,8 +13,11 @@ from typing import Any
 
 from raftstate.engines.sqlite.schema import PAGE_BYTES
 
-_TABLE_LEAF, _INDEX_LEAF, _INDEX_BRANCH = 13, 10, 2
-"""The kinds of pages that hold rows. A table without a rowid is stored like an index."""
+# The kinds of pages that hold rows. A table without a rowid is stored like an index.
+_TABLE_LEAF = 13
+_INDEX_LEAF = 10
+_INDEX_BRANCH = 2
+
 _NUMBER_BYTES = 0, 1, 2, 3, 4, 6, 8, 8, 0, 0
 """The sizes of the serial types below 10."""
 _CONSTANTS = {0: None, 8: 0, 9: 1}
@@ -39,7 +42,8 @@ def rows_in(content: bytes) -> Iterator[tuple[int | None, list[Any]]]:
 
 def _cell(content: bytes, page: bytes, at: int) -> tuple[int | None, list[Any]]:
     """Decode the cell at an offset of a page. The end of a long record is in a chain of overflow pages."""
-    size, rowid = len(page), None
+    size = len(page)
+    rowid = None
     length, at = _varint(page, at + 4 if page[0] == _INDEX_BRANCH else at)
     if page[0] == _TABLE_LEAF:
         rowid, at = _varint(page, at)
@@ -68,7 +72,8 @@ def _columns(payload: bytes, length: int) -> list[Any]:
     they come from a flipped bit in a column's type.
     """
     header_end, at = _varint(payload, 0)
-    columns, start = list[Any](), header_end
+    columns = list[Any]()
+    start = header_end
     while at < header_end:
         kind, at = _varint(payload, at)
         end = start + (_NUMBER_BYTES[kind] if kind < 12 else (kind - 12) // 2)

@@ -18,7 +18,8 @@ from raftstate.engines.sqlite import schema
 from raftstate.engines.sqlite.snapshot import Row, value_sum
 from raftstate.errors import DataLossError
 
-_LOG_COLUMNS, _KEYS_COLUMNS = 12, 4
+_LOG_COLUMNS = 12
+_KEYS_COLUMNS = 4
 
 
 class Found(NamedTuple):
@@ -45,7 +46,8 @@ def read_file(copy: Path) -> Found:
         version, store, retention_s = meta[0] if meta else (schema.VERSION, None, None)
         schema.check_version(version)
         ttls_ms = dict(_ask(db, f"select id, ttl_ms from leases where {schema.IS_WHOLE_LEASE}"))
-        log_count, keys_count = _count_if_sound(db, "log"), _count_if_sound(db, "keys")
+        log_count = _count_if_sound(db, "log")
+        keys_count = _count_if_sound(db, "keys")
     # Closing has moved the commits of the WAL into the file, unless SQLite could not read it at all.
     if Path(f"{copy}-wal").exists():
         raise DataLossError("nothing can be recovered: SQLite can't read the -wal file")
@@ -54,7 +56,8 @@ def read_file(copy: Path) -> Found:
         raise DataLossError("nothing can be recovered: the file has no row of a store")
     listed, lost = _match_index(index, changes)
     newest = {row.key: row for row in changes.values()}
-    is_log_whole, is_index_whole = log_count == len(changes), keys_count == len(index)
+    is_log_whole = log_count == len(changes)
+    is_index_whole = keys_count == len(index)
     pairs = {}
     for row in newest.values():
         if not row.version or row.key in lost:
@@ -77,7 +80,8 @@ def _match_index(index: list[list[Any]], changes: dict[int, Row]) -> tuple[set[i
     Returns the ids of the puts that were found, and the other keys with the revisions of their puts.
     """
     by_sum = {row.sum: row for row in changes.values()}
-    listed, lost = set(), {}
+    listed = set()
+    lost = {}
     for key, id, _, checksum in index:
         if checksum in by_sum:
             listed.add(by_sum[checksum].id)
@@ -93,7 +97,9 @@ def _rows_of(content: bytes) -> tuple[dict[int, Row], list[list[Any]], int]:
 
     If only a change's value is damaged, the change is returned without a value.
     """
-    changes, index, last = {}, [], (0, 0)
+    changes = {}
+    index = []
+    last = (0, 0)
     for id, columns in rows_in(content):
         if id is not None and len(columns) == _LOG_COLUMNS:
             _, prev, created, version, lease, key, time_ms, checksum, key_count, wanted, _, value = columns

@@ -75,14 +75,17 @@ class Chat:
         self._running = RunningJob(job)
         self._native = NativeConversation(conversation, self._running.outage_proof, job.owner)
         self.conversation = self._native.conversation
-        self._job, self._framework, self._id = job, framework, id
+        self._job = job
+        self._framework = framework
+        self._id = id
         self._takes_shortened = takes_shortened
         self._whole: list[str | PlainMessage] = []
         """The parts before this turn, without any shortening."""
 
     async def begin(self, text: str, message_id: str | None) -> Start:
         """Find the question, or append it. This is the function of a step."""
-        chat, job = self._native, self._job
+        chat = self._native
+        job = self._job
         try:
             await chat.check_owner()
         except InvalidArgumentError as error:
@@ -139,7 +142,8 @@ class Chat:
 
     async def finish(self, start: Start, content: Any, turn: Turn) -> None:
         """Append the answer. This is the function of a step."""
-        chat, question = self._native, start.question
+        chat = self._native
+        question = start.question
         state = await chat.state_of(question)
         if state == "gone":
             log.warning("%s was deleted, so the answer of %s is not added", chat.what, self._running.what)
@@ -183,9 +187,11 @@ def _checksum(parts: list[str | PlainMessage]) -> str:
 
 def _plain(message: Message) -> PlainMessage | None:
     """Return a message's role and text; None: it has none, as a note or the result of a tool."""
-    role, content = role_of(message.content), field_of(message.content, "content")
+    role = role_of(message.content)
+    content = field_of(message.content, "content")
     if isinstance(message.content, str):
-        role, content = "user", message.content
+        role = "user"
+        content = message.content
     if role not in ("user", "assistant", "system", "developer") or not content:
         return None
     text = content if isinstance(content, str) else json.dumps(content, default=str, ensure_ascii=False)

@@ -88,7 +88,8 @@ class AgentRun:
                 f"job must be the context of an `async def` under @raftstate.job; got {job!r:.80}",
                 field="job",
             )
-        self.job, self.running = job, RunningJob(job)
+        self.job = job
+        self.running = RunningJob(job)
         self.prefix = "".join(f"{_short(each)}: " for each in (self.running.current_step, name) if each)
         """The beginning of its calls' names."""
         self.id = self.running.stable_id(self.prefix)
@@ -150,7 +151,8 @@ class AgentRun:
     def nested(self, call: ToolCall) -> AgentRun:
         """Return the run of an agent that answers a call. Its tools are siblings of this run's tools."""
         run = self._like_this(name=self.step_of(call))
-        run._open_tools, run.stdio_servers = self._open_tools, self.stdio_servers
+        run._open_tools = self._open_tools
+        run.stdio_servers = self.stdio_servers
         return run
 
     # ---- the chat
@@ -186,7 +188,8 @@ class AgentRun:
         number = self.turns + 1
         name = f"{self.prefix}model {number}"
         turn = await self._model_job.step(name, self._ask, name, number, request, server)
-        self.turns, self._calls = number, turn.calls
+        self.turns = number
+        self._calls = turn.calls
         self._text += _gap(self._text) + turn.text if turn.text else ""
         self._steps |= {(call.tool, call.id): call.step for call in turn.calls}
         return turn
@@ -225,7 +228,9 @@ class AgentRun:
 
     async def _show(self, name: str, request: Request, is_streamed: bool) -> ModelTurn:
         """Send a request. Its text replaces that of earlier ones, in the job's stream and in the draft."""
-        draft, gap, has_written = self._draft, _gap(self._text), False
+        draft = self._draft
+        gap = _gap(self._text)
+        has_written = False
 
         async def add_to_draft(text: str) -> None:
             nonlocal gap
@@ -279,7 +284,8 @@ class AgentRun:
             result = await function()
             return replace(result, text=result.text[:SHOWN_CHARACTERS_MAX])
 
-        name, ended = self.step_of(call), asyncio.get_running_loop().create_future()
+        name = self.step_of(call)
+        ended = asyncio.get_running_loop().create_future()
         self._open_tools.add(ended)
         try:
             try:

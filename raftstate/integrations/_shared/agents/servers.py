@@ -56,7 +56,8 @@ class Server:
 
     def note_whole_stream(self) -> None:
         """Note that a stream has had its end mark."""
-        self._has_sent_end_mark, self._plain_requests_left = True, 0
+        self._has_sent_end_mark = True
+        self._plain_requests_left = 0
 
     def note_failed_stream(self) -> None:
         """Note an error for which `needs_plain_request` holds."""

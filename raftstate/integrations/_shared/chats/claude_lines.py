@@ -86,7 +86,8 @@ class ClaudeTranscriptLine(ChatLine, frozen=True, kw_only=True, tag="claude tran
                 subpath=stored["subpath"],
                 summary=to_field(stored["summary"]),
             )
-            transcript, position = line._open(store), 0
+            transcript = line._open(store)
+            position = 0
             while page := await transcript.log.page(after=position, limit=PAGE_ROWS):
                 if not position:  # an interrupted delete leaves a summary without entries
                     yield line
@@ -107,7 +108,8 @@ class ClaudeTranscriptLine(ChatLine, frozen=True, kw_only=True, tag="claude tran
         ids: set[str] = set()
         is_empty = True
         for part in parts:
-            (id, _), is_empty = part.encoded(), False
+            id, _ = part.encoded()
+            is_empty = False
             if id is not None:
                 name_component(id, "entry", field="uuid")
                 require_new(ids, id, f"the uuid {id!r:.80}")
@@ -127,7 +129,8 @@ class ClaudeTranscriptLine(ChatLine, frozen=True, kw_only=True, tag="claude tran
             if not replaces and await self.find(store) is not None:
                 return False  # a program has just begun it
             await transcript.delete()
-        owner, length = await sealed_for(store, self.owner), 0
+        owner = await sealed_for(store, self.owner)
+        length = 0
         session = owned(store, prefix_range(transcript.session), owner, what=f"session {self.name!r:.80}")
         items = (part.encoded() for part in parts)
         for batch, is_last in batches_with_last(items, PART_ITEMS, BATCH_BYTES, lambda item: len(item[1])):

@@ -86,7 +86,8 @@ class OpenAISessionLine(ChatLine, frozen=True, kw_only=True, tag="openai session
         """See `ThingLine.write`."""
         if replaces:
             await clear(refusing_others(store, self.owner, self.label), self.prefix)
-        owner, is_written = await sealed_for(store, self.owner), False
+        owner = await sealed_for(store, self.owner)
+        is_written = False
         follows: tuple[Compare, ...] = ()
         items = (part.encoded() for part in parts)
         for number, batch in enumerate(batches(items, sys.maxsize, BATCH_BYTES, len), 1):

@@ -136,7 +136,8 @@ class PydanticConversationLine(ChatLine, frozen=True, kw_only=True, tag="pydanti
 
     async def write(self, parts: Iterable[PydanticEntryLine], store: Store, *, replaces: bool) -> bool:
         """See `ThingLine.write`."""
-        owner, lines = await sealed_for(store, self.owner), {part.id: part for part in parts}
+        owner = await sealed_for(store, self.owner)
+        lines = {part.id: part for part in parts}
         record = NewRecord(self._ends(), lambda _: self._encoded())
         entries = {id: NewEntry(id, line.parent_id, line.encoded) for id, line in lines.items()}
         old = await store.get(key_of("conversation", self.name)) if replaces else None

@@ -208,7 +208,10 @@ class Turn:
     """One call of `run_graph`, which describes the arguments. Call `begin` first."""
 
     def __init__(self, job: AsyncJobContext, graph: Any, name: str, context: Any, keep: Keep) -> None:
-        self._job, self._name, self._context, self._saver = job, name, context, graph.checkpointer
+        self._job = job
+        self._name = name
+        self._context = context
+        self._saver = graph.checkpointer
         self._running = RunningJob(job)
         self._names = dict(graph.config.get("configurable", {}), checkpoint_ns="")
         if not isinstance(self._saver, BaseCheckpointSaver):
@@ -230,7 +233,8 @@ class Turn:
         """Choose the thread and the mark in a step, and return where the thread stood then."""
 
         async def choose() -> tuple[str, str, str | None]:
-            mark, given = idempotency_key(), self._names.get("thread_id")
+            mark = idempotency_key()
+            given = self._names.get("thread_id")
             thread = f"job {mark}" if given is None else str(given)
             head = await self._saver.aget_tuple(self._config(thread_id=thread))
             return thread, mark, head and head.checkpoint["id"]
@@ -244,7 +248,8 @@ class Turn:
         newest, may_run = await self._newest(last)
         unused = dict(self.answers)
         if not last.questions and newest in (None, last.checkpoint):
-            given, may_run = input, True
+            given = input
+            may_run = True
         else:
             given = await self._resume(step, last.questions, unused)
         questions = await self._run(given) if may_run else ()
@@ -287,7 +292,8 @@ class Turn:
         return state
 
     def _output(self, state: Any) -> Any:
-        keys, values = self._graph.output_channels, state.values
+        keys = self._graph.output_channels
+        values = state.values
         return values if isinstance(keys, str) else {key: values[key] for key in keys if key in values}
 
     def refuse(self, cause: str) -> NoReturn:
@@ -297,7 +303,8 @@ class Turn:
 
     async def _resume(self, step: str, questions: tuple[Question, ...], unused: dict[str, Any]) -> Any:
         """Return the input with the answers that no earlier attempt has given; None: there are none."""
-        due, was_dropped = [], self._running.was_dropped(step)
+        due = []
+        was_dropped = self._running.was_dropped(step)
         for question in questions:
             taken = _taken(await self._saver.aget_tuple(self._config(**question.place)))
             # The answer that each task has taken since it asked, if any.

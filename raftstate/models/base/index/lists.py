@@ -208,7 +208,8 @@ class Index:
         things: dict[Element, _LastWrite] = {}
         count = 0
         for kind in self._kinds:
-            prefix = end_of_thing = b""
+            prefix = b""
+            end_of_thing = b""
             id: Element = None
             async for row in scan(self._store, *prefix_range((kind,)), keys_only=True, timeout=timeout):
                 count += 1

@@ -24,7 +24,12 @@ from raftstate.models.base.records import id_component
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element, pack, prefix_range
 
-ENTRY, TIME, OWNER, OUTCOME, CLAIMED, DUE = "entry", "time", "owner", "outcome", "claimed", "due"
+ENTRY = "entry"
+TIME = "time"
+OWNER = "owner"
+OUTCOME = "outcome"
+CLAIMED = "claimed"
+DUE = "due"
 CHECKED = "checked"
 _ENTRIES = pack((ENTRY,))
 

@@ -111,7 +111,8 @@ class Indexed(Expiry):
         if not await self._is_indexed(timeout):
             return await send(store, change, timeout, otherwise)
         old, self.entry = self.entry, entry  # a write that is sent meanwhile replaces the new one
-        before, after = self._index.list_keys(old), self._index.list_keys(entry)
+        before = self._index.list_keys(old)
+        after = self._index.list_keys(entry)
         entry_key = self._index.entry_key(self._name)
         index_operations = (
             Delete(entry_key, prev_kv=True)
@@ -152,7 +153,8 @@ class Indexed(Expiry):
 
         `expected`: the list keys of the entry that this writer had expected to replace.
         """
-        found_keys, wanted = self._index.list_keys(found), self._index.list_keys(entry)
+        found_keys = self._index.list_keys(found)
+        wanted = self._index.list_keys(entry)
         stale = [key for key in found_keys if key not in wanted]
         is_only_newer = (
             found is not None
@@ -183,7 +185,9 @@ class Indexed(Expiry):
         `stale_keys`: further list rows to delete, unless the new entry needs them. `always`: rewrite the
         entry even if it has not changed.
         """
-        store, key, attempts = self._store, self._index.entry_key(self._name), 0
+        store = self._store
+        key = self._index.entry_key(self._name)
+        attempts = 0
         while True:
             attempts += 1
             row, revision = await get_with_revision(store, key, timeout)

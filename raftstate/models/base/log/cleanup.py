@@ -13,8 +13,10 @@ from raftstate.models.base.tuples import unpack
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete
 
-_DELETED_AT_ONCE, _DELETED_TOGETHER = 50, 1_000
-"""How many entries one transaction deletes, and how many one round of concurrent transactions does."""
+_DELETED_AT_ONCE = 50
+"""How many entries one transaction deletes."""
+_DELETED_TOGETHER = 1_000
+"""How many entries one round of concurrent transactions deletes."""
 
 
 async def delete_entries(store: Store, head: LogHead, span: Span, timeout: Timeout) -> None:

@@ -58,8 +58,10 @@ ID_BYTES_MAX = 100
 """In keys, a longer id is replaced by its hash."""
 LOST = b"\xc1lost"
 """The placeholder data that `recover` writes for a lost entry. It is neither valid msgpack nor JSON."""
-_BACK_FIRST, _BACK_BYTES = 8, 256 << 10
-"""For reading backwards: the number of entries in the first page, and roughly the size of later pages."""
+_BACK_FIRST = 8
+"""The number of entries in the first page when reading backwards."""
+_BACK_BYTES = 256 << 10
+"""Roughly the size of later pages."""
 
 
 class LogEntry(NamedTuple):
@@ -282,7 +284,8 @@ class Log:
             head = await self.head(timeout=timeout)
             if head is None:
                 return []
-            first, last = max(after + 1, head.first), head.length
+            first = max(after + 1, head.first)
+            last = head.length
             if before is None:
                 last = min(last, first + limit - 1)
             else:
@@ -306,7 +309,8 @@ class Log:
         found: list[LogEntry] = []
         count = limit
         while positions and len(found) < limit:
-            part, positions = positions[:count], positions[count:]
+            part = positions[:count]
+            positions = positions[count:]
             found += (await self.read(head, min(part), max(part), timeout))[:: part.step]
             count *= 2  # a gap may be long
         return found[:limit][:: positions.step]
@@ -324,7 +328,8 @@ class Log:
             ConflictError: entries were deleted meanwhile.
         """
         head = head or await self.head(timeout=timeout)
-        last, limit = (head.length if head else 0), _BACK_FIRST
+        last = head.length if head else 0
+        limit = _BACK_FIRST
         while head is not None and last >= head.first:
             first = max(head.first, last - limit + 1)
             page = await self.read(head, first, last, timeout)

@@ -68,7 +68,8 @@ class LogHead(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
     def spans(self, first: int = 1, last: int = OPEN) -> Iterator[Span]:
         """Yield the spans that hold the entries from one position to another, in order."""
-        begin, last = max(first, self.first), min(last, self.length)
+        begin = max(first, self.first)
+        last = min(last, self.length)
         for branch, end in self.branches:
             if begin <= min(end, last):
                 yield Span(branch, begin, min(end, last))

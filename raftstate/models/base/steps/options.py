@@ -24,8 +24,10 @@ RetryWait = float | timedelta | Callable[[Any, int], float | timedelta | None]
 """The wait before the first retry, or a function that gets the error and the attempt's number."""
 
 _WAIT_S = 1.0
-_PAUSE_S_MAX, _SUSPENDED_PAUSE_S_MAX = 60.0, 3_600.0
-"""The caps on exponential backoff: for a wait that holds a worker, and for one that frees it."""
+_PAUSE_S_MAX = 60.0
+"""The cap on exponential backoff for a wait that holds a worker."""
+_SUSPENDED_PAUSE_S_MAX = 3_600.0
+"""The cap for a wait that frees the worker."""
 
 
 class Options(NamedTuple):
@@ -112,7 +114,8 @@ def warning_of_resets(options_of: Callable[[Any], Options]) -> Callable[[F], F]:
             changed = method(self, *args, **named)
             reset = [name for name in _changes(options_of(self), options_of(changed)) if name not in named]
             if named and reset:
-                line, names = calling_line(), ", ".join(f"{name}=" for name in reset)
+                line = calling_line()
+                names = ", ".join(f"{name}=" for name in reset)
                 message = "%s: with_options() resets %s of an earlier call. Give all options in one call"
                 warn_once(log, (line, names), message, line, names)
             return changed

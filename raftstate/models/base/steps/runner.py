@@ -225,10 +225,12 @@ class StepRunner:
         self, name: str, attempt: int, function: Callable[..., Any], args: Args, kwargs: dict[str, Any]
     ) -> Any:
         """Call a function, with retries, and return its result. `attempt`: how many came before."""
-        (function, args), thread = split_to_thread(function, args), None
+        function, args = split_to_thread(function, args)
+        thread = None
         if args and code_of(function) is TO_THREAD:
             thread = ThreadCall(self._thread_key(name), partial(args[0], *args[1:], **kwargs))
-            args, kwargs = (thread,), {}
+            args = (thread,)
+            kwargs = {}
         while True:
             attempt += 1
             limit = asyncio.timeout(self.options.timeout_s)
@@ -280,7 +282,8 @@ class StepRunner:
         if (cancel := _cancel_in(error)) is not None:  # from a step within this one
             raise cancel
         if isinstance(error, self.options.keep_errors):
-            message, kind = hide_secrets(message_of(error)), type(error).__qualname__
+            message = hide_secrets(message_of(error))
+            kind = type(error).__qualname__
 
             async def note_and_store(seconds: float | None) -> StepResult:
                 await self._note_attempt(name, attempt, error)

@@ -10,7 +10,8 @@ from raftstate.errors import DataLossError
 from raftstate.models.base.store import Row, Store
 
 _ROWS_MAX = 1_000
-_PAGE_BYTES, _HELD_BYTES_MAX = 4 << 20, 32 << 20
+_PAGE_BYTES = 4 << 20
+_HELD_BYTES_MAX = 32 << 20
 
 Shortcut = Callable[[], Awaitable[dict[bytes, Row] | None]]
 """Returns all current rows of the range more cheaply than a read, or None if it can't."""
@@ -56,7 +57,8 @@ class StoredRows:
                 if self._rows is None:
                     self._rows = await self._read(store)
                     if self._has_read_all:
-                        self.complete, self.as_read = self._rows, dict(self._rows)
+                        self.complete = self._rows
+                        self.as_read = dict(self._rows)
         return self._rows
 
     async def _read(self, store: Store) -> dict[bytes, Row]:
@@ -64,7 +66,9 @@ class StoredRows:
             self._has_read_all = True
             return current
         rows: dict[bytes, Row] = {}
-        (start, end), limit, size = self._span, _ROWS_MAX, 1
+        start, end = self._span
+        limit = _ROWS_MAX
+        size = 1
         with suppress(DataLossError):  # then each row is read alone, and a damaged one costs only its step
             while size < _HELD_BYTES_MAX:
                 page = await store.range(start, end, limit=limit, skip_count=True)
@@ -72,11 +76,14 @@ class StoredRows:
                 if not page.more:
                     self._has_read_all = True
                     break
-                start, size = page.kvs[-1].key + b"\x00", size + sum(len(row.value) for row in page.kvs)
+                start = page.kvs[-1].key + b"\x00"
+                size = size + sum(len(row.value) for row in page.kvs)
                 limit = max(1, min(_ROWS_MAX, _PAGE_BYTES * len(rows) // size))
         return rows
 
     def clear(self) -> None:
         """Forget what was read, because the rows were deleted."""
-        self._rows, self._has_read_all = {}, False
-        self.complete, self.as_read = {}, {}
+        self._rows = {}
+        self._has_read_all = False
+        self.complete = {}
+        self.as_read = {}

@@ -26,7 +26,8 @@ def run_step(
     steps: StepRunner, run: Run, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
 ) -> Any:
     """Run a step once and return its stored result; see `StepRunner.step`."""
-    name, run = plain_name(name), partial(_run_unwrapping_stop_iteration, run)
+    name = plain_name(name)
+    run = partial(_run_unwrapping_stop_iteration, run)
     if callable(function) and (stored := steps._replay_at_once(name)) is not None:
         return stored.value
     with steps._calling(name):

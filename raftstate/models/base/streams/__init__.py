@@ -26,8 +26,10 @@ class Streamed:
 
     def __init__(self) -> None:
         self._assemblers: dict[type[Assembler], Assembler] = {}
-        self._before = self._after = ""
-        """The text that the program has written itself, before the first chunk and after it."""
+        self._before = ""
+        """The text that the program has written itself before the first chunk."""
+        self._after = ""
+        """The text that it has written itself after that chunk."""
         self._failure: str | None = None
         self._surrogate = ""
         """A high surrogate that awaits its other half. JavaScript servers may split an emoji between chunks.

@@ -32,7 +32,8 @@ class Blocks(Assembler):
     def add(self, kind: str, chunk: Any) -> str:
         """See `Assembler.add`."""
         if kind == "message_start":
-            self.is_open, self._by_index = True, {}
+            self.is_open = True
+            self._by_index = {}
             blocks = get(chunk, "message", "content") or ()
             return "".join(self._begin_block(index, block) for index, block in enumerate(blocks))
         if kind == "content_block_start":

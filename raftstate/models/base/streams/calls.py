@@ -15,14 +15,16 @@ from raftstate.models.base.streams.chunks import half_call, merge, parsed_input
 
 class _Call:
     def __init__(self) -> None:
-        self.id = self.name = ""
+        self.id = ""
+        self.name = ""
         self.parts: list[str] = []
         """The fragments of the arguments' JSON."""
         self.extras: dict[str, Any] = {}
 
     def arguments(self) -> str:
         """Return the joined arguments. If they are not valid JSON, remove what the server has repeated."""
-        parts, joined = self.parts, "".join(self.parts)
+        parts = self.parts
+        joined = "".join(self.parts)
         if len(parts) < 2 or is_json(joined):
             return joined
         before = joined.removesuffix(parts[-1])
@@ -59,9 +61,11 @@ class Calls:
 
     def add(self, delta: dict[str, Any]) -> None:
         """Take a part of a call."""
-        index, id = delta.pop("index", None), delta.pop("id", None) or ""
+        index = delta.pop("index", None)
+        id = delta.pop("id", None) or ""
         function = delta.get("function") or {}
-        name, part = function.pop("name", None) or "", function.pop("arguments", None) or ""
+        name = function.pop("name", None) or ""
+        part = function.pop("arguments", None) or ""
         part = part if isinstance(part, str) else json.dumps(part)
         call = self._last.get(index)
         if not name:
@@ -69,7 +73,8 @@ class Calls:
         elif call is not None and not call.is_continued_by(id, name, part, has_index=index is not None):
             call = None
         if call is None:
-            call = self._last[index] = _Call()
+            call = _Call()
+            self._last[index] = call
             self._calls.append(call)
         call.id = call.id or id
         call.name = name if name.startswith(call.name) else call.name + name

@@ -119,7 +119,8 @@ def blocks_in(content: Any) -> list[dict[str, Any]]:
 
 def content_of(blocks: list[dict[str, Any]], before: str, after: str) -> dict[str, Any]:
     """Return the field "content" as a list of blocks, or an empty dict if the blocks hold only plain text."""
-    kept, is_plain = [], True
+    kept = []
+    is_plain = True
     for block in blocks:
         filled = {field for field, value in block.items() if value}
         is_text = block.get("type") == "text"

@@ -51,7 +51,8 @@ class Response(Assembler):
             self._text += text
             return text
         if kind == "response.created":
-            self.is_open, self._has_ended = True, False
+            self.is_open = True
+            self._has_ended = False
         elif kind == "response.output_item.added" and get(chunk, "item", "call_id"):
             self._unfinished += 1
         elif kind == "response.output_item.done":
@@ -69,15 +70,18 @@ class Response(Assembler):
         """
         # Some servers send items only in the last event. Then its list replaces the stream's items.
         if len(output) > len(self._items) - self._first:
-            self._items[self._first :], self._unfinished = map(_item, output), 0
+            self._items[self._first :] = map(_item, output)
+            self._unfinished = 0
         item_text = "".join(map(_text_of, self._items[self._first :]))
         # Text may come only in deltas. It needs an item, because the items go back to the model.
         if self._text and not item_text:
             self._items += _text_items(self._text)
         # Or text may come only in items. Then the caller has not seen it yet.
         unseen_text = "" if self._text else item_text
-        self.is_open, self._has_ended = False, kind != "response.incomplete"
-        self._first, self._text = len(self._items), ""  # another stream may follow
+        self.is_open = False
+        self._has_ended = kind != "response.incomplete"
+        self._first = len(self._items)  # another stream may follow
+        self._text = ""
         return unseen_text
 
     def fields(self, text: str, before: str, after: str) -> dict[str, Any]:

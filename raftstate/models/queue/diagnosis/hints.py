@@ -34,8 +34,10 @@ _KINDS = get_args(Kind)
 
 _JOBS_MAX = 20
 """How many jobs of a tree a search reads."""
-_LINKS_MAX, _CHILDREN_PER_QUEUE = 100, 2
-_MESSAGES_MAX, _TOPICS_MAX = 1_000, 5
+_LINKS_MAX = 100
+_CHILDREN_PER_QUEUE = 2
+_MESSAGES_MAX = 1_000
+_TOPICS_MAX = 5
 _PARENTS_MAX = 2
 """How many trees the search of a queue looks into."""
 _DELAYED_PAGE = 20
@@ -279,13 +281,15 @@ def _name_of_child(name: str, parent: str) -> str:
 
 async def _open_children(rows: JobRows, job: JobRecord) -> list[JobLink]:
     """Return some children that have not ended: those that the job is parked on, and a few of each queue."""
-    keys, store = rows.keys_of(job), rows.store
+    keys = rows.keys_of(job)
+    store = rows.store
     awaited = [store.get(keys.named(StepRow.CHILD, each.child)) for each in job.waits if each.child]
     awaited_rows, page = await asyncio.gather(
         asyncio.gather(*awaited),
         store.range(*below(keys.of_run(StepRow.CHILD)), limit=_LINKS_MAX, skip_count=True),
     )
-    links, taken = [link_in(row) for row in awaited_rows if row is not None], Counter[str]()
+    links = [link_in(row) for row in awaited_rows if row is not None]
+    taken = Counter[str]()
     if page.kvs:
         last = keys.of_run(StepRow.CHILD_OUTCOME, rows.elements(page.kvs[-1].key)[-1])
         start = keys.of_run(StepRow.CHILD_OUTCOME)

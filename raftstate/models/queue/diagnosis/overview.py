@@ -22,8 +22,10 @@ from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.timeline.events import JobEvent, TimelineRow, event_in, tries_of, unread_of
 
 _ITEM = re.compile(r"(.+)\[\d+\]", re.DOTALL)
-_UNFOLDED_MAX, _EXAMPLES = 10, 3
-_OUTCOMES_AT_ONCE, _OUTCOME_BYTES_MAX = 200, 8 << 20
+_UNFOLDED_MAX = 10
+_EXAMPLES = 3
+_OUTCOMES_AT_ONCE = 200
+_OUTCOME_BYTES_MAX = 8 << 20
 
 
 class Items(msgspec.Struct, frozen=True):
@@ -100,7 +102,8 @@ async def _outcomes(rows: JobRows, job: JobRecord) -> dict[bytes, bool]:
             page = await rows.store.range(start, end, limit=_OUTCOMES_AT_ONCE, skip_count=True)
             for row in page.kvs:
                 found[row.key] = outcome_in(row).status != "done"
-                start, bytes_left = row.key + b"\x00", bytes_left - len(row.value)
+                start = row.key + b"\x00"
+                bytes_left = bytes_left - len(row.value)
             if not page.more:
                 break
     return found
@@ -116,7 +119,9 @@ async def _add_map(
 ) -> None:
     """Add one event for all children of a `map`, and a few of those that have failed or not ended."""
     assert first.child is not None
-    keys, failed, unfinished = rows.keys_of(job), [], []
+    keys = rows.keys_of(job)
+    failed = []
+    unfinished = []
     for row, entry in () if first.is_dropped else items:
         has_failed = outcomes.get(keys.named(StepRow.CHILD_OUTCOME, entry.name))
         if has_failed is None:

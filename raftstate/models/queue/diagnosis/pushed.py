@@ -62,7 +62,8 @@ def as_pushed(job: JobRecord) -> Pushed | None:
         wait = min(job.waits, key=lambda each: each.until_ms)  # the one that `wake` ends
         if wait.until_ms != job.due_ms or (wait.is_datetime and not wait.overdue_ms):
             return None  # a message has made it due, or the job has named this time
-        cause, since_ms = "wait", wait.since_ms
+        cause = "wait"
+        since_ms = wait.since_ms
     elif job.started_ms:
         cause = "retry"
         last = job.attempts[-1] if job.attempts else None
@@ -94,7 +95,8 @@ async def sample_ahead(
     After each page of `sample` rows, it skips to twice the distance from now. So a few pages reach any time,
     and many jobs that are due soon can't hide one that is due in a year.
     """
-    now, ahead_ms = now_ms(), AHEAD_MS
+    now = now_ms()
+    ahead_ms = AHEAD_MS
     while now + ahead_ms < NEVER_MS:
         span = rows.key(*name, now + ahead_ms), rows.key(*name, NEVER_MS)
         page = await store.range(*span, limit=sample, skip_count=True)

@@ -92,7 +92,8 @@ def drop_from(history: History, name: str, what: str) -> Drop:
     Raises:
         InvalidArgumentError: the job has no call with that name.
     """
-    calls, exact = history.in_order(), history.get(name)
+    calls = history.in_order()
+    exact = history.get(name)
     named = [call for call in calls if call is exact or call.map_name == name]
     if not named:
         raise InvalidArgumentError(_unknown_call_message(name, calls, what), field="from_step")
@@ -155,7 +156,8 @@ async def plan_for(
     span = below(rows.keys_of(job).of_run(StepRow.ERROR))
     at = len(unpack(span[0][:-1]))
     caught = {unpack(row.key)[at] async for row in scan(rows.store, *span, keys_only=True, timeout=timeout)}
-    again, kept = list[Call](), list[Call]()
+    again = list[Call]()
+    kept = list[Call]()
     for call in history.in_order():
         # A step with neither a result nor a caught error runs again, unless an enclosing step has a result.
         lacks_result = call.is_step and call.last("step") is None and call.part not in caught
@@ -202,7 +204,8 @@ async def _parent_obstacle(rows: JobRows, job: JobRecord, timeout: Timeout) -> l
     """Return a warning if the job's parent won't use the new result; otherwise an empty list."""
     if (parent := job.parent) is None:
         return []
-    keys, get = rows.of_queue(parent.queue).keys_of(parent), rows.store.get
+    keys = rows.of_queue(parent.queue).keys_of(parent)
+    get = rows.store.get
     link = await get(keys.named(StepRow.CHILD, parent.name), timeout=timeout)
     if link is None or link_in(link).id != job.id:
         return [f"its parent {parent.id!r:.80} is gone or has dropped it, and won't get its result"]

@@ -59,7 +59,8 @@ async def remedy_for(
     """Return what it takes for an ended job to get past its last failure, once some calls are `dropped`."""
     keys = rows.keys_of(job)
     start, end = below(keys.of_run(StepRow.PAUSE))
-    remedy, is_same_error = Remedy([Delete(keys.of_run(StepRow.CAUSES))], [], [], set()), False
+    remedy = Remedy([Delete(keys.of_run(StepRow.CAUSES))], [], [], set())
+    is_same_error = False
     if await has_keys(rows.store, start, end, timeout):
         remedy.deletes.append(Delete(start, range_end=end))  # so steps get all their attempts back
     for cause in (await causes_of(rows, job, timeout))[:_CAUSES_MAX]:
@@ -72,7 +73,9 @@ async def remedy_for(
 
 
 async def _add_cause(remedy: Remedy, rows: JobRows, job: JobRecord, cause: Cause, timeout: Timeout) -> None:
-    keys, name, get = rows.keys_of(job), cause.name, rows.store.get
+    keys = rows.keys_of(job)
+    name = cause.name
+    get = rows.store.get
     stored = []
     if cause.number is not None:
         stored.append(await get(keys.named(StepRow.ERROR, name, cause.number), timeout=timeout))
@@ -81,7 +84,8 @@ async def _add_cause(remedy: Remedy, rows: JobRows, job: JobRecord, cause: Cause
             remedy.obstacles.append(f"keep_errors= has stored the error of step {name!r:.80}")
             return
         stored.append(failed)
-    row, children = await get(keys.named(StepRow.WAIT, name), timeout=timeout), []
+    row = await get(keys.named(StepRow.WAIT, name), timeout=timeout)
+    children = []
     if row is not None and (wait := codec.decode_row(row.value, WaitRecord, f"wait {name!r:.80}")).ended_ms:
         if wait.value is None:
             stored.append(row)
@@ -103,7 +107,8 @@ async def handled_by_parent(rows: JobRows, job: JobRecord, timeout: Timeout) -> 
     """Return a warning if the job's parent has got its error and gone on; otherwise an empty list."""
     if (parent := job.parent) is None or job.status == "done":
         return []
-    keys, map_name = rows.of_queue(parent.queue).keys_of(parent), parent.name.rpartition("[")[0]
+    keys = rows.of_queue(parent.queue).keys_of(parent)
+    map_name = parent.name.rpartition("[")[0]
     own = tuple(keys.named(StepRow.ERROR, name) for name in filter(None, (parent.name, map_name)))
     async for row in scan(rows.store, *below(keys.of_run(StepRow.ERROR)), timeout=timeout):
         if row.key.startswith(own) or parent.name in codec.decode_row(row.value, Caught, "an error").children:
@@ -119,7 +124,8 @@ async def _failed_children(
 ) -> list[JobLink]:
     """Return those of a job's children that have ended without a result."""
     keys = rows.keys_of(job)
-    wanted, found = {keys.named(StepRow.CHILD_OUTCOME, name): name for name in names}, []
+    wanted = {keys.named(StepRow.CHILD_OUTCOME, name): name for name in names}
+    found = []
     async for row in scan(rows.store, *below(keys.of_run(StepRow.CHILD_OUTCOME)), timeout=timeout):
         if row.key in wanted and codec.decode_row(row.value, ChildOutcome, "a child's end").status != "done":
             link = await rows.store.get(keys.named(StepRow.CHILD, wanted[row.key]), timeout=timeout)

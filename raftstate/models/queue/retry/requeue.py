@@ -67,7 +67,8 @@ class Retry(NamedTuple):
         """Retry the job, and return it as it is then. None: `should_retry` was false, or another caller was
         first.
         """
-        has_dropped = may_be_undone = False
+        has_dropped = False
+        may_be_undone = False
         while should_retry(job := await read()):
             self.require_ended(job)
             if not has_dropped:
@@ -101,7 +102,9 @@ class Retry(NamedTuple):
 
     async def _finish(self, job: JobRecord, last: LastRetry, from_step: str | None) -> JobRecord | None:
         """Finish a drop, and requeue the job. None: read it again."""
-        rows, timeout, begins_next = self.rows, self.timeout, False
+        rows = self.rows
+        timeout = self.timeout
+        begins_next = False
         if from_step is not None and from_step != last.from_step:
             history = await History.read(rows, job, last.number, timeout)
             wanted, begun = (drop_from(history, name, self._what) for name in (from_step, last.from_step))

@@ -43,8 +43,12 @@ from raftstate.protocol.operations import Put
 
 _READ_ALONE_MAX = 16
 """Up to this many outcomes are read with one request each. More are read with a range scan."""
-_STARTED_AT_ONCE, _OPERATIONS_MAX, _BATCH_BYTES_MAX = 12, 121, 500_000
-"""Limits on the children of one commit. etcd allows 126 operations, and 1.5 MB."""
+_STARTED_AT_ONCE = 12
+"""The most children that one commit starts."""
+_OPERATIONS_MAX = 121
+"""The most operations in that commit. etcd allows 126."""
+_BATCH_BYTES_MAX = 500_000
+"""The most bytes in that commit. etcd allows 1.5 MB."""
 
 
 class Child(NamedTuple):
@@ -78,9 +82,11 @@ class _Adding:
 
     async def add_some(self, call: Call) -> None:
         """Add the next children in one commit, unless that is refused."""
-        run, rest = self._run, self.missing
+        run = self._run
+        rest = self.missing
         is_spared = run.calls.cancels.scope == "job" and call.journal.errors.is_in_handler(call)
-        batch = self.missing = deque(_take_batch(rest, is_spared))
+        batch = deque(_take_batch(rest, is_spared))
+        self.missing = batch
         run.calls.order.note_children(call.name, [each.name for each in batch])
         if added := await _add(run, call, list(batch), is_spared):
             self.started |= {each.name: each for each in added}
@@ -134,7 +140,8 @@ def _take_batch(missing: deque[Child], is_spared: bool) -> list[Child]:
     """Remove and return the next children that can share a commit. Two of the same group can't."""
     batch = [missing.popleft()]
     while missing and len(batch) < _STARTED_AT_ONCE:
-        group, size = missing[0].record.group, sum(len(each.data) for each in (*batch, missing[0]))
+        group = missing[0].record.group
+        size = sum(len(each.data) for each in (*batch, missing[0]))
         shares_group = group is not None and any(other.record.group == group for other in batch)
         operations = sum(_operations_for(each.record) + is_spared for each in (*batch, missing[0]))
         if size > _BATCH_BYTES_MAX or operations > _OPERATIONS_MAX or shares_group:
@@ -153,7 +160,8 @@ def _operations_for(child: JobRecord) -> int:
 
 async def _add(run: JobRun, call: Call, batch: list[Child], is_spared: bool) -> list[Child]:
     """Add children in one commit, and return them. Return nothing if that was refused."""
-    rows, added = run.claim.rows.of_queue(batch[0].queue), []
+    rows = run.claim.rows.of_queue(batch[0].queue)
+    added = []
     await run.end_replay(call.name)
     if not run.calls.steps.is_in_step():
         await run.require_function()
@@ -236,7 +244,8 @@ class Joining(Waiting):
         super().__init__(run, new)
         if first and not names:
             raise InvalidArgumentError("first=True needs at least one child", field="children")
-        self.children, self._first = names, first
+        self.children = names
+        self._first = first
         self.kind = "call" if to_add else "children"
         self._adding = _Adding(run, to_add)
         self._outcomes: dict[str, tuple[tuple[int, bytes], ChildOutcome]] = {}
@@ -264,7 +273,9 @@ class Joining(Waiting):
 
     async def find(self) -> WaitRecord | None:
         """See `Waiting.find`. A join with an error has only ended if that error is stored."""
-        run, adding, ended = self._run, self._adding, await super().find()
+        run = self._run
+        adding = self._adding
+        ended = await super().find()
         await adding.read()
         if adding.missing and self.children != (self._new.name,):
             await _refuse_stored_step(run, self._new.name)
@@ -299,7 +310,8 @@ class Joining(Waiting):
             for name in names
             if name not in self._outcomes
         }
-        ahead, store = await run.claim.read_ahead(), run.claim.rows.store
+        ahead = await run.claim.read_ahead()
+        store = run.claim.rows.store
         rows: list[Row | None] = [ahead[key] for key in keys if key in ahead]
         missing = [key for key in keys if key not in ahead]
         if len(missing) > _READ_ALONE_MAX:
@@ -315,11 +327,14 @@ class Joining(Waiting):
         Parking on one child means that the ends of the others neither wake the job nor contend for a counter.
         The last child usually ends last. If not, a random one halves the rest on average.
         """
-        run, adding, known = self._run, self._adding, self._outcomes
+        run = self._run
+        adding = self._adding
+        known = self._outcomes
         is_due = partial(landing.is_due, run, self.call, self._row)
         while adding.missing and not await is_due():
             await adding.add_some(self.call)
-        key, unstarted = run.claim.keys.of_run(StepRow.CHILD_ENDED), {each.name for each in adding.missing}
+        key = run.claim.keys.of_run(StepRow.CHILD_ENDED)
+        unstarted = {each.name for each in adding.missing}
         same = Change((unmoved(key, await run.claim.rows.store.get(key)),)) if self._first else None
         names = [name for name in self.children if name not in unstarted]
         await self._read_outcomes(names)
@@ -349,7 +364,8 @@ class Joining(Waiting):
 
     async def _end(self, ended: WaitRecord, change: Change) -> bool:
         """See `Waiting._end`. If a wanted child has failed, store that as the call's error, and raise it."""
-        run, wanted = self._run, () if ended.value is None else self._wanted(ended.value)
+        run = self._run
+        wanted = () if ended.value is None else self._wanted(ended.value)
         await self._read_outcomes(wanted)
         if not (failed := self._failed(wanted)):
             return await super()._end(ended, change)
@@ -359,7 +375,8 @@ class Joining(Waiting):
             return False
         if None in statuses:  # another call has got the cancel, so the rest of the children begin
             return False
-        what, outcome = f"child {failed[0]!r:.80} of {run.claim.what}", self._outcomes[failed[0]][1]
+        what = f"child {failed[0]!r:.80} of {run.claim.what}"
+        outcome = self._outcomes[failed[0]][1]
         error: Exception = JobFailedError(f"{what} was {outcome.status}")
         if outcome.status == "dead" and outcome.failure is not None:
             error = exception_of(outcome.failure, what)
@@ -373,7 +390,8 @@ class Joining(Waiting):
 
 def name_of(run: JobRun, child: JobRecord) -> str:
     """Return the name under which this run has started a child. Raises InvalidArgumentError."""
-    job, parent = run.claim.record, child.parent
+    job = run.claim.record
+    parent = child.parent
     if parent is None or parent != Parent(str(run.claim.rows.name), job.id, job.generation, parent.name):
         raise InvalidArgumentError(
             f"job {child.id!r:.80} is no child of {run.claim.what}; join what `start` has returned",

@@ -180,7 +180,9 @@ class JobClaim:
 
     def stop_for_clock(self) -> None:
         """Stop the run, because this machine's clock is over the limit."""
-        self.is_stopped = self.knows_of_stop = self.has_wrong_clock = True
+        self.is_stopped = True
+        self.knows_of_stop = True
+        self.has_wrong_clock = True
 
     def leave_for_clock(self) -> None:
         """Stop the run for a wrong clock, and raise `Suspended`."""
@@ -259,7 +261,8 @@ class JobClaim:
         return self._log_number
 
     async def _change_labels(self, changes: dict[str, str | None]) -> None:
-        rows, job = self.rows, self.record
+        rows = self.rows
+        job = self.record
         key = rows.key_in(job.id, LABELS_ROW)
         while True:
             row = await rows.store.get(key)
@@ -269,7 +272,8 @@ class JobClaim:
             )
             if new == old:
                 return
-            added, removed = dict(new.items() - old.items()), dict(old.items() - new.items())
+            added = dict(new.items() - old.items())
+            removed = dict(old.items() - new.items())
             stale = index_keys(rows, job, await self._hashes_of(removed))
             change = Change((unmoved(key, row),), tuple(map(Delete, stale if new else [*stale, key])))
             if await self.commit(change + labels_change(rows, job, new, await self._hashes_of(added))):
@@ -290,7 +294,8 @@ class JobClaim:
             return await self._write_lasting(puts, hoping)
 
     async def _write_lasting(self, puts: tuple[Put | Delete, ...], hoping: tuple[Compare, ...]) -> bool:
-        claimed, commit = self.record, self.lasting_rows.commit
+        claimed = self.record
+        commit = self.lasting_rows.commit
         is_stored_as_hoped = bool(await commit(self._fenced(Change(hoping, puts))))
         is_stored_anyway = False
         if hoping and not is_stored_as_hoped:  # the fence may still hold, so try without `hoping`
@@ -305,7 +310,8 @@ class JobClaim:
 
     async def _write_after_lost_claim(self, claimed: JobRecord, puts: tuple[Put | Delete, ...]) -> None:
         """Store rows if the job has not started again. The record's current revision is the fence."""
-        rows, tried_revision = self.lasting_rows, 0
+        rows = self.lasting_rows
+        tried_revision = 0
         while True:
             current = await rows.stored(claimed.id)
             if current is None or current.revision == tried_revision or not current.follows(claimed):

@@ -43,7 +43,8 @@ def left_with(run: JobRun, error: BaseException) -> BaseException:
 
 
 def _warn_of_group(run: JobRun, group: Exception) -> None:
-    linked, errors = linked_errors(group), run.calls.journal.errors
+    linked = linked_errors(group)
+    errors = run.calls.journal.errors
     first = next((each for each in errors.raised if id(each.error) in linked), None)
     if first is not None and not errors.calls_after(first):
         log.warning(
@@ -55,10 +56,12 @@ def _warn_of_group(run: JobRun, group: Exception) -> None:
 
 async def finish(run: JobRun) -> None:
     """Let the running steps finish after the function has ended."""
-    run.has_finished, run.is_cut_by_clock = True, run.claim.has_wrong_clock
+    run.has_finished = True
+    run.is_cut_by_clock = run.claim.has_wrong_clock
     if not run.has_calls:
         return
-    calls, known = run.calls, len(run.calls.tasks.errors)
+    calls = run.calls
+    known = len(run.calls.tasks.errors)
     with suppress(ConflictError, Suspended):  # the job was taken, so this try does not count
         is_struck = calls.cancels.scope == "call" and is_cancel(run.error)  # a warning names what is left
         if run.ending is None and calls.journal.is_loaded and not (is_struck or _has_unrelated_error(run)):
@@ -73,7 +76,8 @@ async def finish(run: JobRun) -> None:
         # A non-retryable error wins even if another task failed first. Otherwise its step would rerun.
         final = next(filter(is_final, calls.tasks.errors_after(run.error, known)), None)
         if final is not None:
-            run.error, run.late_failure = final, encode_error(final)
+            run.late_failure = encode_error(final)
+            run.error = final
     with suppress(ConflictError, Suspended):
         await calls.slow.delete_dropped()
         if calls.hold is None:
@@ -101,7 +105,8 @@ def _has_unrelated_error(run: JobRun) -> bool:
 
 async def _write_pending_reports(run: JobRun) -> None:
     """Write the log, the labels and the progress that this run has held back, if they are new."""
-    calls, has_returned = run.calls, run.ending is None and run.error is None
+    calls = run.calls
+    has_returned = run.ending is None and run.error is None
     try:
         if has_returned or not await calls.catch_up.is_behind():
             await calls.catch_up.end()
@@ -124,7 +129,8 @@ def _waits_for_handlers(run: JobRun) -> bool:
 
 async def _until_handlers_end(run: JobRun) -> None:
     """Let the other tasks undo their work, too. `gather` raises the cancel as soon as one has done so."""
-    tasks, handlers = run.calls.tasks, run.calls.handlers
+    tasks = run.calls.tasks
+    handlers = run.calls.handlers
     # A function that has returned has seen the errors so far, as with `gather(return_exceptions=True)`.
     failed = set(filter(handlers.failure_of, handlers.tasks)) if run.error is None else set()
     with tasks.calling(is_in_step=True), tasks.idle():
@@ -136,7 +142,9 @@ async def _until_handlers_end(run: JobRun) -> None:
             continue
         error = unwrap_error(error)
         if isinstance(error, Exception):
-            run.error, run.late_failure = error, encode_error(error)  # an undo has failed, so the try has
+            # An undo has failed, so the try has.
+            run.late_failure = encode_error(error)
+            run.error = error
 
 
 async def close(run: JobRun) -> None:

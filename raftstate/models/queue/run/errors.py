@@ -53,7 +53,8 @@ class StoredErrors:
 
     async def load(self, journal: Journal) -> None:
         """Read what earlier runs have stored. `journal`: that of the job's function."""
-        claim, ranks = self._claim, journal.errors.unasked_ranks
+        claim = self._claim
+        ranks = journal.errors.unasked_ranks
         prefix = claim.keys.of_run(StepRow.ERROR)
         ahead = await claim.read_ahead()
         rows = [row for key, row in ahead.items() if key.startswith(prefix)]
@@ -75,7 +76,8 @@ class StoredErrors:
 
     def key_of(self, journal: Journal, name: str) -> bytes:
         """Return the key of the row that stores the next error of the calls with this name."""
-        key, scope = self._claim.keys.named(StepRow.ERROR, name, journal.errors.counts[name]), journal.scope
+        key = self._claim.keys.named(StepRow.ERROR, name, journal.errors.counts[name])
+        scope = journal.scope
         return key if scope is None else key + pack((_part(scope),))
 
     async def find(self, journal: Journal, name: str, is_cancelled: bool, top: Journal) -> Caught | None:
@@ -157,7 +159,8 @@ class StoredErrors:
     def prepare(self, journal: Journal, raised: Raised, failed: tuple[str, ...]) -> Change:
         """Return the change that stores a new error. `failed`: the children behind it."""
         name = raised.call.name
-        raised.row, raised.number = self.key_of(journal, name), journal.errors.counts[name]
+        raised.row = self.key_of(journal, name)
+        raised.number = journal.errors.counts[name]
         rank = 0 if journal.scope is not None else next(self._ranks)
         caught = replace(Caught.of(raised.error), order=rank, children=failed[:_FAILED_CHILDREN_MAX])
         if not isinstance(raised.error, JobCancelledError):

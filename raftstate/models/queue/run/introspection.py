@@ -62,7 +62,8 @@ def awaited_tasks(task: Task) -> list[Task] | None:
     """Return the tasks that a task awaits directly. None: it awaits a queue, a lock or an event."""
     if awaits_lock(task):
         return None
-    found, pending = list[Task](), list(parts_of(task) or ())
+    found = list[Task]()
+    pending = list(parts_of(task) or ())
     while pending:
         if is_task(part := pending.pop()):
             found.append(part)
@@ -295,7 +296,8 @@ async def _test_awaiting() -> dict[str, bool]:
 
 
 async def _test_errors() -> dict[str, bool]:
-    errors, steps = [JobCancelled(JobCancelledError("a test"))], asyncio.Queue[None]()
+    errors = [JobCancelled(JobCancelledError("a test"))]
+    steps = asyncio.Queue[None]()
 
     async def handle() -> None:
         await steps.get()
@@ -306,7 +308,9 @@ async def _test_errors() -> dict[str, bool]:
             raise
 
     async with _running(handle) as task:
-        frame, awaited, held = outermost_frame(task), innermost_awaitable(task), errors_held_by(task)
+        frame = outermost_frame(task)
+        awaited = innermost_awaitable(task)
+        held = errors_held_by(task)
         stays = innermost_awaitable(task) is awaited
         steps.put_nowait(None)
         await _settle()
@@ -322,8 +326,11 @@ async def _test_errors() -> dict[str, bool]:
 
 
 async def _test_groups() -> dict[str, bool]:
-    group, may_fail, may_leave = asyncio.TaskGroup(), asyncio.Event(), asyncio.Event()
-    members, asked = list[Task](), set[tuple[Task, asyncio.TaskGroup, bool]]()
+    group = asyncio.TaskGroup()
+    may_fail = asyncio.Event()
+    may_leave = asyncio.Event()
+    members = list[Task]()
+    asked = set[tuple[Task, asyncio.TaskGroup, bool]]()
 
     async def fail() -> None:
         await may_fail.wait()

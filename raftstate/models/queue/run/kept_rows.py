@@ -70,7 +70,8 @@ class Kept(NamedTuple):
         return row is not None and queue.decode(row.value, row.mod_revision) == self.parked
 
     async def _updated(self, queue: JobRows) -> dict[bytes, Row] | None:
-        store, span = cast(_Sorting, queue.store), queue.keys_of(self.parked).steps
+        store = cast(_Sorting, queue.store)
+        span = queue.keys_of(self.parked).steps
         for limit in (_NEWEST_ROWS, len(self.rows) // 2 + 1):
             page = await store.range(*span, limit=limit, sort="mod", descending=True)
             if page.kvs and page.kvs[-1].mod_revision < self.token:  # so the page has all newer rows
@@ -96,7 +97,8 @@ class KeptRows:
 
     def keep(self, queue: str, kept: Kept) -> None:
         """Keep the rows of a job that was just parked, if that is worth it."""
-        job, rows = kept.parked, kept.rows.values()
+        job = kept.parked
+        rows = kept.rows.values()
         self.take(queue, job)
         if len(rows) < ROWS_MIN:
             return

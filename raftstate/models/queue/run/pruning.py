@@ -23,7 +23,8 @@ _ID_CHECKS = 4
 
 async def prune(claim: JobClaim) -> None:
     """Delete the earlier rounds and the message ids that the job's rules don't keep."""
-    job, rules = claim.record, claim.rules
+    job = claim.record
+    rules = claim.rules
     first_kept = job.generation - (rules.keep_rounds or 0)
     if first_kept > 0:
         # The newest of the old rounds says where its events and lines end, so its rows go last.
@@ -44,7 +45,8 @@ async def _delete(claim: JobClaim, start: bytes, end: bytes) -> None:
 
 async def _delete_events(claim: JobClaim, last: int) -> None:
     """Delete the events up to a number. The newest of the stream stays, because writers compare it."""
-    rows, id = claim.rows, claim.record.id
+    rows = claim.rows
+    id = claim.record.id
     end = min(last + 1, await rows.stream_length(id)) if last else 0
     if end > 1:
         await _delete(claim, rows.key_in(id, "stream", 1), rows.key_in(id, "stream", end))
@@ -52,7 +54,8 @@ async def _delete_events(claim: JobClaim, last: int) -> None:
 
 async def _delete_lines(claim: JobClaim, count: int) -> None:
     """Delete the first lines that the job has written. An import gives them new keys, so they are counted."""
-    rows, id = claim.rows, claim.record.id
+    rows = claim.rows
+    id = claim.record.id
     start, end = below(rows.key_in(id, "log"))
     trimmed = await trimmed_lines(rows, id) if count else 0
     while trimmed < count:
@@ -65,7 +68,8 @@ async def _delete_lines(claim: JobClaim, count: int) -> None:
 
 
 async def _delete_message_ids(claim: JobClaim, keep_ms: int) -> None:
-    store, now = claim.rows.store, now_ms()
+    store = claim.rows.store
+    now = now_ms()
     checked = await store.get(claim.keys.message_ids_checked)
     if checked is not None and 0 <= now - decode_row(checked.value, int, "a time") < keep_ms // _ID_CHECKS:
         return

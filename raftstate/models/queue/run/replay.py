@@ -103,7 +103,8 @@ class CatchUp:
 
     async def is_behind(self) -> bool:
         """Return whether stored calls are still to come."""
-        claim, journal = self._claim, self._journal
+        claim = self._claim
+        journal = self._journal
         if self._is_on and self._has_order is None and not journal.is_loaded:
             self._has_order = await claim.rows.store.get(claim.keys.of_run(StepRow.ORDER, 0, 0)) is not None
         return self._is_on and (
@@ -130,11 +131,13 @@ class CatchUp:
 
     async def end(self) -> None:
         """Write what is held, and hold no more."""
-        claim, self._is_on = self._claim, False
+        claim = self._claim
+        self._is_on = False
         if not (self._labels or self._progress or self._writing.locked()):
             return
         async with self._writing:  # later values of other tasks must not overtake these
-            labels, progress, self._labels, self._progress = self._labels, self._progress, {}, None
+            labels, self._labels = self._labels, {}
+            progress, self._progress = self._progress, None
             if labels:
                 key = claim.rows.key_in(claim.record.id, LABELS_ROW)
                 await claim.write_report(Put(key, msgspec.msgpack.encode(labels)))

@@ -58,7 +58,8 @@ class SlowSteps:
 
     async def load(self) -> None:
         """Read `interrupted`, if there may be any."""
-        claim, job = self._claim, self._claim.record
+        claim = self._claim
+        job = self._claim.record
         has_rows = await claim.stored(claim.keys.of_run(StepRow.HAS_SLOW_STEPS)) is not None
         if has_rows or job.has_lost_try or (job.attempts and not job.generation):
             self.interrupted = await running_steps(claim.rows, job, None)
@@ -102,7 +103,8 @@ class SlowSteps:
         self._next = asyncio.get_running_loop().call_later(seconds, self._tick)
 
     def _tick(self) -> None:
-        running, self._next = self._running.copy(), None
+        running = self._running.copy()
+        self._next = None
         if self._claim.is_stopped or not (running or self._shown):
             return
         ended = [each for each in self._shown if running.get(each.name) is not each]
@@ -119,14 +121,16 @@ class SlowSteps:
             self._tick_after(SLOW_S / 2)
 
     async def _write(self, unstored: list[_Attempt], ended: list[_Attempt]) -> None:
-        keys, names = self._claim.keys, {each.name for each in unstored}
+        keys = self._claim.keys
+        names = {each.name for each in unstored}
         replaced = [key for key, step in self.interrupted.items() if step.name in names][:RUNNING_MAX]
         stale = {*replaced, *(each.key for each in ended)} - {each.key for each in unstored}
         change = Change(
             (), (Put(keys.of_run(StepRow.HAS_SLOW_STEPS), codec.encode(True)), *map(Delete, stale))
         )
         if self._may_have_old_rows:
-            own, (start, end) = keys.running(self._claim.token), below(keys.running())
+            own = keys.running(self._claim.token)
+            start, end = below(keys.running())
             change += Change((), (Delete(start, range_end=own), Delete(own + b"\xff", range_end=end)))
         for each in unstored:
             since_ms = now_ms() - int((time.monotonic() - each.begun_s) * 1_000)

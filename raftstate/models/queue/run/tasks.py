@@ -130,7 +130,8 @@ class JobTasks:
     async def until_still(self) -> None:
         """Wait until the other tasks have got as far as they can without a new step or wait."""
         await asyncio.sleep(0)  # lets tasks begin that the function has just made
-        seen, end_s = None, time.monotonic() + _STILL_S
+        seen = None
+        end_s = time.monotonic() + _STILL_S
         while self.is_shared and seen != self.changes and time.monotonic() < end_s:
             seen = self.changes
             await asyncio.sleep(LINGER_S)

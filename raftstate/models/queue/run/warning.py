@@ -41,7 +41,8 @@ _Finding = tuple[list[str] | None, str]
 
 async def warn(run: JobRun, is_last_run: bool, has_failed: bool) -> str:
     """Return the warning of a run that is closed; empty: none. Log and store it if it is new."""
-    claim, calls = run.claim, run.calls
+    claim = run.claim
+    calls = run.calls
     running = list(calls.slow.interrupted.values()) if is_last_run else []
     has_inner_error = any(journal.scope is not None for journal, _ in calls.errors.raised)
     may_miss = calls.has_earlier_rows and (_has_got_error(run) if is_last_run else has_inner_error)

@@ -71,7 +71,8 @@ def new_job(
     key: str | None,
 ) -> JobRecord:
     """Return a job for the arguments of `AsyncQueue.add`. Raises InvalidArgumentError."""
-    now, delay_s = now_ms(), seconds(delay, "delay")
+    now = now_ms()
+    delay_s = seconds(delay, "delay")
     job = JobRecord(
         token_hex(8) if id is None else plain_name(id),
         created_ms=now,

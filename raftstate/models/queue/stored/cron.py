@@ -72,7 +72,8 @@ def _times_ms(cron: str, after: datetime) -> Iterator[int]:
     cronsim has its rule for changes of the clocks only for five fields. So it gets those, and this adds the
     seconds.
     """
-    fields, seconds = cron.split(), [0]
+    fields = cron.split()
+    seconds = [0]
     if len(fields) == 6:
         of_a_minute = CronSim(f"{fields.pop(0)} * * * * *", _MINUTE - timedelta(seconds=1))
         seconds = [each.second for each in takewhile(lambda each: each.minute == 0, of_a_minute)]
@@ -96,7 +97,8 @@ def _is_valid_in_other_months(cron: object, after: datetime) -> bool:
 
 def doubt_about(cron: str, zone: str, after_ms: int) -> str | None:
     """Return a warning for a valid expression that may not mean what its author thinks; None: it is clear."""
-    fields, doubts = cron.split(), []
+    fields = cron.split()
+    doubts = []
     if len(fields) == 6:
         doubts.append(
             "has six fields, and the first is the second. If you meant the last field as the second or the"

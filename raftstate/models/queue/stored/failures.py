@@ -59,7 +59,8 @@ def exception_of(failure: Failure, what: str) -> Exception:
 
     If the class's constructor can't rebuild it, the result is an instance of both classes.
     """
-    error, message = failures.rebuild_exception(failure), f"{what} has failed for good: {failure.text}"
+    error = failures.rebuild_exception(failure)
+    message = f"{what} has failed for good: {failure.text}"
     with suppress(DataLossError):  # an earlier release has left the details out
         caught = codec.decode_row(failure.details, Caught, "the error of a job")
         text = caught.failure.text or failure.text  # with its secrets; earlier releases have it only once

@@ -101,7 +101,8 @@ class StoredHttp:
         if part.headers is not None:
             self.headers = Headers(part.headers)
         if part.body is not None:
-            self.content = self._content = part.body
+            self.content = part.body
+            self._content = part.body
             try:
                 self.text = part.body.decode(str(part.fields.get("encoding", "utf-8")), errors="replace")
             except LookupError:

@@ -139,7 +139,8 @@ async def unlist(rows: JobRows, job: JobRecord, labelled: Change, timeout: Timeo
     so its keys are left out.
     """
     key = rows.key_in(job.id, LABELS_ROW)
-    labels, change = {}, Change()
+    labels = {}
+    change = Change()
     with suppress(DataLossError):  # the job must still go; `upkeep` deletes its list rows
         row = await rows.store.get(key, timeout=timeout)
         if job.status == "running":  # it may set labels meanwhile

@@ -121,7 +121,9 @@ class Usage:
 
     def take(self, pick: int) -> tuple[int, Change]:
         """Return a free slot, or 0, and the change that counts a start. `pick` chooses among the slots."""
-        rows, slot, change = self._rows, 0, Change()
+        rows = self._rows
+        slot = 0
+        change = Change()
         if self._limit:
             # After a limit was lowered, higher slots are still held. So not every free slot may be taken.
             free: Iterator[int] = (each for each in count(1) if each not in self._held)

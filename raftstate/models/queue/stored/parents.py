@@ -70,7 +70,8 @@ async def notify_parent(rows: JobRows, old: JobRecord, new: JobRecord | None, ti
 async def withdraw_outcome(rows: JobRows, child: JobRecord, timeout: Timeout) -> Change:
     """Return the change that makes a parent forget how a child has failed, because that is retried."""
     assert child.parent is not None
-    keys, name = rows.of_queue(child.parent.queue).keys_of(child.parent), child.parent.name
+    keys = rows.of_queue(child.parent.queue).keys_of(child.parent)
+    name = child.parent.name
     key = keys.named(StepRow.CHILD_OUTCOME, name)
     with suppress(DataLossError):  # the child's next end reports that
         link, row = await asyncio.gather(
@@ -90,9 +91,11 @@ def outcome_in(row: Row) -> ChildOutcome:
 
 async def _notify(rows: JobRows, old: JobRecord, new: JobRecord | None, timeout: Timeout) -> Change:
     assert old.parent is not None
-    parent_rows, name = rows.of_queue(old.parent.queue), old.parent.name
+    parent_rows = rows.of_queue(old.parent.queue)
+    name = old.parent.name
     keys = parent_rows.keys_of(old.parent)
-    link_key, key = keys.named(StepRow.CHILD, name), keys.named(StepRow.CHILD_OUTCOME, name)
+    link_key = keys.named(StepRow.CHILD, name)
+    key = keys.named(StepRow.CHILD_OUTCOME, name)
     parent, link, earlier = await asyncio.gather(
         parent_rows.stored(old.parent.id, timeout=timeout),
         rows.store.get(link_key, timeout=timeout),
@@ -128,7 +131,8 @@ async def hand_over(rows: JobRows, job: JobRecord, timeout: Timeout) -> Change:
 
 async def _hand_over(rows: JobRows, job: JobRecord, timeout: Timeout) -> Change:
     assert job.parent is not None
-    keys, store = rows.keys_of(job), rows.store
+    keys = rows.keys_of(job)
+    store = rows.store
     start, end = keys.children
     no_children = Change((where(start, range_end=end).missing(),))
     while True:
@@ -159,7 +163,8 @@ async def _hand_over(rows: JobRows, job: JobRecord, timeout: Timeout) -> Change:
 
 async def _move(rows: JobRows, row: Row, ancestor: Parent, timeout: Timeout) -> Change:
     link = link_in(row)
-    child_rows, change = rows.of_queue(link.queue), Change((), (Delete(row.key),))
+    child_rows = rows.of_queue(link.queue)
+    change = Change((), (Delete(row.key),))
     if (child := await child_rows.stored(link.id, timeout=timeout)) is None or child.parent is None:
         return change
     listed = rows.of_queue(ancestor.queue).keys_of(ancestor).descendant(link.queue, link.id)

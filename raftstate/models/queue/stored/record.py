@@ -35,10 +35,14 @@ CancelScope = Literal["call", "job"]
 
 WHOLE_QUEUE = b""
 """Takes the place of a key's or an owner's hash in the rows that count for the whole queue."""
-_ATTEMPTS_KEPT, _ATTEMPT_ERROR_MAX = 20, 300
-"""Limits on the history of tries. It is part of the record, which is rewritten at each change of state."""
-PROCESS_EXITED, PROCESS_KILLED = "its process exited", "its process was killed"
-"""How the error of a try begins if its child process has died, in all releases."""
+_ATTEMPTS_KEPT = 20
+"""The most tries in a job's history. It is part of the record, which is rewritten at each change of state."""
+_ATTEMPT_ERROR_MAX = 300
+"""The most characters of a try's error in that history."""
+PROCESS_EXITED = "its process exited"
+"""How the error of a try begins if its child process has exited, in all releases."""
+PROCESS_KILLED = "its process was killed"
+"""The same if the process was killed."""
 TIMED_OUT = "it took longer than"
 """How the error of a try begins if the job's timeout has ended it, in all releases."""
 ROUND_WARNING_MS = 7 * 86_400_000
@@ -404,7 +408,8 @@ def _hashed(*elements: Element) -> bytes:
 async def with_owner(store: Store, job: JobRecord, owner: str, timeout: Timeout) -> JobRecord:
     """Return a copy of a job with this owner. In an encrypted store, the owner gets a key."""
     owner_component(owner, "job")
-    key_id, encryption = b"", store.encryption
+    key_id = b""
+    encryption = store.encryption
     if encryption is not None and await encryption.phase(timeout) != "announced":
         bound = await encryption.owner(owner, timeout)
         assert isinstance(bound, Owner)

@@ -99,7 +99,8 @@ log = hiding_logger("raftstate.queue")
 
 Listed = Literal[Status, "delayed"]
 """What jobs can be listed by. "waiting" includes "delayed"."""
-WAITING, RUNNING = ("waiting", "restricted", "guarded"), ("with", "restricted with", "guarded with")
+WAITING = ("waiting", "restricted", "guarded")
+RUNNING = ("with", "restricted with", "guarded with")
 BY_KEY = ("guarded by key", "restricted by key")
 """The lists of the families."""
 
@@ -181,7 +182,8 @@ class JobRows(Records[JobRecord]):
     def on(self, store: Store) -> JobRows:
         """Return the same queue in a store that wraps this one."""
         rows = JobRows(store, self.name)
-        rows.limits, rows.limits_revision = self.limits, self.limits_revision
+        rows.limits = self.limits
+        rows.limits_revision = self.limits_revision
         rows.same_limits = self.same_limits
         return rows
 
@@ -230,7 +232,8 @@ class JobRows(Records[JobRecord]):
 
     async def read_limits(self, timeout: Timeout = None) -> QueueLimits:
         """Read the limits, and return them."""
-        key, known_at = self.limits_key, self._limits_read_at
+        key = self.limits_key
+        known_at = self._limits_read_at
         row, revision = await get_with_revision(self.store, key, timeout)
         # Answers to concurrent reads can overtake each other. But `together` has no real revisions.
         # And revisions go back when a PostgreSQL loses commits.
@@ -303,7 +306,8 @@ class JobRows(Records[JobRecord]):
         found = (await read_keys(self.store, key, key + b"\x00", 1)).kvs
         if not found:
             return False
-        path, row_unchanged = self.elements(key), unmoved(key, found[0])
+        path = self.elements(key)
+        row_unchanged = unmoved(key, found[0])
         record_key = self.key("record", path[-1])
         try:
             job = await self._read(record_key, None)
@@ -348,7 +352,8 @@ class JobRows(Records[JobRecord]):
 
     async def _join_group(self, job: JobRecord, group: str, timeout: Timeout) -> tuple[JobRecord, Change]:
         """Return the job with the next turn of its group, and the change that takes that turn."""
-        key, owner = self.key("group", group_component(group)), job.owner_hash.hex().encode()
+        key = self.key("group", group_component(group))
+        owner = job.owner_hash.hex().encode()
         row = await self.store.get(key, timeout=timeout)
         turn, _, group_owner = (b"0", b"", owner) if row is None else row.value.partition(b" ")
         if group_owner != owner and job.owner is not None:
@@ -443,12 +448,15 @@ class JobRows(Records[JobRecord]):
         await compare_clocks(self.store, timeout)
         cleared = 0
         for status in ENDED:
-            start, end, more = self.kept(status)[1], self.span("ended", status)[1], True
+            start = self.kept(status)[1]
+            end = self.span("ended", status)[1]
+            more = True
             while more:
                 page = await read_keys(self.store, start, end, _CLEARED_AT_ONCE, timeout)
                 parts = (page.kvs[at : at + JOBS_AT_ONCE] for at in range(0, len(page.kvs), JOBS_AT_ONCE))
                 counts = await asyncio.gather(*(self._delete_listed(part, timeout) for part in parts))
-                cleared, more = cleared + sum(counts), page.more and all(counts)
+                cleared = cleared + sum(counts)
+                more = page.more and all(counts)
         await self._clear_limits(timeout)
         return cleared
 
@@ -465,7 +473,8 @@ class JobRows(Records[JobRecord]):
 
     async def _clear_limits(self, timeout: Timeout) -> None:
         """Delete claims and starts that no longer count, and the row of the limits if nothing needs it."""
-        limits, same_limits = await self.read_limits(timeout), self.same_limits
+        limits = await self.read_limits(timeout)
+        same_limits = self.same_limits
         if not self.limits_revision:
             return
         for name in ("slot", "restricted with"):  # a program of an earlier release may have ended their jobs
@@ -522,7 +531,8 @@ def in_batches(changes: list[Change]) -> list[Change]:
 
 async def are_empty(queues: Sequence[JobRows]) -> bool:
     """Return whether no job of these queues waits or runs; see `JobRows.busy_spans`."""
-    store, revision = queues[0].store, None
+    store = queues[0].store
+    revision = None
     for span in (span for rows in queues for span in rows.busy_spans):
         try:  # at the same revision, because a job can move from one interval to another
             page = await store.range(*span, limit=1, revision=revision, keys_only=True, skip_count=True)

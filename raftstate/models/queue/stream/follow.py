@@ -81,7 +81,8 @@ def events(rows: JobRows, id: str, after: str | None) -> AsyncFollower[StreamEve
         async for row, event in _events_after(rows, stream, number):
             this = cast(int, unpack(row.key)[-1])
             if 0 < previous < this - 1:
-                number, seen = this - 1, 0
+                number = this - 1
+                seen = 0
                 found.append(FoundUpdate(id_of(end), "trimmed", make=StreamEvent))
             previous = this
             if event.jobs[: len(stream.jobs)] != stream.jobs:  # it is of a job above or beside this one

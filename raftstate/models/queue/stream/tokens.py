@@ -86,7 +86,8 @@ class Tokens:
         while not self._has_ended.is_set() or self._stored < len(self._parts):
             await self._has_more.wait()
             self._has_more.clear()
-            text, self._stored = "".join(self._parts[self._stored :]), len(self._parts)
+            text = "".join(self._parts[self._stored :])
+            self._stored = len(self._parts)
             for at in range(0, len(text), _EVENT_CHARACTERS_MAX):
                 piece = text[at : at + _EVENT_CHARACTERS_MAX]
                 self._require_latest()

@@ -69,7 +69,8 @@ class CallOrder:
         beside = {each: self._new_steps.pop(each) for each in _names_that_fit(self._new_steps)}
         after, self._ends = self._ends, {}
         if (earlier := self._sent_notes.get((entry.kind, name))) is not None:
-            beside, after = earlier.beside | beside, earlier.after | after
+            beside = earlier.beside | beside
+            after = earlier.after | after
         entry = replace(
             entry,
             began=self.began.get(name),
@@ -86,7 +87,8 @@ class CallOrder:
 
 def _names_that_fit(names: Iterable[str]) -> list[str]:
     """Return the first names, as many as fit into a note."""
-    found, room = [], _NOTE_LENGTH_MAX
+    found = []
+    room = _NOTE_LENGTH_MAX
     for name in names:
         room -= len(name)
         if room < 0:

@@ -137,7 +137,8 @@ async def timeline(
     """Return a page of a job's timeline; see `AsyncJob.timeline`."""
     keys = rows.keys_of(job)
     last = tuple(numbers_in(position_of(after, lambda text: numbers_in(text, 3)), 3))
-    start, end = keys.of_run("timeline", *last) + b"\x00", below(keys.of_run("timeline"))[1]
+    start = keys.of_run("timeline", *last) + b"\x00"
+    end = below(keys.of_run("timeline"))[1]
     page = await rows.store.range(start, end, limit=limit, skip_count=True, timeout=timeout)
     places = [cast(_Place, unpack(row.key)[-3:]) for row in page.kvs]
     reads = (event_in(rows, job, row, timeout) for row in page.kvs)
@@ -180,7 +181,8 @@ async def running_steps(
     rows: JobRows, job: JobRecord, timeout: Timeout, *token: int
 ) -> dict[bytes, RunningStep]:
     """Return the slow steps of one try, or those that any have left, by their keys; see `slow_steps`."""
-    span, found = below(rows.keys_of(job).running(*token)), {}
+    span = below(rows.keys_of(job).running(*token))
+    found = {}
     with suppress(DataLossError):  # a job can go on without these rows
         async for row in scan(rows.store, *span, timeout=timeout):
             step = codec.decode_row(row.value, RunningRecord, "a running step")
@@ -192,7 +194,8 @@ async def _unread_events(
     rows: JobRows, job: JobRecord, after: _Place, limit: int, timeout: Timeout
 ) -> dict[_Place, JobEvent]:
     """Return the messages that an ended job has not read. They come last, in the order of their sending."""
-    span, at = below(rows.keys_of(job).messages), time_of(job.ended_ms)
+    span = below(rows.keys_of(job).messages)
+    at = time_of(job.ended_ms)
     found: dict[_Place, JobEvent] = {}
     listed = scan(rows.store, *span, keys_only=True, timeout=timeout)
     keys = {(NEVER_MS, NEVER_MS, cast(int, unpack(row.key)[-1])): row.key async for row in listed}
@@ -215,10 +218,12 @@ def _try_events(job: JobRecord) -> dict[_Place, JobEvent]:
     trace = job.failure.traceback if job.failure is not None else ""
     for index, each in reversed(list(enumerate(job.history))):
         ended_ms = NEVER_MS if each.ended_at is None else round(each.ended_at.timestamp() * 1_000)
-        place, times = (ended_ms, NEVER_MS, index), (each.started_at, each.ended_at)
+        place = (ended_ms, NEVER_MS, index)
+        times = (each.started_at, each.ended_at)
         found[place] = JobEvent(_event_id(place), "try", each.worker, each.outcome, *times, each.number)
         if each.error is not None:
-            found[place], trace = replace(found[place], error=each.error, traceback=trace or None), ""
+            found[place] = replace(found[place], error=each.error, traceback=trace or None)
+            trace = ""
     return found
 
 
@@ -257,7 +262,8 @@ async def _with_waking_message(
     event: JobEvent, rows: JobRows, job: JobRecord, row: Row, timeout: Timeout
 ) -> JobEvent:
     """Return a wait as done if its message has come, although no run has taken that from the inbox yet."""
-    wait, keys = codec.decode_row(row.value, WaitRecord, "a wait"), rows.keys_of(job)
+    wait = codec.decode_row(row.value, WaitRecord, "a wait")
+    keys = rows.keys_of(job)
     if not wait.is_woken or wait.topic is None or wait.number is None:
         return event
     message = await rows.store.get(keys.message(wait.topic, wait.number), timeout=timeout)

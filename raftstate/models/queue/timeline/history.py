@@ -128,13 +128,15 @@ class History:
     @classmethod
     async def read(cls, rows: JobRows, job: JobRecord, unfinished: int, timeout: Timeout) -> History:
         """Read a job's history. `unfinished`: the number of a retry whose drops don't count yet; 0: none."""
-        keys, history = rows.keys_of(job), cls()
+        keys = rows.keys_of(job)
+        history = cls()
 
         async def read(kind: str, keys_only: bool = False) -> list[Row]:
             span = below(keys.of_run(kind))
             return [row async for row in scan(rows.store, *span, keys_only=keys_only, timeout=timeout)]
 
-        entries, markers = await read("timeline"), await read(StepRow.EMITTED, keys_only=True)
+        entries = await read("timeline")
+        markers = await read(StepRow.EMITTED, keys_only=True)
         moments = _moments([*entries, *markers])
         history.emitted = [(moments[row.key], row.key) for row in markers]
         for row in sorted(entries, key=lambda row: moments[row.key]):
@@ -270,7 +272,8 @@ class History:
 
     def _add_bare_step(self, row: Row, key: bytes) -> None:
         """Add a step of a release that had no timeline. `key`: for its entry, once it is dropped."""
-        part, run = unpack(row.key)[-1], (row.create_revision, 0)
+        part = unpack(row.key)[-1]
+        run = (row.create_revision, 0)
         if part not in self.calls:
             name = part if isinstance(part, str) else "(a long name)"
             written = Written(Moment(run, 1), 0, key, TimelineRow("step", name))
@@ -295,13 +298,15 @@ def _moments(rows: list[Row]) -> dict[bytes, Moment]:
     same token. Then another run lies between them, or the counter goes back while the time goes on.
     """
     latest: dict[int, tuple[int, Moment]] = {}
-    moments, last_token = {}, None
+    moments = {}
+    last_token = None
     in_order = sorted((row.create_revision, _position_of(row), row.key) for row in rows)
     for revision, (time_ms, token, number), key in in_order:
         last_ms, last = latest.get(token, (-1, NEVER))
         is_new_run = time_ms > last_ms and (token != last_token or number <= last.number)
         moments[key] = Moment((revision, time_ms) if is_new_run else last.run, number)
-        latest[token], last_token = (time_ms, moments[key]), token
+        latest[token] = (time_ms, moments[key])
+        last_token = token
     return moments
 
 

@@ -81,7 +81,8 @@ class Call(Coroutine[Any, Any, Any]):
         self._given = given
         self._replay = replay
         self._unawaited = unawaited
-        self._what = unawaited.open[id(self)] = what
+        self._what = what
+        unawaited.open[id(self)] = what
         self._create = create
         self._coroutine: Coroutine[Any, Any, Any] | None = None
         self._has_begun = False

@@ -301,7 +301,8 @@ class BaseContext:
         if at_once is not None:
             check_whole(at_once, "at_once", 1)
         check_name(name, "child")
-        job, rules = self._job, self._job._rules_of(child)
+        job = self._job
+        rules = self._job._rules_of(child)
         identity = pack((*job._run.calls.steps.identity, plain_name(name)))
         group_prefix = f"map {blake2b(identity, digest_size=12).hexdigest()}"
         children = []
@@ -340,7 +341,8 @@ class BaseContext:
             message = f'receive takes a topic, such as raftstate.Topic("approval", bool); got {topic!r:.80}'
             raise self._misuse(message, "topic")
         name = topic.name if name is None else name
-        writer, shape = self._shared.writer, topic._shape
+        writer = self._shared.writer
+        shape = topic._shape
         if question is None:
             raw = await self._job._receive(name, topic.name, timeout, None)
         else:
@@ -366,7 +368,8 @@ class BaseContext:
         await self._shared.writer.emit(plain_name(kind), _event_data(data))
 
     async def _progress(self, value: object) -> None:
-        job, data = self._job, _event_data(value)
+        job = self._job
+        data = _event_data(value)
         last = Put(job._rows.key_in(job.id, "progress"), data)
         if await self._shared.writer.emit("progress", data, last):
             job._run.calls.catch_up.drop_progress()

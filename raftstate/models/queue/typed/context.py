@@ -178,7 +178,8 @@ class AsyncJobContext(BaseContext):
     async def _read_stream(
         self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> str:
-        tokens, parts = Tokens(self._shared.writer, name), None
+        tokens = Tokens(self._shared.writer, name)
+        parts = None
         await tokens.begin()
         try:
             parts = function(*args, **kwargs)

@@ -156,7 +156,8 @@ def job(
             shows_arguments=show_arguments, keep_rounds=keep_rounds, cancel_scope=cancel_scope
         )
         if keep_ids_s is not None:  # the ids go with their job
-            keep_s, keep_dead_s = max(rules.keep_s, keep_ids_s), max(rules.keep_dead_s, keep_ids_s)
+            keep_s = max(rules.keep_s, keep_ids_s)
+            keep_dead_s = max(rules.keep_dead_s, keep_ids_s)
             rules = rules._replace(keep_ids_s=keep_ids_s, keep_s=keep_s, keep_dead_s=keep_dead_s)
         definition: Definition = Definition(function, settings._replace(rules=rules), timed)
         if isinstance(schedule, str) and definition._parameter is not None:

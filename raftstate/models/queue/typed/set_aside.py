@@ -68,7 +68,8 @@ async def _has_gone_past(claim: JobClaim, name: str) -> bool:
 
 
 async def _set_aside(claim: JobClaim, name: str, failure: Failure) -> None:
-    keys, get = claim.keys, claim.rows.store.get
+    keys = claim.keys
+    get = claim.rows.store.get
     key = keys.named(StepRow.WAIT, name)
     while (row := await get(key)) is not None:
         wait = decode_row(row.value, WaitRecord, "a wait")

@@ -80,7 +80,8 @@ class JobContext(BaseContext):
             raise self._misuse(message, "function")
 
     def _read_stream(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> str:
-        tokens, parts = Tokens(self._shared.writer, name), None
+        tokens = Tokens(self._shared.writer, name)
+        parts = None
         self._run(tokens.begin())
         try:
             parts = function(*args, **kwargs)

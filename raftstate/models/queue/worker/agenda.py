@@ -24,13 +24,15 @@ class Agenda:
         """Look at this time, unless the key is removed before."""
         if at_s >= self._times_s.get(key, self._latest_s):
             return
-        self._times_s[key], self.next_s = at_s, min(self.next_s, at_s)
+        self._times_s[key] = at_s
+        self.next_s = min(self.next_s, at_s)
         if len(self._times_s) > ROWS_MAX:  # one look replaces the later half
             self.look_by(sorted(self._times_s.values())[ROWS_MAX // 2])
 
     def look_by(self, at_s: float) -> None:
         """Look at this time at the latest, whatever is removed."""
-        self._latest_s, self.next_s = min(self._latest_s, at_s), min(self.next_s, at_s)
+        self._latest_s = min(self._latest_s, at_s)
+        self.next_s = min(self.next_s, at_s)
         self._times_s = {key: each for key, each in self._times_s.items() if each < self._latest_s}
 
     def remove(self, key: bytes) -> None:

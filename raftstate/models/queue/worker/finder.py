@@ -61,8 +61,10 @@ _TIMED_AHEAD = 100
 _POLLS_AHEAD = 4
 """A busy worker reads the jobs for about this many polls at once. It reads again after `TIMED_S`."""
 _NO_COMPARES = Change()
-_FIRST_KEY, _LAST_KEY = b"\x01", b"\xff"
-"""The bounds of a position in the lists by key. A position is a store key without the list's prefix."""
+_FIRST_KEY = b"\x01"
+"""The lower bound of a position in the lists by key. A position is a store key without the list's prefix."""
+_LAST_KEY = b"\xff"
+"""The upper bound of such a position."""
 _MOVED_MAX = 5_000
 """How many due jobs a worker moves before it claims some."""
 
@@ -166,7 +168,9 @@ class JobFinder:
             count: how many the worker has room for.
             left_out: the ids of the jobs that it can't take now.
         """
-        rows, now_s, limits = self._rows, self._now_s(), self._rows.limits
+        rows = self._rows
+        now_s = self._now_s()
+        limits = self._rows.limits
         self._is_woken = False
         self._left_out = {id_component(id, "job") for id in left_out}
         reads_timed = now_s >= min(self._read_timed_at_s, self._next_due_s)
@@ -174,7 +178,8 @@ class JobFinder:
         prefetches = is_busy and not rows.limits_revision and not left_out
         if prefetches and not reads_timed and len(self._prefetched) >= count:
             return self._take_prefetched(count)
-        self._prefetched, self.still_next = [], _NO_COMPARES
+        self._prefetched = []
+        self.still_next = _NO_COMPARES
 
         # Read the lists of ready jobs, and the timed lists if their turn has come.
         page_size = min(_ROWS_MAX, (_POLLS_AHEAD if prefetches else 2) * count * len(self.workers))
@@ -182,7 +187,8 @@ class JobFinder:
         families = self._families
         timed = [(family, each) for family in families for each in ("cron", "later")] if reads_timed else []
         if reads_timed:
-            self._read_timed_at_s, self._next_due_s = now_s + TIMED_S, math.inf
+            self._read_timed_at_s = now_s + TIMED_S
+            self._next_due_s = math.inf
             self.schedules_s = now_s + 2 * TIMED_S
             self._polled_offset_s = self._clock_offset_s()
         ready_spans = [rows.span(family, "now") for family in families]
@@ -196,14 +202,18 @@ class JobFinder:
 
         # Collect the timed rows that are due. Move delayed jobs to the ready lists instead if the page may
         # not hold all that are due, or if the queue has limits.
-        due, upcoming, has_moved = [], [], False
+        due = []
+        upcoming = []
+        has_moved = False
         for (family, section), page in zip(timed, pages[len(families) :], strict=True):
             found = list(takewhile(lambda row: self._check_due(row.key), page.kvs))
             upcoming.append(([row.key for row in page.kvs[len(found) :]], page.more))
             is_partial = page.more and len(found) == len(page.kvs)
             if found and section == "later" and (is_partial or limits != NO_LIMITS):
                 await self._move_due(family)
-                self._read_timed_at_s, self._poll_at_s, has_moved = now_s, now_s, True
+                self._read_timed_at_s = now_s
+                self._poll_at_s = now_s
+                has_moved = True
             else:
                 due += found
         if has_moved:
@@ -213,7 +223,9 @@ class JobFinder:
             self._read_timed_at_s = now_s  # there may be more behind them
         self._upcoming = upcoming if reads_timed else None
         self._blocked = {} if limits == NO_LIMITS else dict.fromkeys(row.key for row in ready)
-        self._is_blocked, self._is_full, self._used_rates = bool(self._blocked), False, {}
+        self._is_blocked = bool(self._blocked)
+        self._is_full = False
+        self._used_rates = {}
 
         # Choose among them.
         self.has_more = False
@@ -239,7 +251,8 @@ class JobFinder:
         return [each for each in due if each.id not in left_out]
 
     def _take_prefetched(self, count: int) -> list[JobRecord]:
-        jobs, self._prefetched = self._prefetched[:count], self._prefetched[count:]
+        jobs = self._prefetched[:count]
+        self._prefetched = self._prefetched[count:]
         start, _ = self._rows.span("waiting", "now")
         end = self._rows.key("waiting", "now", -jobs[0].priority)
         self.still_next = Change((where(start, range_end=end).missing(),))
@@ -247,7 +260,8 @@ class JobFinder:
 
     def stop_looking_ahead(self) -> None:
         """Stop prefetching for a while, because a job of the last poll was not claimed."""
-        self._prefetched, self._prefetch_from_s = [], self._now_s() + TIMED_S
+        self._prefetched = []
+        self._prefetch_from_s = self._now_s() + TIMED_S
 
     async def _read_timed(self, family: str, section: str, page_size: int) -> RangeResult:
         """Read the first rows of a timed list. If the first row is not due, read only that row."""
@@ -259,8 +273,10 @@ class JobFinder:
 
     async def _move_due(self, family: str) -> None:
         """Move the delayed jobs that are due to the list of ready jobs."""
-        rows, size = self._rows, 8 * JOBS_AT_ONCE
-        start, end = rows.span(family, "later")[0], rows.key(family, "later", now_ms() + 1)
+        rows = self._rows
+        size = 8 * JOBS_AT_ONCE
+        start = rows.span(family, "later")[0]
+        end = rows.key(family, "later", now_ms() + 1)
         for _ in range(_MOVED_MAX // size):
             page = await rows.page(start, end, size)
             changes = [rows.change(job, job.as_ready()) for job in await self._decode_jobs(list(page.kvs))]
@@ -349,7 +365,8 @@ class JobFinder:
         rows = self._rows
         prefixes = [rows.key(name) for name in BY_KEY]
         pages = await asyncio.gather(*(rows.page(each + start, each + stop, page_size) for each in prefixes))
-        found, last = dict[bytes, Row](), stop
+        found = dict[bytes, Row]()
+        last = stop
         for prefix, page in zip(prefixes, pages, strict=True):
             found |= {row.key.removeprefix(prefix): row for row in page.kvs}
             if page.more:  # rows of the other list that come later must wait for the rest of this one
@@ -376,7 +393,9 @@ class JobFinder:
         This also records when each row of another worker's share was first seen, and schedules a poll for
         when the oldest of them may be claimed.
         """
-        now_s, before, rows = self._now_s(), self._seen_at_s, self._without_left_out(rows)
+        now_s = self._now_s()
+        before = self._seen_at_s
+        rows = self._without_left_out(rows)
         self._seen_at_s = {row.key: before.get(row.key, now_s) for row in rows if not self._is_own(row.key)}
         self._poll_at_s = min(self._poll_at_s, min(self._seen_at_s.values(), default=math.inf) + OTHERS_S)
         # This worker's own rows count as infinitely old. So they come first, together with other workers'
@@ -419,7 +438,8 @@ class JobFinder:
         self.has_more = False
         if self._is_woken:
             return []
-        rows, agenda = self._rows, Agenda()
+        rows = self._rows
+        agenda = Agenda()
         agenda.look_by(min(until_s, self._poll_at_s))
         prefix = rows.key() if rows.limits_revision else rows.key("waiting")
         # After a time-out, a compaction or a row that can't be read, the next poll finds whatever there is.
@@ -435,7 +455,8 @@ class JobFinder:
                                 return jobs
                             self._reschedule(deadline, agenda)
                 finally:
-                    self._wait_timeout, self._has_no_holds = None, False
+                    self._wait_timeout = None
+                    self._has_no_holds = False
         for key in agenda:  # these have been left to others since they were due
             if rows.elements(key)[1] in ("later", "cron") and self._left_s(key) < 0:
                 self._seen_at_s.setdefault(key, self._now_s() + max(self._left_s(key), -OTHERS_S))
@@ -478,7 +499,8 @@ class JobFinder:
 
     def _on_event(self, event: Event, agenda: Agenda) -> list[JobRecord] | None:
         """Handle an event of the watch. Return the result for `wait`; None: keep waiting."""
-        rows, key = self._rows, event.key
+        rows = self._rows
+        key = event.key
         path = rows.elements(key)
         if path[0] in ("slot", "starts"):
             self._on_usage(event, rows.key(*path[:3]), agenda)

@@ -47,7 +47,8 @@ class HeldJobs:
 
     async def look(self, have_workers_changed: bool) -> None:
         """List the held jobs if a worker has joined or left, as in a rollback, or if one is left over."""
-        is_due, self.is_outdated = have_workers_changed or self.is_outdated or self.has_leftovers, False
+        is_due = have_workers_changed or self.is_outdated or self.has_leftovers
+        self.is_outdated = False
         if is_due and self._rows.limits_revision:  # else no job has waited
             span = self._rows.span("parked on", id_component(HELD, "message", "topic"))
             try:
@@ -55,7 +56,8 @@ class HeldJobs:
             except RaftstateError:
                 self.is_outdated = True
                 raise
-            self._behind, self._offered = {}, set()
+            self._behind = {}
+            self._offered = set()
             if len(self._tried) > _TRIED_KEPT:
                 ids = {self._rows.elements(row.key)[-1] for row in self._listed}
                 self._tried = {hold for hold in self._tried if id_component(hold[0], "job") in ids}

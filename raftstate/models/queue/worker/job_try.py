@@ -42,10 +42,16 @@ async def run_try(
         retrying: repeats a write during an outage. No other worker takes over the job of a live one.
         has_more: returns whether further jobs wait.
     """
-    job, pool = running.job, places.pool
-    run, record, rules, data = job._run, job._record, job._rules, job._data
+    job = running.job
+    pool = places.pool
+    run = job._run
+    record = job._record
+    rules = job._rules
+    data = job._data
     await pool.ready()
-    limit, outcome, is_finished = asyncio.timeout(rules.timeout_s), None, False
+    limit = asyncio.timeout(rules.timeout_s)
+    outcome = None
+    is_finished = False
 
     async def record_late(result: bytes) -> None:  # a thread can't be stopped, so it may still return
         if not limit.expired() and not run.claim.knows_of_stop and ending.outcome_of(run, result) is result:
@@ -65,7 +71,8 @@ async def run_try(
     except asyncio.CancelledError:
         if running.may_interrupt:  # `stop` has not sent this, so its worker has ended
             raise
-    was_stopped, running.may_interrupt = run.claim.is_stopped, False
+    was_stopped = run.claim.is_stopped
+    running.may_interrupt = False
     outcome = run.early_outcome if outcome is None else outcome
     if outcome is not None and not is_finished:
         outcome = ending.after_interruption(run, outcome)

@@ -180,7 +180,8 @@ class AsyncWorker:
 
     async def _wait_for(self, attempt: Callable[[], Awaitable[object]]) -> None:
         """Repeat a part of the start until the store answers. Raises `_StoppedError` after `stop`."""
-        task = self._waiting = asyncio.create_task(_until_answered(self._name, attempt))
+        task = asyncio.create_task(_until_answered(self._name, attempt))
+        self._waiting = task
         try:
             if self._stopped_s is None:
                 await asyncio.wait([task])
@@ -265,7 +266,8 @@ class AsyncWorker:
 
     async def _begin_anew(self) -> Runners:
         """Begin with a new lease. After an error that may pass, this can be called again."""
-        runners = self._runners = self._new_runners()
+        runners = self._new_runners()
+        self._runners = runners
         try:
             await runners.begin(self._until_empty)
         except RaftstateError as error:
@@ -277,9 +279,11 @@ class AsyncWorker:
 
 async def _until_answered(name: str, attempt: Callable[[], Awaitable[object]]) -> None:
     """Repeat an attempt during an outage, with backoff and jitter. Log the outage, but not each attempt."""
-    task, now = asyncio.current_task(), asyncio.get_running_loop().time
+    task = asyncio.current_task()
+    now = asyncio.get_running_loop().time
     assert task is not None
-    began_s, pause_s = now(), AGAIN_S
+    began_s = now()
+    pause_s = AGAIN_S
     told_s: float | None = None
     while True:
         try:

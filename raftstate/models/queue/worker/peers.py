@@ -80,7 +80,8 @@ class Peers:
 
     async def _note(self, event: Event) -> bool:
         """Handle an event. Return whether it takes a whole `check`."""
-        finder, name = self._finder, self._rows.elements(event.key)[1]
+        finder = self._finder
+        name = self._rows.elements(event.key)[1]
         if name == self._id:
             return event.kind == "delete"
         if isinstance(name, int):
@@ -105,7 +106,9 @@ class Peers:
 
     async def check(self) -> int:
         """Read the workers, the limits and the claims, and act on them. Return the revision of the start."""
-        rows, tries, finder = self._rows, list(self._tries.values()), self._finder
+        rows = self._rows
+        tries = list(self._tries.values())
+        finder = self._finder
         self.check_count += 1
         async with self._updating:
             reading = ListReader(rows.store).pages(*rows.span("workers"), _WORKERS_PER_PAGE, keys_only=True)

@@ -47,7 +47,8 @@ class Places:
         """Join the line, and return how many jobs this runner may claim now."""
         if runner not in self._line:
             self._line.append(runner)
-        size, tries = self.pool.size, self.tries
+        size = self.pool.size
+        tries = self.tries
         if self._line[0] is not runner:
             return 0
         if size > 1 and any(not each.job._record.is_shared for each in tries):

@@ -96,7 +96,9 @@ class Recorder:
 
         A job with nothing to undo is cancelled. A dead one that never got the cancel names its steps.
         """
-        rows, keys, text = self._rows, self._rows.keys_of(claimed), ""
+        rows = self._rows
+        keys = self._rows.keys_of(claimed)
+        text = ""
         if (after.warning and not after.round_warned_ms) or await rows.store.get(keys.tidy) is None:
             return after
         if await failed_cancel.has_nothing_to_undo(rows, after, None):
@@ -122,7 +124,8 @@ class Recorder:
         await self._fail_if_unstorable(claimed, self._replace(claimed, after, data, may_wait), data)
 
     async def _replace(self, claimed: JobRecord, after: JobRecord, data: bytes, may_wait: bool) -> None:
-        rows, commit = self._rows, partial(self._commit, is_end=after.status in ENDED, may_wait=may_wait)
+        rows = self._rows
+        commit = partial(self._commit, is_end=after.status in ENDED, may_wait=may_wait)
         # Jobs that have never waited rarely get a message. A compare checks that more cheaply than a read.
         if claimed.resumes_after is None and not claimed.is_guarded:
             change = await rows.prepare(claimed, after)
@@ -172,7 +175,8 @@ class Recorder:
     ) -> JobRecord | None:
         """Record an `Ending`. Return the stored record if the job is parked now."""
         if isinstance(ending, Tidied):
-            store, keep_s = self._rows.store, self._rules.keep_s
+            store = self._rows.store
+            keep_s = self._rules.keep_s
             cancelled = claimed.with_outcome("cancelled").ended(store, "cancelled", keep_s)
             await self.record(claimed, cancelled.with_warning(warning), data)
             return None

@@ -10,7 +10,8 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-DOUBLING_S_MIN, DOUBLING_S_MAX = 0.1, 1.0
+DOUBLING_S_MIN = 0.1
+DOUBLING_S_MAX = 1.0
 SLOW_FOR_S = 10.0
 """How long a slow request counts. An idle worker makes none that would show that the store is fast again."""
 
@@ -35,4 +36,5 @@ class Pace:
         yield
         slow_s = min(DOUBLING_S_MAX, 2 * (self._now_s() - began_s))
         if slow_s >= self.doubling_s:
-            self._slow_s, self._slow_until_s = slow_s, self._now_s() + SLOW_FOR_S
+            self._slow_s = slow_s
+            self._slow_until_s = self._now_s() + SLOW_FOR_S

@@ -80,11 +80,15 @@ def run_batch(
         The result of the batch, and the answers that are new in the session.
     """
     if session is None:
-        floor, ceiling, room_bytes = 0, _SERIAL_END, BATCH_ANSWERS_BYTES_MAX
+        floor = 0
+        ceiling = _SERIAL_END
+        room_bytes = BATCH_ANSWERS_BYTES_MAX
     else:
-        floor, ceiling = session.floor, session.floor + SESSION_WINDOW
+        floor = session.floor
+        ceiling = session.floor + SESSION_WINDOW
         room_bytes = SESSION_BYTES_MAX - session.stored_bytes
-    faults, budget = checked.faults, keyspace.budget
+    faults = checked.faults
+    budget = keyspace.budget
     budget.begin_batch()
     # The most common batch has only new puts that nothing can refuse. It needs none of the checks below.
     if (
@@ -101,7 +105,8 @@ def run_batch(
     answers: list[Answer] = []
     replacements: dict[int, Answer] = {}
     not_run = BatchResult([], [], [])  # repeated answers, and refusals for lack of room
-    repeated_bytes = repeated_pairs = 0
+    repeated_bytes = 0
+    repeated_pairs = 0
     has_many_pairs = False
     for position, command in enumerate(batch.commands[:]):  # a loop over the field itself is slower
         serial = command.serial
@@ -126,7 +131,8 @@ def run_batch(
             answer = _renew(keyspace, at, serial, checked.renewals[position])
         elif command.HasField("put"):
             put = command.put
-            key, needs = put.key, put.needs
+            key = put.key
+            needs = put.needs
             refusal = keyspace.check_needs(key, needs) if needs or keyspace.requires_needs else None
             previous = refusal or keyspace.put(key, put.value, put.prev_kv, put.lease)
             if previous is None:
@@ -154,7 +160,8 @@ def run_batch(
 
 
 def _put_all(keyspace: Keyspace, checked: BatchCheck) -> tuple[BatchResult, StoredAnswers]:
-    serials, first = checked.serials, keyspace.revision + 1
+    serials = checked.serials
+    first = keyspace.revision + 1
     keyspace.put_all(checked.pairs)
     revisions = list(range(first, keyspace.revision + 1))
     return BatchResult(serials, revisions, []), StoredAnswers(serials, revisions, [])
@@ -168,7 +175,8 @@ def give_up(session: Session, results: Results, serials: Iterable[int], revision
     added = []
     for serial in serials:
         if serial >= session.floor and serial not in results:
-            answer = results[serial] = Answer(serial, revision, CANCELLED)
+            answer = Answer(serial, revision, CANCELLED)
+            results[serial] = answer
             added.append(answer)
     return added
 

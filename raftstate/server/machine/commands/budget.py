@@ -29,18 +29,20 @@ from raftstate.server.machine.types import Answer, DeleteDone, Fault, KeyValue, 
 
 RESPONSE_OVERHEAD_BYTES_MAX = 32
 """The maximum overhead of a transaction's operation in an answer, besides its pairs, in any encoding."""
-RESPONSE_MEMORY_BYTES, PAIR_MEMORY_BYTES = 128, 192
-"""The memory of a transaction's response and of a pair, beyond their bytes. Sessions count by these, so they
-are rules of the machine.
+RESPONSE_MEMORY_BYTES = 128
+"""The memory of a transaction's response, beyond its bytes. Sessions count by this, so it is a rule of the
+machine.
 """
+PAIR_MEMORY_BYTES = 192
+"""The same for a pair. It is a rule of the machine, too."""
 PAST_RANGE_KEYS = 1_000
 """The fixed cost of reading a range of the past, besides the rows that it reads. It accounts for compacted
 rows that are not swept yet, which differ from node to node.
 """
-_KEY_WORK, _OPERATION_WORK = 4_096, 1_024
-"""The cost of a key in a range, and of a transaction's compare or operation, expressed as bytes of values
-that are read and not returned.
-"""
+_KEY_WORK = 4_096
+"""The cost of a key in a range, expressed as bytes of values that are read and not returned."""
+_OPERATION_WORK = 1_024
+"""The cost of a transaction's compare or operation, in the same unit."""
 _KEY = itemgetter(0)
 
 Row = TypeVar("Row")
@@ -63,7 +65,9 @@ class Budget:
 
     def __init__(self, keys_at_once_max: int | None = None) -> None:
         self._work_left = None if keys_at_once_max is None else keys_at_once_max * _KEY_WORK
-        self._earlier_bytes = self.answer_bytes = self.pairs = 0
+        self._earlier_bytes = 0
+        self.answer_bytes = 0
+        self.pairs = 0
         self.begin_batch()
 
     def begin_batch(self) -> None:

@@ -95,7 +95,8 @@ class Step:
 
     def _scan(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, IndexRow | None]]:
         """Yield the keys of the table merged with those of the step; None: the step has deleted the key."""
-        keys, at = self._keys, bisect_left(self._keys, start)
+        keys = self._keys
+        at = bisect_left(self._keys, start)
         keys_end = len(keys) if end is None else bisect_left(keys, end)
         if at >= keys_end:
             for key, row in self._keyspace.tables.scan(Table.INDEX, start, end):
@@ -180,13 +181,15 @@ class Step:
         return len(found)
 
     def _delete_keys(self, found: list[tuple[bytes, IndexRow]]) -> None:
-        gathered, first_sub = self._keyspace.live, len(self._written)
+        gathered = self._keyspace.live
+        first_sub = len(self._written)
         self._written += [(key, live, key in gathered) for key, live in found]
         self._keyspace.delete_keys(found, first_sub)
         if found:
             # Only the keys in between are sorted again, and the range covered them anyway.
             deleted = [key for key, _ in found]
-            start, end = bisect_left(self._keys, deleted[0]), bisect_left(self._keys, deleted[-1])
+            start = bisect_left(self._keys, deleted[0])
+            end = bisect_left(self._keys, deleted[-1])
             self._keys[start:end] = sorted(self._keys[start:end] + deleted)
 
 

@@ -62,7 +62,8 @@ class _Run:
 
     def __init__(self, keyspace: Keyspace, txn: TxnCommand) -> None:
         self._compares = txn.compares[:]
-        self._success, self._failure = operations_of(txn.success), operations_of(txn.failure)
+        self._success = operations_of(txn.success)
+        self._failure = operations_of(txn.failure)
         reads_tables = _reads_tables(self._compares, self._success + self._failure)
         self.step = Step(keyspace, reads_tables=reads_tables)
         self._keyspace = keyspace
@@ -115,7 +116,8 @@ class _Run:
         target = compare.WhichOneof("target")
         assert target is not None  # checked before
         want = getattr(compare, target)
-        holds, position = HOLDS[compare.result], COMPARED[target]
+        holds = HOLDS[compare.result]
+        position = COMPARED[target]
         for key, live in found:
             if position is not None:
                 got: int | bytes = live[position]

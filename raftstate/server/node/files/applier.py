@@ -45,10 +45,16 @@ from raftstate.server.storage.waits import ColdError, WaitBudget
 
 log = get_logger("raftstate.node.files.applier")
 
-LONG_NS, YIELDED_TURNS, YIELDED_NS = 1_000_000, 8, 3_000_000
-"""After a long transaction, the next one waits for some turns of the event loop. A read needs several turns,
-and would otherwise wait for a transaction in each of them. The wait takes at most as long as the transaction
-did, or `YIELDED_NS` if that is more. A checkpoint's beginning waits in the same way, and counts as one."""
+LONG_NS = 1_000_000
+"""A transaction is long if it takes this time. The next one then waits for some turns of the event loop. A
+checkpoint's beginning waits in the same way, and counts as a transaction.
+"""
+YIELDED_TURNS = 8
+"""The number of those turns. A read needs several, and would otherwise wait for a transaction in each of
+them.
+"""
+YIELDED_NS = 3_000_000
+"""The wait takes at most as long as the transaction did, or this time if that is more."""
 KEYS_ON_LOOP_MAX = 2_000
 """The most keys that ranges and revoked leases may cover in a transaction on the event loop. Four operations
 of client transactions count as one key. This takes about 20 ms. A longer transaction runs on a thread."""
@@ -56,9 +62,12 @@ ANSWERS_BYTES_MAX = 4 << 20
 """A transaction ends after the entry with which its answers reach this size."""
 COUNTING_TURNS = 4
 """An answer needs up to this many turns of the event loop to reach its caller, who then counts its memory."""
-ROOM_WAIT_NS, ROOM_POLL_S = 500_000_000, 0.005
+ROOM_WAIT_NS = 500_000_000
 """How long the next transaction waits if unexpectedly large answers have not left. If they don't leave in
-that time, applying goes on without such waits, so that a client that reads nothing can't stop all others."""
+that time, applying goes on without such waits, so that a client that reads nothing can't stop all others.
+"""
+ROOM_POLL_S = 0.005
+"""How often to check whether those answers have left."""
 IN_MEMORY_BYTES_MAX = WAIT_BYTES
 """The limit for applying in memory, in dirtied bytes. A start may have to replay this much. A follower whose
 log still has room would otherwise fill its memory; beyond the limit, it sends its clients away (`stalls`)."""
@@ -133,7 +142,8 @@ class StateApplier:
             may_cut=lambda is_overdue: self._events.may_cut(is_overdue),
             on_halt=self._fail,
         )
-        apply_thread, checkpoint_thread = thread("raftstate-apply"), thread("raftstate-checkpoint")
+        apply_thread = thread("raftstate-apply")
+        checkpoint_thread = thread("raftstate-checkpoint")
         self._threads = apply_thread, checkpoint_thread
         self._queue = StateQueue(apply_thread)
         self._budget = WaitBudget()
@@ -322,7 +332,8 @@ class StateApplier:
             self._clear_full()
         self.commands_applied += commands
         # If the state was replaced, the new one may already contain the first entries. These have no results.
-        start, is_shared = len(result) - len(transaction.entries), len(transaction.batches) > 1
+        start = len(result) - len(transaction.entries)
+        is_shared = len(transaction.batches) > 1
         size_bytes = payload_bytes(transaction.entries)
         for batch in transaction.batches:
             end = start + len(batch.entries)
@@ -366,7 +377,8 @@ class StateApplier:
         if not (has_room or self._are_answers_stuck) and self._clock.monotonic_ns() < until_ns:
             self._clock.call_later(ROOM_POLL_S, lambda: self._let_answers_leave(0, until_ns))
             return
-        self._waits_for_answers, self._are_answers_stuck = False, not has_room
+        self._waits_for_answers = False
+        self._are_answers_stuck = not has_room
         self._apply_in_turn()
 
     def _notify(self) -> None:
@@ -499,7 +511,8 @@ class StateApplier:
         needs_checkpoint = self._memory_limit_bytes is not None and self._state.dirtied_bytes
         if self.full is not None and not needs_checkpoint:
             log.info("there is room again", node_applied=self._machine.applied_index)
-            self.full = self._memory_limit_bytes = None
+            self.full = None
+            self._memory_limit_bytes = None
 
     def _fail(self, error: BaseException) -> None:
         self._failed = True

@@ -33,20 +33,23 @@ class Transaction:
 
     def cut(self, index: int) -> list[EntryBatch]:
         """Remove the entries after `index`, and return them in their batches."""
-        kept, rest = [], []
+        kept = []
+        rest = []
         for batch in self.batches:
             count = max(0, index + 1 - batch.entries[0].index)
             if count:
                 kept.append(replace(batch, entries=batch.entries[:count]))
             if count < len(batch.entries):
                 rest.append(replace(batch, entries=batch.entries[count:]))
-        self.batches, self.entries = kept, [entry for entry in self.entries if entry.index <= index]
+        self.batches = kept
+        self.entries = [entry for entry in self.entries if entry.index <= index]
         return rest
 
 
 def measure(results: list[EntryResult]) -> tuple[int, int]:
     """Return the number of commands, and the size of their answers."""
-    commands = made_bytes = 0
+    commands = 0
+    made_bytes = 0
     for result in results:
         made_bytes += result.made_bytes
         for item in result.items:

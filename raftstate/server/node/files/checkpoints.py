@@ -94,7 +94,10 @@ class Checkpoints:
         self._is_postponed = False
         """Whether the next attempt waits for the timer, because each one flushes all buffered rows."""
         self._commands = 0
-        self._began_ns = self._durable_as_of_ns = self._applied_ns = clock.monotonic_ns()
+        now_ns = clock.monotonic_ns()
+        self._began_ns = now_ns
+        self._durable_as_of_ns = now_ns
+        self._applied_ns = now_ns
         self._was_slow = False
         self.state_sync = StateSync(None, 0, 0)
         self.seconds = Histogram()
@@ -144,7 +147,8 @@ class Checkpoints:
 
     def _check_later(self) -> None:
         def check() -> None:
-            self._check_scheduled = self._is_postponed = False
+            self._check_scheduled = False
+            self._is_postponed = False
             self._queue.put(self.take_if_due)
 
         if not self._check_scheduled:

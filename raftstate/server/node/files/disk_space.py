@@ -72,11 +72,18 @@ OLD_READER_NS = 60_000_000_000
 """A reader in another process is reported when it has read the same old commit for so long. Its process may
 be paused, or has forgotten to end the read. Meanwhile, old pages can't be used again."""
 
-RESERVE_BYTES_MAX, RESERVE_PART = 16 << 20, 100
-"""The default reserve: `..._BYTES_MAX`, but at most one part in `..._PART` of the disk."""
-QUOTA_HEADROOM_BYTES_MAX, LOG_HEADROOM_BYTES_MAX, HEADROOM_PART = 1 << 30, 256 << 20, 8
-"""How much of the state's map and of the log's map is kept free, by the same rule. Deleting needs free pages
-before it frees others, and pages that somebody still reads can't be used again yet."""
+RESERVE_BYTES_MAX = 16 << 20
+"""The default reserve on a large disk."""
+RESERVE_PART = 100
+"""The default reserve is at most the disk's size divided by this."""
+QUOTA_HEADROOM_BYTES_MAX = 1 << 30
+"""How much of the state's map is kept free. Deleting needs free pages before it frees others, and pages that
+somebody still reads can't be used again yet.
+"""
+LOG_HEADROOM_BYTES_MAX = 256 << 20
+"""How much of the log's map is kept free, for the same reasons."""
+HEADROOM_PART = 8
+"""The headroom is at most the map's size divided by this."""
 ROOM_PER_BYTE = 4
 """The most room that a byte of a value takes. It is written to the log and to the state, and each of these
 writes changes other pages, too."""
@@ -111,7 +118,8 @@ class Limits:
     @classmethod
     def of(cls, settings: DiskSettings, disk: FileSystem, state_map_bytes: int, log_map_bytes: int) -> Limits:
         """Return the limits, with defaults for settings that are None."""
-        hard, soft = settings.hard_floor_bytes, settings.soft_floor_bytes
+        hard = settings.hard_floor_bytes
+        soft = settings.soft_floor_bytes
         if hard is None:
             hard = default_hard_floor_bytes(disk.total_bytes)
             hard = hard if soft is None else min(hard, soft)
@@ -177,7 +185,10 @@ class SpacePolicy:
 
     def __init__(self, settings: DiskSettings) -> None:
         self._settings = settings
-        self._soft, self._hard, self._quota, self._log = _Limit(), _Limit(), _Limit(), _Limit()
+        self._soft = _Limit()
+        self._hard = _Limit()
+        self._quota = _Limit()
+        self._log = _Limit()
         self.limits: Limits | None = None
         """The limits at the last measurement."""
 
@@ -217,7 +228,9 @@ class SpacePolicy:
         )
 
     def _judge_disk(self, measured: Measured, limits: Limits) -> Verdict | None:
-        room, soft, hard = measured.room_bytes, limits.soft_floor_bytes, limits.hard_floor_bytes
+        room = measured.room_bytes
+        soft = limits.soft_floor_bytes
+        hard = limits.hard_floor_bytes
         is_hard = self._hard.check(room, hard, hard // SLACK_PART)
         is_soft = self._soft.check(room, soft, soft // SLACK_PART)
         full = measured.log_full or measured.state_full
@@ -414,7 +427,8 @@ class DiskWatch(DriverPart):
             kind = AlarmKind.NO_SPACE if verdict.writes is Writes.NONE else AlarmKind.LITTLE_SPACE
             health.limit(f"room: {name}", verdict.reason, may_lead=may_lead, as_last_resort=True, kind=kind)
         strictest = max(verdicts.values(), key=lambda verdict: verdict.writes, default=None)
-        raft, gate = self._driver.raw.raft, self._driver.requests.gate
+        raft = self._driver.raw.raft
+        gate = self._driver.requests.gate
         if strictest is None:
             # The measurement does not include entries that are still on their way to the disk.
             left_bytes = self._policy.left_bytes(measured) // ROOM_PER_BYTE - raft.uncommitted_bytes

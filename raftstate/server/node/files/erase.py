@@ -43,8 +43,10 @@ QUIET_NS_MAX = 10_000_000_000
 FOLLOWERS_NS_MAX = 10_000_000_000
 """How long a leader waits, before it cuts its log, for followers that are up to get the entries. After the
 cut, those without them need a snapshot."""
-RETRY_NS_MIN, RETRY_NS_MAX = 5_000_000_000, 300_000_000_000
-"""Delay after a failure. It doubles with each failure in a row."""
+RETRY_NS_MIN = 5_000_000_000
+"""The delay after the first failure. It doubles with each failure in a row."""
+RETRY_NS_MAX = 300_000_000_000
+"""The longest such delay."""
 _LEFTOVERS = ("state-", "log.", "aside", "blanking")
 """Prefixes of names in the data directory that may hold erased data, apart from the current generation: old
 generations, unfinished copies, and files put aside when this node was replaced or recovered."""
@@ -73,14 +75,20 @@ class Eraser(DriverPart):
         """The clean index at which older snapshots were last retired."""
         self._old_snapshots: set[str] = set()
         """Names of the snapshots that were retired then."""
-        self._latest_erase_index = self._latest_erase_ns = self._first_erase_ns = 0
-        """The newest erase and when it was noticed, and when the first one of this round was."""
+        self._latest_erase_index = 0
+        """The index of the newest erase."""
+        self._latest_erase_ns = 0
+        """When the newest erase was noticed."""
+        self._first_erase_ns = 0
+        """When the first erase of this round was noticed."""
         self._cut_wanted_ns = 0
         """Since when the cut of the log waits for followers; 0: it doesn't."""
-        self._busy = self._is_rewriting = False
+        self._busy = False
+        self._is_rewriting = False
         self._epoch = 0
         """Counts the replacements of the state, so that results of earlier steps can be ignored."""
-        self._retry_ns, self._retry_delay_ns = 0, RETRY_NS_MIN
+        self._retry_ns = 0
+        self._retry_delay_ns = RETRY_NS_MIN
         self.obstacle = ""
         """Why the last step has not removed the data; empty: nothing was in its way."""
         self._timer: Timer | None = None
@@ -103,7 +111,8 @@ class Eraser(DriverPart):
 
     def state_installed(self) -> None:
         """See `DriverPart.state_installed`. The log was emptied, too."""
-        self._log_clean_index = self._retired_for = 0
+        self._log_clean_index = 0
+        self._retired_for = 0
         self._state_replaced()
         # A snapshot's files hold only rows that existed when they were written. If the sweep has nothing left
         # to delete, these rows include no erased data.
@@ -120,7 +129,8 @@ class Eraser(DriverPart):
 
     def _state_replaced(self) -> None:
         self._epoch += 1
-        self._busy = self._is_rewriting = False
+        self._busy = False
+        self._is_rewriting = False
         self.erased_index = read_erased(self._files.generation())
         # If the log was replayed on the new state, an erase in it has left the values in free pages.
         self._clean_index = 0
@@ -224,22 +234,26 @@ class Eraser(DriverPart):
     ) -> None:
         """Begin a step. If it succeeds, `on_success` gets its result, unless the state was replaced since."""
         epoch = self._epoch
-        self._busy, self._is_rewriting = True, is_rewriting
+        self._busy = True
+        self._is_rewriting = is_rewriting
 
         def done(result: object) -> None:
             if self._closing or epoch != self._epoch:
                 return
-            self._busy = self._is_rewriting = False
+            self._busy = False
+            self._is_rewriting = False
             if isinstance(result, BaseException):
                 self._failed(result)
                 return
-            self._retry_ns, self._retry_delay_ns = 0, RETRY_NS_MIN
+            self._retry_ns = 0
+            self._retry_delay_ns = RETRY_NS_MIN
             on_success(result)
 
         try:
             step(done)
         except RaftstateError:
-            self._busy = self._is_rewriting = False
+            self._busy = False
+            self._is_rewriting = False
             raise
 
     def _state_rewritten(self, result: Rewritten) -> None:

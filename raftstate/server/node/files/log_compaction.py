@@ -22,8 +22,10 @@ CUT_ENTRIES_MIN = 2_000
 transaction."""
 KEPT_FRACTION = 7 / 8
 """A log that exceeds its margin of bytes is cut to this part of it, so that the next writes need no cut."""
-SCARCE_MARGIN_BYTES, SCARCE_MARGIN_ENTRIES = 8 << 20, 1_000
-"""The margin while disk space is short."""
+SCARCE_MARGIN_BYTES = 8 << 20
+"""The most bytes in the margin while disk space is short."""
+SCARCE_MARGIN_ENTRIES = 1_000
+"""The most entries in the margin while disk space is short."""
 
 
 class LogCompaction:
@@ -68,7 +70,8 @@ class LogCompaction:
 
     def restart(self, index: int) -> None:
         """Take note that the log was emptied, and continues after the entry `index`."""
-        self._cut_to = self.boundary = index
+        self._cut_to = index
+        self.boundary = index
 
     def set_space_short(self, *, short: bool) -> None:
         """Take note whether disk space is short. If so, cut the log at once, with the small margin."""
@@ -82,7 +85,8 @@ class LogCompaction:
         If the older entries are smaller than the newer ones, the log is still too large after that cut.
         """
         durable_index = self._state.durable_applied_index
-        margin_bytes, margin_entries = self._margin_bytes, self._margin_entries
+        margin_bytes = self._margin_bytes
+        margin_entries = self._margin_entries
         if closely:
             margin_bytes = min(margin_bytes, SCARCE_MARGIN_BYTES)
             margin_entries = min(margin_entries, SCARCE_MARGIN_ENTRIES)

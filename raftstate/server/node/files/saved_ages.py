@@ -58,7 +58,8 @@ class SavedAges(DriverPart):
 
     def ticked(self) -> None:
         """See `DriverPart.ticked`."""
-        now_ns, applied = self._driver.ticked_ns, self._driver.applied
+        now_ns = self._driver.ticked_ns
+        applied = self._driver.applied
         if now_ns < self._due_ns or self._is_saving or len(applied.members) < 2 or applied.birth is None:
             return
         self._due_ns = now_ns + min(now_ns - self._began_ns, self._ages.interval_ns, SAVE_NS_MAX)

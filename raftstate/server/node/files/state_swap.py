@@ -303,7 +303,8 @@ class StateRebuilder:
         self, prepared: PreparedGeneration, replay: Replay, switched: Callable[[], None]
     ) -> None:
         self._require_open()
-        ended = self._switching = asyncio.get_running_loop().create_future()
+        ended = asyncio.get_running_loop().create_future()
+        self._switching = ended
 
         def catch_up() -> None:
             # The node applies nothing meanwhile, so this index stays the last one.

@@ -39,9 +39,12 @@ PAUSE_S = 0.005
 """Pause between two slices. It leaves over half of the event loop's time to other work."""
 PAUSE_BUSY_S = 0.025
 """Pause between two slices if entries were applied meanwhile."""
-STEPS_PER_CHANGE_MIN, STEPS_PER_CHANGE_MAX = 2, 6
-"""What a sweep that is behind owes for each new change. Two steps just keep up: it walks the change, and
-later deletes it."""
+STEPS_PER_CHANGE_MIN = 2
+"""The fewest steps that a sweep that is behind owes for each new change. Two just keep up: it walks the
+change, and later deletes it.
+"""
+STEPS_PER_CHANGE_MAX = 6
+"""The most steps that it owes for each new change."""
 CHARGED_CHANGES_MAX = 4_000
 """The most new changes that count between two slices. More are a burst, such as a range delete, which should
 not slow the writes after it."""
@@ -92,7 +95,8 @@ class Sweep:
         self._is_cold = False
         self._is_busy = False
         """Whether entries were applied since the last slice."""
-        self._is_pending = self._is_hurried = False
+        self._is_pending = False
+        self._is_hurried = False
         self._steps_per_change = 0
         self._owed = 0
         """The steps that the sweep lacks to keep up with the writes."""
@@ -125,7 +129,9 @@ class Sweep:
         """Schedule the next slice, if anything is left to sweep."""
         self._is_pending = self._machine.sweep_pending
         if not self._is_pending:
-            self._steps_per_change, self._owed, self._rows = 0, 0, None
+            self._steps_per_change = 0
+            self._owed = 0
+            self._rows = None
         elif not self._is_scheduled:
             pause_s = PAUSE_BUSY_S if self._is_busy else PAUSE_S
             is_urgent = self._owed > self._changes or (self._is_hurried and not must_pause)
@@ -142,7 +148,8 @@ class Sweep:
         if not self._machine.sweep_pending or not self._may_write():
             return  # another state may have replaced the one that was to be swept
         if self._needs_before(self._machine.compacted_revision):
-            self._owed, self._rows = 0, None  # or it would ask again without a pause
+            self._owed = 0  # or it would ask again without a pause
+            self._rows = None
             self.resume(must_pause=True)
             return
         if self._is_cold or self._is_disk_slow():
@@ -152,7 +159,8 @@ class Sweep:
         try:
             swept = self._sweep()
         except ColdError:
-            self._is_cold, self._changes = True, min(self._changes, CHANGES)
+            self._is_cold = True
+            self._changes = min(self._changes, CHANGES)
             self._sweep_on_thread(was_tried=True)
         except Exception as error:  # noqa: BLE001 - not swallowed: it is passed on
             self._failed(error)
@@ -166,7 +174,8 @@ class Sweep:
             swept = self._machine.sweep(tables, self._changes)
             rows = tables.count(Table.CHANGES)
         charged = self._steps_per_change * max(0, min(added, CHARGED_CHANGES_MAX))
-        self._owed, self._rows = max(0, self._owed + charged - swept), rows
+        self._owed = max(0, self._owed + charged - swept)
+        self._rows = rows
         return swept
 
     def _sweep_on_thread(self, *, was_tried: bool) -> None:

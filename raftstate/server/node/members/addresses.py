@@ -22,10 +22,12 @@ log = get_logger("raftstate.node.members.addresses")
 
 ANNOUNCE_NS = 500_000_000
 """The time between two announcements of addresses. A member that nobody can reach should be found soon."""
-UNKNOWN_LEADER_NS, REPORT_NS = 5_000_000_000, 60_000_000_000
-"""How long a leader may be unknown to this node before that is logged, and how often it is repeated. Usually
-the next entries show who the leader is.
+UNKNOWN_LEADER_NS = 5_000_000_000
+"""How long a leader may be unknown to this node before that is logged. Usually the next entries show who the
+leader is.
 """
+REPORT_NS = 60_000_000_000
+"""How often that message is repeated."""
 
 
 class Addresses(DriverPart):
@@ -79,7 +81,8 @@ class Addresses(DriverPart):
         """
         applied = self._driver.applied
         for id, announced in list(self.announced.items()):
-            old, new = before.member(id), applied.member(id)
+            old = before.member(id)
+            new = applied.member(id)
             if new is None and id <= applied.last_member_id:
                 is_settled = True
             elif old is None:
@@ -98,7 +101,9 @@ class Addresses(DriverPart):
         recorded, at which it can't be reached.
         """
         self._announce_due_ns = self._driver.world.clock.monotonic_ns() + ANNOUNCE_NS
-        own, applied, raft = self._own, self._driver.applied, self._driver.raw.raft
+        own = self._own
+        applied = self._driver.applied
+        raft = self._driver.raw.raft
         if own.alone:
             return
         # A joining node without data has no record yet, and won't get one if the leader can't reach it.
@@ -158,7 +163,8 @@ class Addresses(DriverPart):
 
     def _received(self, sender: int, body: Announce) -> None:
         self.reached_at(sender, body.peer_address, body.client_address)
-        raft, record = self._driver.raw.raft, self._driver.applied.member(sender)
+        raft = self._driver.raw.raft
+        record = self._driver.applied.member(sender)
         # If the leader has moved, too, neither node knows where the other one is.
         must_pass_on = (
             raft.lead not in (NONE, sender) and record is not None and _recorded_addresses(record) != body
@@ -170,7 +176,8 @@ class Addresses(DriverPart):
         """Log what to do about a leader that was added while this node was away. This node can't answer the
         leader, because it does not know the address.
         """
-        leader, applied = self._driver.raw.raft.lead, self._driver.applied
+        leader = self._driver.raw.raft.lead
+        applied = self._driver.applied
         if (
             leader == NONE
             or applied.is_blank

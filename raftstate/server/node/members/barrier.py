@@ -71,7 +71,8 @@ class Barrier:
 
     def voters_changed(self) -> None:
         """Begin a new barrier, because a change of the voters was applied."""
-        self._term, self._index = self._raft.term, None
+        self._term = self._raft.term
+        self._index = None
         self.append_if_due()
 
     def append_if_due(self) -> None:

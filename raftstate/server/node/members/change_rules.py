@@ -133,7 +133,8 @@ def check_progress(view: View, request: MemberRequest, change: ConfChangeV2, ind
 
     A node whose disk hangs still answers heartbeats, so `View.healthy` includes it.
     """
-    old, new = set(view.conf_state.voters), set(next_conf_state(view.conf_state, change).voters)
+    old = set(view.conf_state.voters)
+    new = set(next_conf_state(view.conf_state, change).voters)
     counted = new if isinstance(request, ReplaceMember) else old | new
     stored = {id for id in counted if view.match.get(id, 0) >= index}
     if new - old <= stored and all(2 * len(voters & stored) > len(voters) for voters in (old, new)):

@@ -30,10 +30,11 @@ log = get_logger("raftstate.node.members.first_start")
 
 ASK_S = 0.5
 """The time between two questions. The leader only considers a node silent after an election timeout."""
-REPORT_FIRST_S, REPORT_S = 3.0, 20.0
-"""When to log what the node is waiting for: first when machines started together should be up, then
-repeatedly.
+REPORT_FIRST_S = 3.0
+"""When to first log what the node is waiting for. Machines that were started together should be up by then.
 """
+REPORT_S = 20.0
+"""How often that message is repeated."""
 SILENT_S = 10.0
 """A running member answers at once, and a waiting one asks itself. One that sends nothing for this long can't
 reach this node.
@@ -71,7 +72,8 @@ class Founders:
     def __init__(
         self, founding: Founding, store: Callable[[Founding], None], names: Mapping[int, str]
     ) -> None:
-        self.founding = self._stored = founding
+        self.founding = founding
+        self._stored = founding
         self._store = store
         self._names = names
         self._mismatches_logged: set[int] = set()
@@ -102,7 +104,8 @@ class Founders:
 
     def log_waiting(self) -> None:
         """Log what this node is waiting for."""
-        missing, strangers = self.founding.unheard, self.founding.strangers
+        missing = self.founding.unheard
+        strangers = self.founding.strangers
         if missing:
             log.warning(
                 "waiting for members: a new cluster begins once all of its members were up. If this cluster"

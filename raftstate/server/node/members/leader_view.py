@@ -25,7 +25,8 @@ class LeaderView(DriverPart):
     def now(self) -> View:
         """Return the present view."""
         self._note_heard()
-        raft, applied = self._raft, self._driver.applied
+        raft = self._raft
+        applied = self._driver.applied
         heard_after_ns = self._clock.monotonic_ns() - self._driver.timing.election_timeout_ms * 1_000_000
         progress = dict(raft.tracker.visit())
         return View(

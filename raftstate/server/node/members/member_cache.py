@@ -49,7 +49,9 @@ class MemberCache:
         self._retry: asyncio.TimerHandle | None = None
         self._is_closed = False
         known = _read(data_directory, cluster_id)
-        self.members, self.birth, self.called_by = known.members, known.birth, known.called_by
+        self.members = known.members
+        self.birth = known.birth
+        self.called_by = known.called_by
 
     def note(self, members: Sequence[Member], birth: Birth | None = None, called_by: int = NONE) -> None:
         """Like `note_members`, but return at once. The writes keep their order, and are retried."""

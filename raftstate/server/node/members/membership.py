@@ -300,7 +300,8 @@ class Membership(DriverPart):
         """Offer leadership to the next voter that stays. Return the refusal in case that none takes it."""
         behind = [id for id, index in waiting.successors.items() if view.match.get(id, index) < index]
         if any(map(self._driver.stalls.may_lead, behind)):
-            waiting.skips_handover, waiting.probe_index = True, None
+            waiting.skips_handover = True
+            waiting.probe_index = None
             return self._probe(waiting, view, change)  # its disk may have hung since the first probe
         untried = view.healthy.intersection(view.conf_state.voters) - {*leaving, *waiting.successors}
         if untried:
@@ -384,7 +385,8 @@ class Membership(DriverPart):
 
     def _hold_again(self, waiting: _Pending) -> None:
         waiting.hold_until_ns = waiting.deadline_ns
-        waiting.probe_index = waiting.obstacle = None
+        waiting.probe_index = None
+        waiting.obstacle = None
         self._held.insert(0, waiting)
 
     def _changed(self, index: int, ids: tuple[int, ...], *, already: bool = False) -> MembersChanged:
@@ -397,7 +399,8 @@ class Membership(DriverPart):
             if proposed.index > self._driver.applied_index:
                 continue
             # The entry may leave the log while the barrier is on its way.
-            term = proposed.applied_term = proposed.applied_term or raft_log.term_or_zero(proposed.index)
+            term = proposed.applied_term or raft_log.term_or_zero(proposed.index)
+            proposed.applied_term = term
             waiting = proposed.waiting
             # Learners leave as a joint change begins. The answer may go to one, whose link ends then.
             is_joint = proposed.needs_barrier and bool(self._driver.applied.conf_state.voters_outgoing)
@@ -418,7 +421,8 @@ class Membership(DriverPart):
 
     def _finish(self, proposed: _Proposed) -> None:
         """Answer a change that was applied, or go on with its second step."""
-        raft, waiting = self._raw.raft, proposed.waiting
+        raft = self._raw.raft
+        waiting = proposed.waiting
         still_leads = raft.state is Role.LEADER and raft.term == proposed.term
         if proposed.plan.is_first_step:
             waiting.has_demoted = True
@@ -461,7 +465,8 @@ class Membership(DriverPart):
         """See `DriverPart.leader_changed`."""
         self._probe_index = 0
         for waiting in self._held:
-            waiting.probe_index = waiting.obstacle = None
+            waiting.probe_index = None
+            waiting.obstacle = None
 
     def ticked(self) -> None:
         """See `DriverPart.ticked`."""

@@ -29,7 +29,8 @@ class PeerStatus(DriverPart):
 
     async def ask_all(self, timeout_s: float) -> list[bytes]:
         """Return the encoded status of each peer that answers in time."""
-        driver, loop = self._driver, asyncio.get_running_loop()
+        driver = self._driver
+        loop = asyncio.get_running_loop()
         request = StatusRequest(secrets.randbits(63), driver.knows_users)
         asked = {
             (member.id, request.id): loop.create_future()

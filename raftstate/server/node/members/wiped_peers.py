@@ -192,7 +192,8 @@ class WipedPeers(DriverPart):
         If it already has all of this node's information and is still not founded, other members have recorded
         another directory in its place. Then it can never be founded, and needs a new incarnation.
         """
-        theirs, ours = request.founding, self._founding
+        theirs = request.founding
+        ours = self._founding
         return (
             theirs is not None
             and ours is not None
@@ -204,7 +205,8 @@ class WipedPeers(DriverPart):
 
     def _members_to_ask(self) -> tuple[Member, ...]:
         """Return all members if this node leads, otherwise only the leader, if known."""
-        raft, members = self._driver.raw.raft, self._driver.applied.members
+        raft = self._driver.raw.raft
+        members = self._driver.applied.members
         return tuple(each for each in members if raft.state is Role.LEADER or each.id == raft.lead)
 
     def _refusal(self, sender: int, request: ReplaceRequest, record: Member | None) -> str:
@@ -258,7 +260,8 @@ class WipedPeers(DriverPart):
             self._silent.clear()
         known = self._silent.get(peer)
         if known is None or known.incarnation != incarnation:
-            known = self._silent[peer] = _Silence(incarnation)
+            known = _Silence(incarnation)
+            self._silent[peer] = known
         return known.ticks * self._driver.timing.heartbeat_ms * 1_000_000
 
 

@@ -346,14 +346,18 @@ class PeerLinks:
 
     async def _dial_forever(self, peer: int, channel: Channel) -> None:
         delay_s = DIAL_DELAY_S_MIN
-        addresses, called = self._addresses[peer], self._called[peer, channel]
-        address_index = misses = 0
+        addresses = self._addresses[peer]
+        called = self._called[peer, channel]
+        address_index = 0
+        misses = 0
         refusal = ""
         while True:
             address = addresses[address_index % len(addresses)]
             try:
                 if await self._dial(peer, channel, address):
-                    delay_s, misses, refusal = DIAL_DELAY_S_MIN, 0, ""
+                    delay_s = DIAL_DELAY_S_MIN
+                    misses = 0
+                    refusal = ""
             except (OSError, TimeoutError, FrameError, UnicodeError) as error:
                 # (UnicodeError: an impossible name, for example with an empty part.)
                 address_index += 1

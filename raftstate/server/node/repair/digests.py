@@ -48,7 +48,8 @@ class DigestHistory:
         """Add a point. It is ignored if its index is not higher than the last one."""
         if index <= self._last_index:
             return
-        self._last_index, self._digests[index] = index, digest
+        self._last_index = index
+        self._digests[index] = digest
         if len(self._digests) > self._points_max:
             self._digests.popitem(last=False)
 

@@ -74,7 +74,9 @@ class Integrity(DriverPart):
         """Why this node is quarantined. Empty: it is not."""
         self._majority: frozenset[int] = frozenset()
         """If this node has diverged, the nodes of the majority with another digest."""
-        self._rebuilding = self._rebuilt = self._pausing = False
+        self._rebuilding = False
+        self._rebuilt = False
+        self._pausing = False
         self._attempts = 0
         self._next_source = 0
         self._last_error = ""
@@ -292,7 +294,8 @@ class Integrity(DriverPart):
 
     def _trusted_again(self) -> None:
         log.info("quarantine lifted", agreed_index=self.exchange.agreed_index)
-        self._reason = self._last_error = ""
+        self._reason = ""
+        self._last_error = ""
         self._majority = frozenset()
         self._rebuilt = False
         self._driver.health.lift(_LIMIT)

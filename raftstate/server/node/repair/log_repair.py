@@ -41,9 +41,10 @@ from raftstate.server.raft.types import NONE, Entry, Message, MessageType
 
 log = get_logger("raftstate.node.repair.log_repair")
 
-LIMIT, LOST = "log", "log: lost entries"
-"""Names of the limits on the node's health. The first applies while records are damaged, the second if no
-peer has the entries."""
+LIMIT = "log"
+"""The name of the limit on the node's health while records are damaged."""
+LOST = "log: lost entries"
+"""The name of the limit if no peer has the entries."""
 RECORDS_BYTES_MAX = 256 << 10
 """The most bytes of entries in one answer. They take the answering node's event loop about a millisecond."""
 REPLY_S = 0.5
@@ -125,7 +126,8 @@ class Refill(DriverPart):
         )
 
     def _reset(self) -> None:
-        self._wanted, self._asked = None, NONE
+        self._wanted = None
+        self._asked = NONE
         self._tried.clear()
         self._compacted.clear()
         self._not_compacted.clear()
@@ -161,7 +163,8 @@ class Refill(DriverPart):
         peer = self._next_peer()
         if peer != NONE:
             request = RecordsRequest(*wanted)
-            self._wanted, self._asked = wanted, peer
+            self._wanted = wanted
+            self._asked = peer
             self._network.send(peer, request)  # if this is lost, the timer makes this node ask another peer
             self._wait(REPLY_S * self._driver.timing.stretch)
             return
@@ -189,14 +192,16 @@ class Refill(DriverPart):
         if boundary > self._durable_index():
             return False
         log.warning("damaged log records were applied already; the log is cut", boundary=boundary)
-        self._writing, self._damaged_before_write = True, self._disk.damaged
+        self._writing = True
+        self._damaged_before_write = self._disk.damaged
         self._disk.compact(boundary, self._written)
         return True
 
     def _first_damaged_range(self, damaged: Sequence[int]) -> _Wanted:
         """Return the first group of adjacent damaged records, and their anchor. All of these are durable."""
         storage = self._driver.raw.raft.raft_log.storage
-        first = last = damaged[0]
+        first = damaged[0]
+        last = first
         for index in damaged[1:]:
             if index != last + 1:
                 break
@@ -230,7 +235,8 @@ class Refill(DriverPart):
         self._wanted = None
         entries, anchor = self._proven_entries(wanted, reply)
         if entries:
-            self._writing, self._damaged_before_write = True, self._disk.damaged
+            self._writing = True
+            self._damaged_before_write = self._disk.damaged
             self._disk.refill(entries, anchor, self._written)
             return
         self._tried.add(sender)

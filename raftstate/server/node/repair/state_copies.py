@@ -88,7 +88,8 @@ class RepairSource:
             if snapshot is None:
                 self._network.send(sender, RepairOffer(request.id))
                 return
-            offer = self._offers[sender] = self._begin(sender, request.id, snapshot)
+            offer = self._begin(sender, request.id, snapshot)
+            self._offers[sender] = offer
             log.info("copy of the state offered", to=sender, index=snapshot.index)
         offer.asked_ns = self._clock.monotonic_ns()
         file = offer.snapshot.file
@@ -165,7 +166,8 @@ class RepairFetch:
         self._cluster_id = cluster_id
         self._id = first_id
         self._done: Callable[[PreparedState | BaseException], None] | None = None
-        self._source = self._min_index = 0
+        self._source = 0
+        self._min_index = 0
         self._damaged = (0, 0)
         """(source, index) of the last copy if it arrived damaged, and the source has yet to be told."""
         self._download: Download | None = None
@@ -183,7 +185,8 @@ class RepairFetch:
             raise InvariantError("a copy of the state is asked for while another one is on its way")
         self._id += 1
         self._done = done
-        self._source, self._min_index = source, min_index
+        self._source = source
+        self._min_index = min_index
         self._heard_ns = self._clock.monotonic_ns()
         self._poll(self._id)
 
@@ -209,7 +212,8 @@ class RepairFetch:
         damaged_index = 0
         source, index = self._damaged
         if source == self._source:
-            damaged_index, self._damaged = index, (0, 0)
+            damaged_index = index
+            self._damaged = (0, 0)
         self._network.send(self._source, RepairRequest(self._id, self._min_index, damaged_index))
 
     def offered(self, sender: int, offer: RepairOffer) -> None:

@@ -81,7 +81,10 @@ class Download:
         """Offset -> bytes that arrived ahead of earlier ones."""
         self._recent: deque[tuple[int, int]] = deque()
         """(time, offset) of the chunks processed within `AHEAD_NS`."""
-        self._asked_ns = self._arrived_ns = self._progress_ns = now_ns()
+        began_ns = now_ns()
+        self._asked_ns = began_ns
+        self._arrived_ns = began_ns
+        self._progress_ns = began_ns
         self._pull_more()
 
     def _pull_more(self) -> None:
@@ -111,7 +114,8 @@ class Download:
         self._early = {start: chunk for start, chunk in self._early.items() if start > self._received_to}
 
     def _process(self, data: bytes) -> None:
-        end = self._received_to = self._received_to + len(data)
+        end = self._received_to + len(data)
+        self._received_to = end
         if end > self.size_bytes:
             self._fail(DataLossError(f"more came than the {self.size_bytes} bytes offered"))
             return
@@ -182,7 +186,8 @@ class Download:
     def cancel(self) -> None:
         """Cancel the download, unless it is over. `done` is not called any more."""
         if not self.has_ended:
-            self.has_ended, self.is_pulling = True, False
+            self.has_ended = True
+            self.is_pulling = False
             self._build.discard()
 
 

@@ -205,7 +205,8 @@ class SnapshotReceiver:
             why_not=lambda state: why_other_state(state, self._cluster_id, _metadata(offer)),
             done=done,
         )
-        incoming = self._incoming = _Incoming(sender, offer, download, self._now_ns())
+        incoming = _Incoming(sender, offer, download, self._now_ns())
+        self._incoming = incoming
 
     def chunk(self, sender: int, chunk: SnapshotChunk) -> None:
         """Handle some bytes of a snapshot."""

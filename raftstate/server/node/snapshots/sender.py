@@ -74,9 +74,11 @@ class _Transfer:
         self.snapshot = snapshot
         self.upload = upload
         self.phase = _Phase.OFFERED
-        self.began_ns = self.progress_ns = now_ns
-        """When it began, and when it last made progress."""
-        self.heard_ns = self.offered_ns = now_ns
+        self.began_ns = now_ns
+        self.progress_ns = now_ns
+        """When it last made progress."""
+        self.heard_ns = now_ns
+        self.offered_ns = now_ns
         self.complete_ns: int | None = None
         """When the follower first reported that it has all bytes."""
         self.match = 0
@@ -141,7 +143,8 @@ class SnapshotSender:
             self._raw.report_snapshot(peer, ok=False)  # it was removed after the core had chosen it
             return
         now_ns = self._now_ns()
-        transfer = self._transfers[peer] = self._begin(message, snapshot, now_ns)
+        transfer = self._begin(message, snapshot, now_ns)
+        self._transfers[peer] = transfer
         taken_index, taken_ns = self._taken.get(peer, (0, 0))
         if snapshot.index <= taken_index and now_ns - taken_ns < AGAIN_NS:
             # The follower's log has a gap before the entries after this snapshot's end. Only a later snapshot
@@ -154,7 +157,8 @@ class SnapshotSender:
         self._offer(transfer, now_ns)
 
     def _begin(self, message: Message, snapshot: OwnSnapshot, now_ns: int) -> _Transfer:
-        id, peer = self._next_id, message.to
+        id = self._next_id
+        peer = message.to
         self._next_id += 1
         upload = self._own.upload(
             snapshot,
@@ -260,7 +264,8 @@ class SnapshotSender:
 
     def _check_match(self, transfer: _Transfer, match: int, now_ns: int) -> None:
         if match > transfer.match:
-            transfer.match, transfer.progress_ns = match, now_ns
+            transfer.match = match
+            transfer.progress_ns = now_ns
         behind = self._raw.raft.raft_log.committed - max(match, transfer.snapshot.index)
         if behind <= CAUGHT_UP_ENTRIES or now_ns - transfer.progress_ns > STALL_NS:
             took_s = (now_ns - transfer.began_ns) / 1e9

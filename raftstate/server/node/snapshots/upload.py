@@ -39,7 +39,8 @@ class Upload:
         self.asked_to = 0
         """All bytes before this offset were requested."""
         self._pulls: deque[tuple[int, int]] = deque()
-        self._is_reading = self._is_stopped = False
+        self._is_reading = False
+        self._is_stopped = False
 
     def pull(self, offset: int, size_bytes: int) -> None:
         """Send some bytes soon. Bytes outside of the file are ignored."""

@@ -65,7 +65,8 @@ class EventBudget:
     async def wait(self, stream: Stream) -> None:
         """Wait for the turn of a stream that could not `enter`. Only one call may wait for each stream."""
         queue = self._queue_for(stream.waiting_bytes)
-        waiting = queue[stream] = asyncio.get_running_loop().create_future()
+        waiting = asyncio.get_running_loop().create_future()
+        queue[stream] = waiting
         self._turn_soon()
         try:
             await waiting
@@ -142,7 +143,8 @@ class EventBudget:
     def _turn(self) -> None:
         """Let waiting streams take their news, as far as there is room in this turn of the event loop."""
         self._is_turn_scheduled = False
-        self._turn_bytes = self._turn_streams = 0
+        self._turn_bytes = 0
+        self._turn_streams = 0
         self._large_first = not self._large_first
         if not (self._small_waiting or self._large_waiting):
             return

@@ -150,7 +150,8 @@ class WatchHub:
     def withhold(self, error: RaftstateError) -> None:
         """Close all streams, drop their events, and open no stream until `show`, because the state can't be
         trusted or is far behind. Clients go on at other nodes."""
-        self._withheld, self._recent = error, None
+        self._withheld = error
+        self._recent = None
         self._close_streams()
 
     def show(self) -> None:
@@ -174,7 +175,8 @@ class WatchHub:
 
     def _pass(self, warm_changes: int = 0) -> None:
         """`warm_changes`: how many changes from the tail on the thread has just read."""
-        self._is_pass_scheduled, self._pass_timer = False, None
+        self._is_pass_scheduled = False
+        self._pass_timer = None
         recent, self._recent = self._recent, None
         if self._closed or not self.watch_count or self._withheld is not None:
             return
@@ -204,7 +206,8 @@ class WatchHub:
         if not is_cold and self._budget.is_cold():
             self._warm_tail()
             return
-        gap_ns, more = PASS_NS, False
+        gap_ns = PASS_NS
+        more = False
         limits = replace(self.limits.on_loop, changes=warm_changes) if is_cold else self.limits.on_loop
         try:
             with self._read(None if is_cold else self._budget) as tables:
@@ -219,7 +222,8 @@ class WatchHub:
             is_cold = True
             self._warm_tail()
         except ResourceExhaustedError:
-            gap_ns, more = RETRY_NS, True
+            gap_ns = RETRY_NS
+            more = True
         except RaftstateError as error:
             self.groups.end_all(error)
         self._last_pass_ns = self.clock.monotonic_ns()

@@ -128,7 +128,8 @@ class _Ranges(Generic[T]):
         interval = (start, _NO_END if end is None else end)
         items = self._items.get(interval)
         if items is None:
-            items = self._items[interval] = {}
+            items = {}
+            self._items[interval] = items
             self._recent.append((*interval, items))
         items[item] = None
         self.used = True

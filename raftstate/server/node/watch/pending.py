@@ -232,7 +232,8 @@ class Stream:
         self.handed_bytes = self.pending_bytes
         self._memory.copied(self.handed_bytes)
         for group in list(self.pending):
-            held_events, group.events, group.notified_ns = group.events, [], now_ns
+            held_events, group.events = group.events, []
+            group.notified_ns = now_ns
             events.append((tuple(group.ids), [held.event for held in held_events]))
             del self.pending[group]
             self._memory.release(self, held_events)
@@ -268,7 +269,8 @@ class PendingMemory:
 
         If it is `stream` itself, there is no room until its client, or other clients, have read their events.
         """
-        size, more = stream.pending_bytes, held.size_bytes
+        size = stream.pending_bytes
+        more = held.size_bytes
         if size and size + more > self._limits.stream_bytes:
             return stream
         if held.holders or not self.pending_bytes or self.pending_bytes + more <= self._limits.total_bytes:

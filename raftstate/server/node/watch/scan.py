@@ -34,7 +34,8 @@ Position = tuple[int, int]
 EVENT_OVERHEAD_BYTES = 400
 """Memory that an event's objects take, besides its keys and values. The overhead on the wire is smaller."""
 
-_DELETE, _ERASED = ChangeKind.DELETE, ChangeKind.ERASED
+_DELETE = ChangeKind.DELETE
+_ERASED = ChangeKind.ERASED
 
 
 class Watcher(Protocol):
@@ -133,11 +134,14 @@ def read_slice(
     if start >= end:
         result.at_end = True
         return result
-    changes = size_bytes = matches = 0
+    changes = 0
+    size_bytes = 0
+    matches = 0
     try:
         for row_key, row in change_rows(tables, *start):
             _, key = read_head(row_key, row)
-            position = revision, sub = read_change_key(row_key)
+            position = read_change_key(row_key)
+            revision, sub = position
             if position >= end:
                 break
             is_full = (
@@ -173,7 +177,9 @@ def read_slice(
         result.damaged_revision = min(revision + 1 if sub else revision, meta.revision)
         return result
     finally:
-        result.changes, result.size_bytes, result.matches = changes, size_bytes, matches
+        result.changes = changes
+        result.size_bytes = size_bytes
+        result.matches = matches
     result.position = end
     result.at_end = True
     return result

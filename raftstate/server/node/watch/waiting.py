@@ -91,7 +91,8 @@ class Later:
         """Add a group."""
         groups = self._groups.get(group.first_revision)
         if groups is None:
-            groups = self._groups[group.first_revision] = {}
+            groups = {}
+            self._groups[group.first_revision] = groups
             if len(self._revisions) >= 2 * len(self._groups) + _STALE_MAX:
                 self._revisions = sorted(self._groups)  # which is a heap, too
             else:

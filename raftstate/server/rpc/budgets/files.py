@@ -21,8 +21,10 @@ from raftstate.errors import ResourceExhaustedError
 from raftstate.protocol.limits import FILES_FIELD
 from raftstate.server.rpc.budgets.rlimit import count_open_files
 
-RESERVE_MIN, RESERVE_MAX = 96, 512
-"""The reserve is an eighth of the limit, within these bounds. A node itself has about 40 files."""
+RESERVE_MIN = 96
+"""The reserve is an eighth of the limit, but at least this. A node itself has about 40 files."""
+RESERVE_MAX = 512
+"""The largest reserve."""
 COUNT_S = 0.2
 """The open files are counted at most this often."""
 ENDED_MAX = 50_000
@@ -66,7 +68,8 @@ class ClientFiles:
 
         `name`: the node's, for errors. `count_peers`: counts its connections with other nodes.
         """
-        self._name, self._count_peers = name, count_peers
+        self._name = name
+        self._count_peers = count_peers
         self._own_files = (count_open_files() or 0) - count_peers() - self.count_streams()
 
     @property
@@ -75,7 +78,8 @@ class ClientFiles:
         now = asyncio.get_running_loop().time()
         if now >= self._counted_at + COUNT_S:
             files = (count_open_files() or 0) - self._own_files - self._count_peers() - self.count_streams()
-            self._connections, self._counted_at = max(0, files) // self._files_each, now
+            self._connections = max(0, files) // self._files_each
+            self._counted_at = now
         return min(self._connections, len(self._admitted))
 
     def admits(self, peer: str) -> bool:

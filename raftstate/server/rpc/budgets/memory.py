@@ -105,7 +105,9 @@ class ClientMemory:
 
     def open(self, account: Account, address: str) -> None:
         """Begin to count an account."""
-        self._accounts[account], account.memory, account.held_bytes = address, self, 0
+        self._accounts[account] = address
+        account.memory = self
+        account.held_bytes = 0
 
     def close(self, account: Account) -> None:
         """Stop counting an account, unless that has happened."""

@@ -35,10 +35,14 @@ SMALL_BYTES_MAX = 16 << 10
 MEDIUM_BYTES_MAX = 256 << 10
 COPIES = 3
 """An answer on its way exists as a message, as bytes, and in the buffer of its connection."""
-RESERVED_SHARE, CLIENT_SHARE = 1 / 2, 1 / 4
-"""The parts of the budget that all large answers may reserve, and those of one connection."""
-LARGE_FILL, MEDIUM_FILL = 3 / 4, 7 / 8
-"""How far such answers may fill the budget, together with the streams. The rest is for arriving requests."""
+RESERVED_SHARE = 1 / 2
+"""The part of the budget that all large answers may reserve."""
+CLIENT_SHARE = 1 / 4
+"""The part that the large answers of one connection may reserve."""
+LARGE_FILL = 3 / 4
+"""How far large answers may fill the budget, together with the streams."""
+MEDIUM_FILL = 7 / 8
+"""The same for medium answers. The rest is for arriving requests."""
 WAIT_FRACTION = 0.75
 """A call waits in line for at most this fraction of its time. It needs the rest to run."""
 TRANSFER_S_MAX = WAIT_NS_MAX / 1e9
@@ -68,9 +72,12 @@ class Reservation:
     __slots__ = ("address", "is_closed", "is_overdrawn", "owner", "pool", "size_bytes", "transfer_since_s")
 
     def __init__(self, pool: Reservations | None, address: str, owner: Account) -> None:
-        self.pool, self.address, self.owner = pool, address, owner
+        self.pool = pool
+        self.address = address
+        self.owner = owner
         self.size_bytes = 0
-        self.is_overdrawn = self.is_closed = False
+        self.is_overdrawn = False
+        self.is_closed = False
         self.transfer_since_s: float | None = None
 
     def take(self, size_bytes: int) -> bool:
@@ -107,7 +114,8 @@ class Reservation:
 
     async def retrying(self, read: Callable[[float], Awaitable[T]], timeout_s: float) -> T:
         """Call `read` with the time that is left. If it raises `NoRoomError`, `wait`, and call it again."""
-        left_s, deadline_s = timeout_s, asyncio.get_running_loop().time() + timeout_s
+        left_s = timeout_s
+        deadline_s = asyncio.get_running_loop().time() + timeout_s
         while True:
             try:
                 return await read(left_s)
@@ -146,7 +154,8 @@ class Reservations:
     """Reservations with one line. `term`: returns the node's term, which tells clients to try again."""
 
     def __init__(self, memory: ClientMemory, term: Callable[[], int]) -> None:
-        self._memory, self._term = memory, term
+        self._memory = memory
+        self._term = term
         self._accounts: dict[Reservation, Account] = {}
         self._by_client: Counter[str] = Counter()
         self._reserved_bytes = 0
@@ -214,7 +223,8 @@ class Reservations:
         return others_bytes + min(size_bytes * COPIES, share_bytes / 2) <= share_bytes
 
     def _fits(self, reservation: Reservation, size_bytes: int) -> bool:
-        memory, more_bytes = self._memory, (size_bytes - reservation.size_bytes) * COPIES
+        memory = self._memory
+        more_bytes = (size_bytes - reservation.size_bytes) * COPIES
         if self._reserved_bytes == reservation.size_bytes * COPIES:
             return True  # nothing else would make room
         if size_bytes <= MEDIUM_BYTES_MAX:
@@ -227,7 +237,8 @@ class Reservations:
         )
 
     def _grant(self, reservation: Reservation, size_bytes: int) -> None:
-        memory, more_bytes = self._memory, (size_bytes - reservation.size_bytes) * COPIES
+        memory = self._memory
+        more_bytes = (size_bytes - reservation.size_bytes) * COPIES
         self._resize(
             reservation,
             size_bytes,
@@ -235,13 +246,15 @@ class Reservations:
         )
 
     def _resize(self, reservation: Reservation, size_bytes: int, *, is_overdrawn: bool) -> None:
-        before_bytes, after_bytes = reservation.size_bytes * COPIES, size_bytes * COPIES
+        before_bytes = reservation.size_bytes * COPIES
+        after_bytes = size_bytes * COPIES
         self._reserved_bytes += after_bytes - before_bytes
         self._by_client[reservation.address] += after_bytes - before_bytes
         if not self._by_client[reservation.address]:
             del self._by_client[reservation.address]
         self._memory.overdrawn_bytes += after_bytes * is_overdrawn - before_bytes * reservation.is_overdrawn
-        reservation.size_bytes, reservation.is_overdrawn = size_bytes, is_overdrawn
+        reservation.size_bytes = size_bytes
+        reservation.is_overdrawn = is_overdrawn
         reservation.transfer_since_s = None
         if not before_bytes:
             self._accounts[reservation] = Account(lambda: self._end_call(reservation))

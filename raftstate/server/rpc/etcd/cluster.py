@@ -22,7 +22,8 @@ class Cluster:
     """Answers for one node."""
 
     def __init__(self, node: Node) -> None:
-        self._node, self._service = node, node.service
+        self._node = node
+        self._service = node.service
 
     async def status(self, _request: pb.Empty, timeout_s: float) -> pb.StatusResponse:
         """Return this node's status."""

@@ -11,7 +11,8 @@ from raftstate.server.rpc.etcd.errors import NO_KEY, invalid
 Operation = pb.RangeRequest | pb.PutRequest | pb.DeleteRequest
 
 _TARGETS = "version", "create_revision", "mod_revision", "value", "lease"
-_EQUAL, _NOT_EQUAL = txn_pb2.Compare.RESULT_EQUAL, txn_pb2.Compare.RESULT_NOT_EQUAL
+_EQUAL = txn_pb2.Compare.RESULT_EQUAL
+_NOT_EQUAL = txn_pb2.Compare.RESULT_NOT_EQUAL
 _RESULTS = _EQUAL, txn_pb2.Compare.RESULT_GREATER, txn_pb2.Compare.RESULT_LESS, _NOT_EQUAL
 
 
@@ -27,15 +28,19 @@ def signed(number: int) -> int:
 
 def fill_pair(message: pb.KeyValue, pair: KeyValue) -> None:
     """Write one of our pairs into an empty message."""
-    message.key, message.value, message.version = pair.key, pair.value, pair.version
-    message.create_revision, message.mod_revision = pair.create_revision, pair.mod_revision
+    message.key = pair.key
+    message.value = pair.value
+    message.version = pair.version
+    message.create_revision = pair.create_revision
+    message.mod_revision = pair.mod_revision
     if pair.lease:
         message.lease = signed(pair.lease)
 
 
 def interval(request: pb.RangeRequest | pb.DeleteRequest | pb.Compare) -> tuple[bytes, bytes]:
     """Return a request's key and range_end. Bounds that are too long become ones that cover the same keys."""
-    key, end = request.key, request.range_end
+    key = request.key
+    end = request.range_end
     if not key:
         raise NO_KEY.error()
     if len(key) > KEY_BYTES_MAX:
@@ -59,9 +64,11 @@ def read_limit(request: pb.RangeRequest) -> int:
 
 def fill_put(ours: txn_pb2.PutCommand, put: pb.PutRequest) -> None:
     """Write a put into an empty message."""
-    ours.key, ours.value = put.key, put.value
+    ours.key = put.key
+    ours.value = put.value
     if put.lease or put.prev_kv:
-        ours.lease, ours.prev_kv = unsigned(put.lease), put.prev_kv
+        ours.lease = unsigned(put.lease)
+        ours.prev_kv = put.prev_kv
 
 
 def fill_delete(ours: txn_pb2.DeleteCommand, delete: pb.DeleteRequest) -> None:
@@ -74,7 +81,8 @@ def fill_compare(ours: txn_pb2.Compare, compare: pb.Compare) -> txn_pb2.Compare:
     """Write a compare into an empty message, and return that."""
     if not (0 <= compare.target < len(_TARGETS) and 0 <= compare.result < len(_RESULTS)):
         raise invalid("unknown kind of compare").error()
-    target, result = _TARGETS[compare.target], _RESULTS[compare.result]
+    target = _TARGETS[compare.target]
+    result = _RESULTS[compare.result]
     operand = getattr(compare, target)
     if target != "value" and operand < 0:
         if target != "lease":  # every key is above a negative number, and none is equal to its unsigned form
@@ -96,6 +104,7 @@ def fill_operation(ours: txn_pb2.RequestOp, operation: Operation) -> None:
         read = ours.range
         read.key, read.range_end = interval(operation)
         if len(operation.ListFields()) > 1:  # most have only a key
-            read.limit, read.revision = read_limit(operation), max(0, operation.revision)
+            read.limit = read_limit(operation)
+            read.revision = max(0, operation.revision)
             for name in "keys_only", "count_only", "sort_order", "sort_target":
                 setattr(read, name, getattr(operation, name))

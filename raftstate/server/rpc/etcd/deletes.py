@@ -55,7 +55,8 @@ class Deletes:
 
     async def _in_portions(self, start: bytes, range_end: bytes) -> Answer:
         """Delete a range from its first key on. Each portion has the time limit of a whole call."""
-        deleted_count, next_start = 0, start
+        deleted_count = 0
+        next_start = start
         try:
             while True:
                 start, next_start = next_start, await self._next_start(next_start, range_end)

@@ -27,8 +27,10 @@ WRITE_S = 60.0
 """How long a client may read nothing."""
 LINGER_S = 1.0
 """Closing a socket with unread data can drop the answer. So a refused request is read for this long."""
-PROBE_S, PROBE_AGAIN_S = 30, 5
+PROBE_S = 30
 """After this much silence, TCP asks whether the client is still there."""
+PROBE_AGAIN_S = 5
+"""Without an answer, it asks again at this interval."""
 JSON = "application/json"
 _READ_BYTES = 64 << 10
 
@@ -42,7 +44,9 @@ class HttpConnection:
     def __init__(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_last: Callable[[], bool]
     ) -> None:
-        self._reader, self._writer, self._is_last = reader, writer, is_last
+        self._reader = reader
+        self._writer = writer
+        self._is_last = is_last
         self._http = h11.Connection(h11.SERVER)
         self._announced_bytes = 0
         self._wants_body = True
@@ -81,7 +85,8 @@ class HttpConnection:
             raise TOO_LARGE.error()
         if self._http.they_are_waiting_for_100_continue:
             await self._write(self._http.send(h11.InformationalResponse(status_code=100, headers=[])))
-        body, now_s = bytearray(), asyncio.get_running_loop().time
+        body = bytearray()
+        now_s = asyncio.get_running_loop().time
         deadline_s = now_s() + BODY_S
         while isinstance(event := await self._next_event(min(SILENT_S, deadline_s - now_s())), h11.Data):
             if body:

@@ -52,7 +52,8 @@ def compact_json(content: object) -> bytes:
 
 async def send_error(http: HttpConnection, status: Status, *, is_stream: bool = False) -> None:
     """Send an error in the form of etcd's gateway."""
-    code, http_status = status.code.value[0], _HTTP_STATUS.get(status.code, HTTPStatus.INTERNAL_SERVER_ERROR)
+    code = status.code.value[0]
+    http_status = _HTTP_STATUS.get(status.code, HTTPStatus.INTERNAL_SERVER_ERROR)
     if status == NOT_ALLOWED:
         http_status = HTTPStatus.METHOD_NOT_ALLOWED
     if is_stream:
@@ -69,12 +70,18 @@ class JsonCall:
     def __init__(
         self, http: HttpConnection, method: Method, metadata: Metadata, loop_budget: LoopBudget, offset: int
     ) -> None:
-        self.path, self.peer, self.metadata = method.path, http.peer, metadata
+        self.path = method.path
+        self.peer = http.peer
+        self.metadata = metadata
         self.on_closed: Callable[[bool], object] = lambda _: None
-        self._http, self._method, self._loop_budget, self._offset = http, method, loop_budget, offset
+        self._http = http
+        self._method = method
+        self._loop_budget = loop_budget
+        self._offset = offset
         self._is_stream = method.form is Form.STREAM
         self._requests: deque[bytes] | None = None
-        self._is_within_message = self.may_be_cancelled = False
+        self._is_within_message = False
+        self.may_be_cancelled = False
         self._reading: Eager | None = None
         self._end: asyncio.Future[tuple[Status, bytes | None]] = asyncio.get_running_loop().create_future()
 
@@ -151,7 +158,8 @@ class JsonCall:
 
     async def write(self, message: bytes) -> None:
         """See `PortCall`. Each message of a stream is one chunk, because some clients parse chunks alone."""
-        http, self._is_within_message = self._http, True
+        http = self._http
+        self._is_within_message = True
         if self._method.response is pb.MembersResponse:
             message = self._with_gateways(message)
         if len(message) <= STEP_BYTES:
@@ -169,11 +177,13 @@ class JsonCall:
         pieces: Iterable[str] = json_codec.encode(self._method.response, message)
         if self._is_stream:
             pieces = chain(['{"result":'], pieces, ["}\n"])
-        step, size_bytes = list[str](), 0
+        step = list[str]()
+        size_bytes = 0
         for piece in pieces:
             if len(step) == STEP_PIECES or size_bytes >= STEP_BYTES:
                 yield "".join(step).encode()
-                step, size_bytes = [], 0
+                step = []
+                size_bytes = 0
                 await self._loop_budget.spend(STEP_PIECES)
             step.append(piece)
             size_bytes += len(piece)

@@ -62,7 +62,8 @@ def parse(kind: type[Message], body: bytes | bytearray) -> list[bytes]:
     """
     if sum(map(body.count, b"{[,")) > ELEMENTS_MAX:
         raise InvalidArgumentError(f"the request has more than {ELEMENTS_MAX:,} elements of JSON")
-    requests, at = [], 0
+    requests = []
+    at = 0
     try:
         text = body.decode("utf-8-sig").strip() or "{}"
         while at < len(text):
@@ -137,7 +138,8 @@ def encode(kind: type[Message], raw: bytes) -> Iterator[str]:
 
 def _encode(descriptor: Any, raw: bytes, at: int, end: int) -> Iterator[str]:
     fields = _fields(descriptor)
-    text, last = "{", None
+    text = "{"
+    last = None
     while at < end:
         field = fields[raw[at] >> 3]  # the numbers in answers are below 16
         has_length = raw[at] & 7

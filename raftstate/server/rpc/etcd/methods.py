@@ -76,9 +76,12 @@ REFUSED = {
 
 def methods_of(node: Node) -> list[Method]:
     """Return the methods that a node serves."""
-    kv, leases, cluster = KV(node), Leases(node), Cluster(node)
+    kv = KV(node)
+    leases = Leases(node)
+    cluster = Cluster(node)
     locks = Locks(node, kv, leases)
-    lease, contender = pb.LeaseRequest, pb.CampaignRequest
+    lease = pb.LeaseRequest
+    contender = pb.CampaignRequest
     login = pb.AuthenticateRequest, pb.AuthenticateResponse
     services: dict[str, dict[str, tuple[Any, ...]]] = {
         "etcdserverpb.KV": {

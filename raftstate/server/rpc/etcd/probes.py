@@ -49,7 +49,8 @@ async def probe(node: Node, path: str, query: str) -> Answer:
 
 
 async def _health(node: Node, excluded: list[str], *, is_serializable: bool) -> Answer:
-    service, reason = node.service, ""
+    service = node.service
+    reason = ""
     is_damaged = not service.driver.health.may_read and "CORRUPT" not in excluded
     if not is_serializable and await _why_unconfirmed(node):
         reason = "RAFT NO LEADER"

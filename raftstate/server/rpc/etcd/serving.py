@@ -43,7 +43,9 @@ class EtcdHandlers:
     """Serves etcd's methods on `port`."""
 
     def __init__(self, port: Handlers, node: Node, meter: Meter) -> None:
-        self._port, self.node, self._meter = port, node, meter
+        self._port = port
+        self.node = node
+        self._meter = meter
         self._login_reads = asyncio.Semaphore(LOGIN_READS_MAX)
         self._login_lines: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.methods = [*methods_of(self.node), *refused_methods()]
@@ -86,11 +88,13 @@ class EtcdHandlers:
         return answering
 
     def _timeout_s(self, call: PortCall) -> float:
-        remaining_s, timeout_s = call.remaining_s(), self.node.timeout_s
+        remaining_s = call.remaining_s()
+        timeout_s = self.node.timeout_s
         return timeout_s if remaining_s is None else min(timeout_s, time_to_answer_s(remaining_s))
 
     async def _answer_as_stream(self, method: Method, call: PortCall, caller: Caller, raw: bytes) -> Message:
-        request, timeout_s = parse_request(method.request, raw), self._timeout_s(call)
+        request = parse_request(method.request, raw)
+        timeout_s = self._timeout_s(call)
         del raw  # it may be large, and the call may wait for ever
         call.watch()  # a caller that has gone must not get a lock
         await self._admit_stream(call, caller)

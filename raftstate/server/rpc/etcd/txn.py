@@ -60,7 +60,9 @@ class Transactions:
         flat: list[Any] = parts  # the compares, and then each branch
         success_at = len(request.compare)
         failure_at = success_at + len(request.success)
-        command, success, failure = Command(), flat[success_at:failure_at], flat[failure_at:]
+        command = Command()
+        success = flat[success_at:failure_at]
+        failure = flat[failure_at:]
         for compare in flat[:success_at]:
             fill_compare(command.txn.compares.add(), compare)
         revision, done = await self._commit(command, success, failure, timeout_s)
@@ -88,7 +90,8 @@ class Transactions:
     async def _plan_within(
         self, room_bytes: int, request: pb.TxnRequest, parts: list[Part], deadline_s: float
     ) -> bytes:
-        node, rights = self._node, _with_same_rights(parts)
+        node = self._node
+        rights = _with_same_rights(parts)
         read_keys = [compare.key for compare in rights.txn.compares]
         # Plans about the same keys would only spoil each other.
         turn = self._planning.setdefault(b"".join(read_keys), asyncio.Lock()) if read_keys else asyncio.Lock()
@@ -199,11 +202,14 @@ def _fill_results(response: pb.TxnResponse, plan: Plan, results: Iterator[tuple[
         if isinstance(result, RangeDone):
             assert isinstance(step, pb.RangeRequest)
             found = added.response_range
-            found.header.revision, found.more, found.count = revision, result.more, result.count
+            found.header.revision = revision
+            found.more = result.more
+            found.count = result.count
             fill_range(found, step, result.kvs)
         elif isinstance(result, DeleteDone):
             deleted = added.response_delete_range
-            deleted.header.revision, deleted.deleted = revision, result.deleted
+            deleted.header.revision = revision
+            deleted.deleted = result.deleted
             for pair in result.prev_kvs:
                 fill_pair(deleted.prev_kvs.add(), pair)
         else:

@@ -48,7 +48,9 @@ def checked_parts(txn: pb.TxnRequest) -> list[Part]:
 
 def _add_parts(txn: pb.TxnRequest, parts: list[Part]) -> tuple[int, int, int]:
     """Return the length of each branch, and the number of the transaction's own parts."""
-    compares, success, failure = txn.compare, txn.success, txn.failure
+    compares = txn.compare
+    success = txn.success
+    failure = txn.failure
     if len(parts) + len(compares) + len(success) + len(failure) > TXN_OPERATIONS_MAX:
         raise TOO_MANY.error()
     own = [*compares[:], *operations(success), *operations(failure)]
@@ -79,8 +81,10 @@ def _writes(branch: Sequence[pb.RequestOp]) -> tuple[list[bytes], list[_Span]]:
         keys = [each.key] if isinstance(each, pb.PutRequest) else []
         spans = [covers(each.key, each.range_end)] if isinstance(each, pb.DeleteRequest) else []
         if isinstance(each, pb.TxnRequest):
-            one, other = _writes(each.success), _writes(each.failure)
-            keys, spans = one[0] + other[0], one[1] + other[1]
+            one = _writes(each.success)
+            other = _writes(each.failure)
+            keys = one[0] + other[0]
+            spans = one[1] + other[1]
         if any(position_of.setdefault(key, position) != position for key in keys):
             raise _DUPLICATE.error()
         deletes += [(span, position) for span in spans]

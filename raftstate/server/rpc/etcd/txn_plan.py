@@ -76,12 +76,14 @@ class Planner:
     async def _opposite(self, compare: Compare) -> list[Compare]:
         """Return guards that hold only while a compare fails; empty: it holds."""
         target = compare.WhichOneof("target") or ""
-        holds, operand = _HOLDS[compare.result], getattr(compare, target)
+        holds = _HOLDS[compare.result]
+        operand = getattr(compare, target)
         read = pb.RangeRequest(key=compare.key, range_end=compare.range_end, keys_only=target != "value")
         is_empty = True
         async for page in self._ranges.by_key(read):
             for pair in page.kvs:
-                is_empty, found = False, getattr(pair, target)
+                is_empty = False
+                found = getattr(pair, target)
                 if not holds(found, operand):
                     result = next(each for each in _opposites(compare) if _HOLDS[each](found, operand))
                     opposite = Compare(key=pair.key, result=result, **{target: operand})

@@ -10,8 +10,11 @@ from raftstate.server.machine.limits import TXN_OPERATIONS_MAX
 
 ELEMENTS_MAX = 16 * TXN_OPERATIONS_MAX
 """No valid request has more. Parsing millions would hold the loop for longer than followers wait."""
-VARINT, LENGTH_DELIMITED = 0, 2
-"""The wire types of etcd's messages."""
+
+# The wire types of etcd's messages.
+VARINT = 0
+LENGTH_DELIMITED = 2
+
 _SHIFTS = range(0, 70, 7)
 
 
@@ -22,7 +25,8 @@ def read_varint(raw: bytes, at: int) -> tuple[int, int]:
         if at >= len(raw):
             break
         byte = raw[at]
-        number, at = number | (byte & 0x7F) << shift, at + 1
+        number = number | (byte & 0x7F) << shift
+        at = at + 1
         if not byte & 0x80:
             return number, at
     raise DecodeError("a number has no end")
@@ -30,7 +34,8 @@ def read_varint(raw: bytes, at: int) -> tuple[int, int]:
 
 def has_too_many_fields(descriptor: Any, raw: bytes) -> bool:
     """Return whether a message has over `ELEMENTS_MAX` fields at all depths. Raises `DecodeError`."""
-    messages, count = [(descriptor, 0, len(raw))], 0
+    messages = [(descriptor, 0, len(raw))]
+    count = 0
     while messages:
         descriptor, at, end = messages.pop()
         while at < end and count <= ELEMENTS_MAX:

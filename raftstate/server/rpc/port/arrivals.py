@@ -37,11 +37,15 @@ CROWDED_CHECKS = 20
 """The port stays crowded for this many checks after a lack of room, or after a large request."""
 SLOW_MIN = 2
 """This many slow requests may arrive in any case."""
-TAKEN_CHECKS, FEW_MAX = 2, 8
-"""`take_waiting` can't wait for further checks. It acts if more than `FEW_MAX` have seen this many."""
-PROBES_MIN, PROBE_ROOM_BYTES = 2, 8 * VALUE_BYTES_MAX
-"""A crowded port asks for this many requests at a time, besides the slow ones, or for one for each such room.
-A distant client's request is always slow, so two turns would admit only 40 of those a second.
+TAKEN_CHECKS = 2
+"""`take_waiting` can't wait for further checks, so it counts a request as slow after only this many."""
+FEW_MAX = 8
+"""`take_waiting` does nothing unless more than this many requests are slow."""
+PROBES_MIN = 2
+"""A crowded port asks for at least this many requests at a time, besides the slow ones."""
+PROBE_ROOM_BYTES = 8 * VALUE_BYTES_MAX
+"""With more room, it asks for one request per this many bytes. A distant client's request is always slow, so
+two probes would admit only 40 of those a second.
 """
 LINE_MAX = 128
 """The length of the line if memory is short. gRPC holds up to 16 MiB of this many requests."""
@@ -67,7 +71,8 @@ class Arrivals:
         self._loop = asyncio.get_running_loop()
         self._waits: dict[PortCall, _Wait] = {}
         """The requests that were asked for, oldest first."""
-        self._checks = self._crowded_until = 0
+        self._checks = 0
+        self._crowded_until = 0
         self._timer: asyncio.TimerHandle | None = None
         self._line: OrderedDict[str, deque[asyncio.Future[None]]] = OrderedDict()
         """The waiting calls of each connection. The connection whose turn is next comes first."""
@@ -83,7 +88,8 @@ class Arrivals:
         `timeout_s` None: the request may never come. It counts only until it is stalled.
         """
         deadline_s = None if timeout_s is None else self._loop.time() + timeout_s
-        wait = self._waits[call] = _Wait(deadline_s, self._checks, done)
+        wait = _Wait(deadline_s, self._checks, done)
+        self._waits[call] = wait
         self._timer = self._timer or self._loop.call_later(CHECK_S, self._check)
         call.receive(partial(self._arrived, call, wait))
 
@@ -115,7 +121,9 @@ class Arrivals:
     async def in_turn(self, call: PortCall, timeout_s: float | None) -> bytes | None:
         """Do the same as `wait_for`, in the turn of the call's connection. Use it if the port is crowded."""
         turn: asyncio.Future[None] = self._loop.create_future()
-        peer, began_s, is_small = call.peer, self._loop.time(), False
+        peer = call.peer
+        began_s = self._loop.time()
+        is_small = False
         try:
             if not self._sends_small.get(peer):
                 await need_task()

@@ -47,7 +47,8 @@ class CallQueue:
 
     def add(self, call: PortCall, *, is_urgent: bool) -> None:
         """Take a new call. An urgent one passes the others of its connection. Call `remove` at its end."""
-        open_calls = self._open_calls[call.peer] = self._open_calls.get(call.peer, 0) + 1
+        open_calls = self._open_calls.get(call.peer, 0) + 1
+        self._open_calls[call.peer] = open_calls
         is_counted = open_calls > FEW_CALLS_MAX
         self._counted_calls += is_counted
         if is_counted and self._counted_calls > CALLS_MAX + (RESERVE_CALLS if is_urgent else 0):
@@ -86,7 +87,8 @@ class CallQueue:
         self._start(call)
 
     def _next_turn(self) -> None:
-        self._started, now_s = 0, self._loop.time()
+        self._started = 0
+        now_s = self._loop.time()
         while self._waiting and self._started < STARTS_A_TURN:
             peer, waiting = self._waiting.popitem(last=False)
             call, arrived_s = waiting.popleft()

@@ -94,7 +94,8 @@ class PublicServices:
         await call.write(health_pb2.HealthListResponse(statuses=statuses).SerializeToString())
 
     async def _watch(self, call: PortCall) -> None:
-        service, sent = await self._service_of(call), None
+        service = await self._service_of(call)
+        sent = None
         while True:
             status = self._statuses.get(service, _Health.SERVICE_UNKNOWN)
             if status == sent:

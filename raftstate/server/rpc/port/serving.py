@@ -154,7 +154,8 @@ class Handlers:
         for path, handler in public.items():
             self._add_own(path, handler, None, None)
         for method in node_methods.values():
-            kind, path = kind_of(method), f"/{PACKAGE}.{method.name}"
+            kind = kind_of(method)
+            path = f"/{PACKAGE}.{method.name}"
             if isinstance(method, UnaryMethod):
                 self._add_own(path, None, partial(_answer, method), kind)
             else:
@@ -163,7 +164,8 @@ class Handlers:
     def _add_own(self, path: str, begin: Begin | None, answer: Answer | None, kind: CallKind | None) -> None:
         is_stream = kind is not None and answer is None  # `_stream` refuses streams
         needs_room = not is_stream and not path.startswith(OPERATORS_PATHS)
-        is_urgent, cancel = path.startswith(URGENT_PATHS), methodcaller("cancel")
+        is_urgent = path.startswith(URGENT_PATHS)
+        cancel = methodcaller("cancel")
         self.add(path, Route(begin, answer, token_in, _refuse, cancel, kind, is_urgent, needs_room))
 
     def add(self, path: str, route: Route) -> None:
@@ -252,12 +254,14 @@ class Handlers:
             )
 
     def _start(self, call: PortCall) -> None:
-        route, gate = self._routes[call.path], self._gate
+        route = self._routes[call.path]
+        gate = self._gate
         token = route.token_in(call.metadata)
         proof = Proof(token, "" if token else call.certificate_name(), gate.origins.get(call.peer, call.peer))
         caller = Caller(gate, proof, partial(route.break_call, call))
         caller.is_admitted = route.needs_room or gate.files.admits(call.peer)
-        served = self._open[call] = _Served(call, route, caller, time.perf_counter())
+        served = _Served(call, route, caller, time.perf_counter())
+        self._open[call] = served
         if route.kind is not None:
             self._meter.started[route.kind] += 1
         work = route.begin and route.begin(call, caller)
@@ -299,14 +303,18 @@ class Handlers:
 
     def _ended(self, served: _Served, _running: object, answer: Reply, error: BaseException | None) -> None:
         """Answer a call whose work has ended, and count it."""
-        call, kind, began_s, served.running = served.call, served.route.kind, served.began_s, None
+        call = served.call
+        kind = served.route.kind
+        began_s = served.began_s
+        served.running = None
         raw = answer if answer is None or isinstance(answer, bytes) else answer.SerializeToString()
         is_large = raw is not None and len(raw) > SMALL_BYTES_MAX
         if error is None and not is_large:
             call.finish(message=raw)
         status = "OK" if error is None else self._fail(call, error).name
         while error is not None and error.__traceback__ is not None:  # its frames may hold it, and megabytes
-            error.__traceback__, error = None, error.__cause__ or error.__context__
+            error.__traceback__ = None
+            error = error.__cause__ or error.__context__
         if kind is not None and began_s is not None:
             took_s = time.perf_counter() - began_s
             if call.may_be_cancelled and call.is_open:

@@ -36,7 +36,8 @@ def set_option(file: int, level: int, option: int, value: int) -> None:
 
 
 def _option(file: int, option: int) -> int:
-    value, size = ctypes.c_int(), ctypes.c_uint32(4)
+    value = ctypes.c_int()
+    size = ctypes.c_uint32(4)
     _libc().getsockopt(file, socket.SOL_SOCKET, option, ctypes.byref(value), ctypes.byref(size))
     return value.value
 
@@ -59,11 +60,13 @@ def _packed(address: str) -> _Address:
 
 
 def _address_of(file: int, *, of_peer: bool) -> _Address | None:
-    found, size = ctypes.create_string_buffer(128), ctypes.c_uint32(128)
+    found = ctypes.create_string_buffer(128)
+    size = ctypes.c_uint32(128)
     if (_libc().getpeername if of_peer else _libc().getsockname)(file, found, ctypes.byref(size)):
         return None
     raw = found.raw
-    family, port = int.from_bytes(raw[:2], sys.byteorder), int.from_bytes(raw[2:4], "big")
+    family = int.from_bytes(raw[:2], sys.byteorder)
+    port = int.from_bytes(raw[2:4], "big")
     if family == socket.AF_INET6:
         return raw[8:24].removeprefix(_IPV4_IN_IPV6), port
     return (raw[4:8], port) if family == socket.AF_INET else None

@@ -46,7 +46,9 @@ class WriteStream(CallStream):
         self, call: PortCall, meter: Meter, caller: Caller, arrivals: Arrivals, budget: ClientMemory
     ) -> None:
         super().__init__(call, meter, caller.memory)
-        self._caller, self._arrivals, self._budget = caller, arrivals, budget
+        self._caller = caller
+        self._arrivals = arrivals
+        self._budget = budget
         self._is_new = True
 
     async def read(self) -> bytes | None:
@@ -66,7 +68,8 @@ class WriteStream(CallStream):
 
     async def _read_first(self) -> bytes | None:
         """Clients open a stream when they have a message. So the first one is like a unary call's request."""
-        self._is_new, call = False, self._call
+        self._is_new = False
+        call = self._call
         if self._arrivals.is_crowded:
             return await self._arrivals.in_turn(call, None)
         return await self._arrivals.wait_for(call, None)

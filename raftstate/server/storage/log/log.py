@@ -125,8 +125,10 @@ class LogStore(LogTransactions):
                     rows=txn.stat()["entries"],
                 )
                 check_ends(txn, meta)
-                store._meta = store._published = meta
-                store._hard_state = store._published_hard_state = hard_state
+                store._meta = meta
+                store._published = meta
+                store._hard_state = hard_state
+                store._published_hard_state = hard_state
                 store._load(txn, verify_after, window_bytes)
             if verify_after > meta.boundary_index:
                 last = min(verify_after, meta.last_index)
@@ -283,7 +285,8 @@ class LogStore(LogTransactions):
     ) -> list[Entry]:
         """Return entries from disk, from `lo` on, as many as fit into `max_bytes`, but at least one."""
         found: list[Entry] = []
-        size, began_s = 0, monotonic()
+        size = 0
+        began_s = monotonic()
         in_use = self._in_use if on_loop else self._in_long_use
         try:
             with in_use, self._environment.begin(buffers=True) as txn, txn.cursor() as cursor:

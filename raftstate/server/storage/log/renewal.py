@@ -52,7 +52,8 @@ def renew_log(path: Path, *, map_bytes: int) -> None:
         DataLossError: the old file is unreadable or not a log; see `LogStore.open`.
     """
     copy = path.with_name(path.name + ".copy")
-    source, target = path / DATA_FILE, copy / DATA_FILE
+    source = path / DATA_FILE
+    target = copy / DATA_FILE
     with disk_errors("copying the log", path):
         remove(copy)
         if not source.exists():

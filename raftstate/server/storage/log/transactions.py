@@ -67,7 +67,8 @@ class LogTransactions:
     """
 
     def __init__(self, path: Path, environment: lmdb.Environment, data_file: int, page_bytes: int) -> None:
-        self._path, self._source = path, str(path)
+        self._path = path
+        self._source = str(path)
         self._environment = environment
         self._in_use = threading.Lock()
         """Held while another thread reads the environment, so that it is not replaced meanwhile."""
@@ -389,13 +390,15 @@ class LogTransactions:
             )
             self._fail(failure)
             raise failure from error
-        old, old_file = self._environment, self._data_file
+        old = self._environment
+        old_file = self._data_file
         with self._in_long_use, self._in_use:
             self._environment, self._data_file = copy.environment, copy.data_file
             old.close()
         os.close(old_file)
         self._main = self._environment.open_db()
-        self._meta, self._allocated_bytes = copy.meta, 0
+        self._meta = copy.meta
+        self._allocated_bytes = 0
         return LogWrite((), self._hard_state, copy.meta, in_new_files=True)
 
     def _require_no_failure(self) -> None:
@@ -453,7 +456,8 @@ class LogTransactions:
             raise read_failure(self._path, error) from error
 
     def _check_entries(self, entries: Sequence[Entry]) -> None:
-        meta, first = self._meta, entries[0].index
+        meta = self._meta
+        first = entries[0].index
         if not meta.boundary_index < first <= meta.last_index + 1:
             raise InvariantError(
                 f"entries from {first} on can't be appended: the log holds {meta.boundary_index + 1} to "
@@ -499,7 +503,8 @@ class LogTransactions:
             if not is_shortage(failure):
                 self._fail(failure)
             raise failure from error
-        self._meta, self._hard_state = meta, hard_state
+        self._meta = meta
+        self._hard_state = hard_state
         return meta
 
     def _fail(self, failure: StorageError) -> None:

@@ -44,7 +44,8 @@ class UnverifiedPart:
         self._indexes = range(first, last + 1)
         self._lock = threading.Lock()
         """Held by the thread that verifies."""
-        self._hurried = self._stopped = False
+        self._hurried = False
+        self._stopped = False
         self._damaged: tuple[int, ...] | None = None
         self._failure: RaftstateError | None = None
         self._steps = 0

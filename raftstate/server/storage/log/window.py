@@ -52,7 +52,8 @@ class LogWindow:
         Raises:
             InvariantError: they would leave a gap.
         """
-        first, next_index = entries[0].index, self.next_index
+        first = entries[0].index
+        next_index = self.next_index
         if first > next_index:
             raise InvariantError(
                 f"entry {first} would leave a gap in the log's window, which ends before {next_index}"

@@ -125,12 +125,13 @@ class LogWriter:
         self._refills: deque[_Refill] = deque()
         self._compactions: deque[_Compaction] = deque()
         self._rewrites: deque[_Rewrite] = deque()
-        self._saved = self._newest = log.last_hard_state
+        self._saved = log.last_hard_state
+        self._newest = self._saved
         self._failure: StorageError | None = None
-        self._done_count = self._done_ns = 0
-        """The number of finished appends and installs, and the time of the last one. The time is written
-        first.
-        """
+        self._done_count = 0
+        """The number of finished appends and installs."""
+        self._done_ns = 0
+        """The time of the last one. It is written before the count."""
         self.writing_bytes = 0
         """The size of the entries in the current transaction. The log thread sets it, and any thread may read
         it.

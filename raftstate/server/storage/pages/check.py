@@ -105,7 +105,9 @@ class Walk:
         self._meta = meta
         self._page_count = min(meta.last_page + 1, len(content) // meta.page_bytes)
         self._reached: set[int] = set()
-        self._branch_pages = self._leaf_pages = self._overflow_pages = 0
+        self._branch_pages = 0
+        self._leaf_pages = 0
+        self._overflow_pages = 0
 
     def free_pages(self) -> set[int]:
         """Check the free list, and return its pages."""
@@ -161,7 +163,10 @@ class Walk:
         """Yield (offset of key, offset and size of data) of each node in the leaves, then check the
         counts.
         """
-        self._branch_pages = self._leaf_pages = self._overflow_pages = entries = 0
+        self._branch_pages = 0
+        self._leaf_pages = 0
+        self._overflow_pages = 0
+        entries = 0
         pages: list[tuple[int, int, bytes, bytes | None]] = []
         if tree.root != NO_PAGE:
             pages.append((tree.root, 1, b"", None))

@@ -21,10 +21,17 @@ TREE = struct.Struct("=IHHQQQQQ")
 
 NO_PAGE = (1 << 64) - 1
 """The root of an empty tree."""
-BRANCH, LEAF, OVERFLOW = 0x01, 0x02, 0x04
-"""Flags of a page. Overflow pages hold one large value."""
-NODE_BIG_DATA, NODE_TREE = 0x01, 0x02
-"""Flags of a leaf's node: its data is the number of an overflow page, or the record of a named tree."""
+
+# Flags of a page.
+BRANCH = 0x01
+LEAF = 0x02
+OVERFLOW = 0x04
+"""Overflow pages hold one large value."""
+
+NODE_BIG_DATA = 0x01
+"""A flag of a leaf's node: its data is the number of an overflow page."""
+NODE_TREE = 0x02
+"""A flag of a leaf's node: its data is the record of a named tree."""
 
 PREFETCH_BYTES = 128 << 10
 """The most pages to ask the system for in one hint. On some disks, Linux reads no more for one call."""

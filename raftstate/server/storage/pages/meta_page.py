@@ -39,8 +39,10 @@ LMDB_DEFAULT_LIB_VERSION could give new files another format.
 _MAGIC = 0xBEEFC0DE
 _DATA_FORMAT = 1
 _PAGE_IS_META = 0x08
-_PAGE_BYTES_MIN, _PAGE_BYTES_MAX = 256, 0x8000
-"""LMDB's limits for the page size."""
+_PAGE_BYTES_MIN = 256
+"""LMDB's smallest page size."""
+_PAGE_BYTES_MAX = 0x8000
+"""LMDB's largest page size."""
 
 
 class TreeRecord(msgspec.Struct, frozen=True):
@@ -95,7 +97,8 @@ class MetaPage(msgspec.Struct, frozen=True):
             )
         if data_format != _DATA_FORMAT:
             raise DataLossError(f"{source}: LMDB data format {data_format}; this build reads {_DATA_FORMAT}")
-        free, main = TreeRecord(*fields[8:16]), TreeRecord(*fields[16:24])
+        free = TreeRecord(*fields[8:16])
+        main = TreeRecord(*fields[16:24])
         last_page, transaction_id = fields[24:]
         if page_number not in (0, 1) or not _PAGE_BYTES_MIN <= free.pad <= _PAGE_BYTES_MAX:
             raise DataLossError(f"{source}: meta page number {page_number}, page size {free.pad} can't be")

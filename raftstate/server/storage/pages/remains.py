@@ -139,7 +139,9 @@ class Remains:
 
     def _leaves(self, tree: TreeRecord) -> set[int]:
         """Return the pages that can be reached from the root of a tree, and are not branches."""
-        seen, leaves, pages = set(), set(), [tree.root]
+        seen = set()
+        leaves = set()
+        pages = [tree.root]
         while pages:
             page = pages.pop()
             if page in seen or page >= self._page_count:
@@ -168,21 +170,24 @@ class Remains:
         Nodes are found in two ways, because either may be damaged. The page lists their offsets after its
         header. And they lie back to back from the offset `upper` on, so each begins where another one ends.
         """
-        content, offset = self._content, page * self._page_bytes
+        content = self._content
+        offset = page * self._page_bytes
         number, _, kind, _, upper = HEADER.unpack_from(content, offset)
         # Allow for one fault in the header: a flipped bit in the page number, or wrong flags. With more, this
         # may be the middle of a large value, where pages have no header.
         faults = (number ^ page).bit_count() + (kind != LEAF)
         if kind in (BRANCH, OVERFLOW) or faults > 1:
             return
-        seen, nodes = set(), [upper, *self._node_offsets(offset)]
+        seen = set()
+        nodes = [upper, *self._node_offsets(offset)]
         while nodes:
             node = nodes.pop()
             if node in seen or not HEADER.size <= node <= self._page_bytes - NODE.size - NUMBER.size:
                 continue
             seen.add(node)
             low, high, flags, key_bytes = NODE.unpack_from(content, offset + node)
-            size, key_at = low | high << 16, offset + node + NODE.size
+            size = low | high << 16
+            key_at = offset + node + NODE.size
             data_at = key_at + key_bytes
             end = data_at - offset + (NUMBER.size if flags & NODE_BIG_DATA else size)
             if key_bytes and end <= self._page_bytes:

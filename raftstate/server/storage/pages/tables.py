@@ -131,8 +131,12 @@ class PageTree:
             )
         self.load_leaves(self._child(page, node) for node in nodes)
         # A million rows have about 20,000 leaves, so each call saved in this loop saves some milliseconds.
-        content, page_bytes, offset = self._content, self._page_bytes, page * self._page_bytes
-        read_node, read_header, header_bytes = NODE.unpack_from, HEADER.unpack_from, HEADER.size
+        content = self._content
+        page_bytes = self._page_bytes
+        offset = page * self._page_bytes
+        read_node = NODE.unpack_from
+        read_header = HEADER.unpack_from
+        header_bytes = HEADER.size
         count = 0
         for node in nodes:
             low, high, top, _ = read_node(content, offset + node)
@@ -165,9 +169,12 @@ class PageTree:
             yield from self._leaves(child, depth + 1)
 
     def _leaf_batches(self, page: int) -> Iterator[list[tuple[bytes, bytes]]]:
-        nodes, read_node, node_bytes = self._nodes(page, self._tree.depth), NODE.unpack_from, NODE.size
+        nodes = self._nodes(page, self._tree.depth)
+        read_node = NODE.unpack_from
+        node_bytes = NODE.size
         offset = page * self._page_bytes
-        leaf, rows = self._content[offset : offset + self._page_bytes], []
+        leaf = self._content[offset : offset + self._page_bytes]
+        rows = []
         prefetched = 0
         for position, node in enumerate(nodes):
             low, _, flags, key_bytes = read_node(leaf, node)

@@ -87,7 +87,9 @@ class Buffer(msgspec.Struct):
             self._replace(rows, is_stored)
 
     def _replace(self, rows: ChangedRows, is_stored: Mapping[bytes, bool]) -> None:
-        buffered, keys, size_bytes = self.rows, self.keys, self.size_bytes
+        buffered = self.rows
+        keys = self.keys
+        size_bytes = self.size_bytes
         for key, row in rows.items():
             if row is None:
                 self._delete(key, is_stored)
@@ -223,7 +225,9 @@ class BufferedWrites(BufferedReads[Writable]):
 
     def __init__(self, stored: Writable, version: BufferVersion, rows_max: int = ROWS_MAX) -> None:
         buffers, open_rows = version.rows
-        self._stored, self._buffers, self._open = stored, buffers.copy(), open_rows.copy()
+        self._stored = stored
+        self._buffers = buffers.copy()
+        self._open = open_rows.copy()
         self._open_bytes = version.open_bytes
         self._rows_max = rows_max
         self.in_memory = False
@@ -247,7 +251,8 @@ class BufferedWrites(BufferedReads[Writable]):
 
     def get_many(self, table: Table, keys: Sequence[bytes]) -> list[bytes | None]:
         """See `WriteTables.get_many`."""
-        (rows, _), buffered = self._open.get(table, _NO_ROWS), self._buffers.get(table, _EMPTY).rows
+        rows, _ = self._open.get(table, _NO_ROWS)
+        buffered = self._buffers.get(table, _EMPTY).rows
         others = [key for key in keys if key not in rows and key not in buffered]
         stored = dict(zip(others, self._stored.get_many(table, others), strict=True))
         self._is_stored[table].update(zip(others, map(is_not, stored.values(), repeat(None)), strict=True))
@@ -423,7 +428,8 @@ class BufferVersion(msgspec.Struct):
         if open_rows:
             buffers = buffers.copy()
             for table, (rows, size_bytes) in open_rows.items():
-                buffer = buffers[table] = buffers.get(table, _EMPTY).copy()
+                buffer = buffers.get(table, _EMPTY).copy()
+                buffers[table] = buffer
                 buffer.change(table, rows, size_bytes, self.is_stored.get(table, {}))
             self.rows = buffers, {}
         return buffers

@@ -82,7 +82,8 @@ class CheckpointRecord:
             ) from error
         except OSError as error:
             raise disk_failure("reading the checkpoint", path, error) from error
-        body, checksum = content[: -_CHECKSUM.size], content[-_CHECKSUM.size :]
+        body = content[: -_CHECKSUM.size]
+        checksum = content[-_CHECKSUM.size :]
         if len(body) != _HEAD.size + META_BYTES or checksum != _CHECKSUM.pack(xxhash.xxh3_64_intdigest(body)):
             raise DataLossError(f"{path} is damaged ({len(content)} bytes, checksum mismatch): {REPLACE}")
         magic, file_format, applied_index = _HEAD.unpack_from(body)

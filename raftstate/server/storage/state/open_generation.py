@@ -103,7 +103,8 @@ class ReadTransaction(BufferedReads[_CommittedRows]):
 
     def end(self) -> None:
         """End the transaction, unless it has ended."""
-        source, self._source, self._buffers = self._source, None, {}
+        source, self._source = self._source, None
+        self._buffers = {}
         if source is not None:
             self._stored.end()
             source._reader_left()
@@ -167,7 +168,8 @@ class WriteTransaction(BufferedWrites[WritableRows]):
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:
-        target, transaction = self._target, self._transaction
+        target = self._target
+        transaction = self._transaction
         try:
             if kind is None:
                 version = self.leave_open(target._version.flush_bytes)
@@ -180,7 +182,8 @@ class WriteTransaction(BufferedWrites[WritableRows]):
                     target._commit(transaction, written_bytes)
                 target._version = version
         finally:
-            self._buffers, self._open = {}, {}
+            self._buffers = {}
+            self._open = {}
             target._abort(transaction)
 
     def _committed_version(self) -> tuple[BufferVersion, int]:
@@ -191,7 +194,9 @@ class WriteTransaction(BufferedWrites[WritableRows]):
             # If the log is lost, `recover` saves the changes in the file, but only together with their sums.
             self._flush(APPENDED)
             self._flush(Table.HOT)
-        buffers, flush_bytes, written_bytes = self.freeze(), 0, self._stored.dirtied_bytes()
+        buffers = self.freeze()
+        flush_bytes = 0
+        written_bytes = self._stored.dirtied_bytes()
         for table, buffer in buffers.items():
             rows = len(buffer.rows) + len(buffer.removed)  # a deletion may merge two pages
             rows = 1 if table is APPENDED else rows
@@ -314,7 +319,8 @@ class OpenGeneration:
     def space(self) -> Space:
         """Return the used and free space of the file. Any thread may ask. Raises as `StateStore.space`."""
         self._require_open()
-        commit_count, (measured_count, space) = self._commit_count, self._space
+        commit_count = self._commit_count
+        measured_count, space = self._space
         if space is None or measured_count != commit_count:
             with self.read() as tables, lmdb_errors("measuring the state", self.path):
                 space = environment_space(self.environment, sum(map(tables.stored_bytes, Table)))
@@ -524,7 +530,8 @@ class OpenGeneration:
             raise InvariantError(
                 f"the checkpoint at index {checkpoint.applied_index} is finished twice, or after a close"
             )
-        previous, self._pin, self._checkpoint = self._pin, checkpoint.pin, None
+        previous, self._pin = self._pin, checkpoint.pin
+        self._checkpoint = None
         if previous is not None:
             previous.end()
         self.durable_applied_index = checkpoint.applied_index

@@ -150,7 +150,8 @@ class SnapshotBuilder:
         self._transaction: lmdb.Transaction[bytes] | None = None
         self._tables: WritableRows | None = None
         self._uncommitted_bytes = 0
-        self._is_usable, self._is_finished = True, False
+        self._is_usable = True
+        self._is_finished = False
         generation = new_generation(data_directory)
         try:
             self._opened = OpenGeneration.create(generation, map_bytes)
@@ -228,7 +229,8 @@ class SnapshotBuilder:
         self._is_usable = False
         if self._transaction is not None:
             self._transaction.abort()
-            self._transaction = self._tables = None
+            self._transaction = None
+            self._tables = None
         remove_closed(self._opened)
 
     def _begin_call(self) -> None:
@@ -265,7 +267,8 @@ class SnapshotBuilder:
         """Commit the written rows, and sync them."""
         if self._transaction is None:
             return
-        transaction, self._transaction, self._tables = self._transaction, None, None
+        transaction, self._transaction = self._transaction, None
+        self._tables = None
         self._uncommitted_bytes = 0
         with lmdb_errors("writing a snapshot's rows", self._opened.path):
             transaction.commit()

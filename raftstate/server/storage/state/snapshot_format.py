@@ -56,7 +56,8 @@ _CHECKSUM = struct.Struct("<Q")
 _HEAD = struct.Struct("<4sII")
 _BLOCK = struct.Struct("<BBIIIQ")
 _END = struct.Struct(f"<QQ{len(Table)}Q")
-_ROWS, _IS_END = 1, 2
+_ROWS = 1
+_IS_END = 2
 _LEVEL = 1
 """zstd's fastest level, because a snapshot is made next to a node that is serving."""
 _ROW_LENGTHS_BYTES = 6
@@ -98,7 +99,8 @@ class SnapshotEncoder:
 
     def __init__(self) -> None:
         self._chain = 0
-        self._blocks = self._raw_bytes = 0
+        self._blocks = 0
+        self._raw_bytes = 0
         self._rows = dict.fromkeys(Table, 0)
 
     def begin(self, meta: SnapshotMeta) -> bytes:
@@ -156,7 +158,8 @@ class SnapshotParser:
         self._chain = 0
         self._meta_bytes: int | None = None
         self._head: _Head | None = None
-        self._blocks = self._raw_bytes = 0
+        self._blocks = 0
+        self._raw_bytes = 0
         self._last: tuple[int, bytes] = (0, b"")
         """The table and key of the last row."""
 

@@ -42,11 +42,12 @@ pages of the free list.
 """
 
 _CHANGES = Table.CHANGES
-_FIRST_LOOKS, _SKIPPED_ROWS = 3, 15
-"""Reading the clock at each row would cost several percent. So a transaction *looks* at the clock and its
-budget only after `_SKIPPED_ROWS` rows. At its start, and after a page fault, it looks at each of the next
-`_FIRST_LOOKS` rows.
+_FIRST_LOOKS = 3
+"""At its start, and after a page fault, a transaction *looks* at the clock and its budget at each of this
+many rows.
 """
+_SKIPPED_ROWS = 15
+"""Otherwise it looks only after this many rows. Reading the clock at each row would cost several percent."""
 _PUT_ROWS = 64
 """Rows that are inserted between two looks at the budget. Most of their pages were read just before."""
 _TABLE_SLOTS = max(Table) + 1
@@ -112,7 +113,10 @@ class _Ended:
     def _refuse(self, *_: object) -> NoReturn:
         raise lmdb.Error("the transaction has ended")
 
-    get = cursor = stat = id = _refuse
+    get = _refuse
+    cursor = _refuse
+    stat = _refuse
+    id = _refuse
 
 
 _ENDED: Any = _Ended()
@@ -155,7 +159,8 @@ class Rows:
         self._path = path
         self._budget = budget
         self._due_s = monotonic() + STEP_S
-        self._looks = self._skip = 0
+        self._looks = 0
+        self._skip = 0
         self._value_offset = value_offset
         self.value_bytes_max = inf
         """See `CommittedTables.limit_values`."""
@@ -166,7 +171,9 @@ class Rows:
         and the traceback of an error may keep these rows until the next garbage collection.
         """
         self._transaction.abort()
-        self._transaction, self._get, self._changes = _ENDED, _ENDED.get, None
+        self._transaction = _ENDED
+        self._get = _ENDED.get
+        self._changes = None
 
     @property
     def transaction_id(self) -> int:
@@ -176,7 +183,8 @@ class Rows:
     def _look(self) -> int:
         """Charge the budget if that is due. Return how many rows to skip before the next look."""
         if self._budget is not None and (now_s := monotonic()) > self._due_s:
-            began_s, self._due_s = self._due_s - STEP_S, now_s + STEP_S
+            began_s = self._due_s - STEP_S
+            self._due_s = now_s + STEP_S
             if self._budget.charge(began_s):
                 self._looks = 0
         self._looks += 1
@@ -203,7 +211,8 @@ class Rows:
         """
         try:
             if self._value_offset and table is _CHANGES:
-                cursor, value = self._changes = self._changes or self._open_changes()
+                self._changes = self._changes or self._open_changes()
+                cursor, value = self._changes
                 row = None
                 if cursor.set_key(key):
                     if value.size_bytes > SEVERAL_PAGES_BYTES:
@@ -236,7 +245,8 @@ class Rows:
                 return
             skip = self._skip
             if self._value_offset and table is _CHANGES:
-                value, read_value = FoundValue.from_address(id(cursor) + self._value_offset), cursor.value
+                value = FoundValue.from_address(id(cursor) + self._value_offset)
+                read_value = cursor.value
                 for key in cursor.iternext(keys=True, values=False):
                     if end is not None and key >= end:
                         return
@@ -258,7 +268,8 @@ class Rows:
         try:
             cursor = self._transaction.cursor(self._handles[table])
             is_found = cursor.prev() if end is not None and cursor.set_range(end) else cursor.last()
-            skip = self._skip = self._skip - 1 if self._skip else self._look()
+            skip = self._skip - 1 if self._skip else self._look()
+            self._skip = skip
             if not is_found:
                 return
             for row in cursor.iterprev():
@@ -309,7 +320,8 @@ class WritableRows(Rows):
     def get_many(self, table: Table, keys: Sequence[bytes]) -> list[bytes | None]:
         """See `WriteTables.get_many`. Raises as `get`."""
         rows: list[bytes | None] = []
-        defaults, handles = repeat(None), repeat(self._handles[table])
+        defaults = repeat(None)
+        handles = repeat(self._handles[table])
         try:
             while len(rows) < len(keys):
                 rows += map(self._get, keys[len(rows) : len(rows) + self._skip + 1], defaults, handles)
@@ -344,7 +356,8 @@ class WritableRows(Rows):
         self._bytes_put[table] += sum(map(len, chain.from_iterable(rows)))
         try:
             with self._transaction.cursor(self._handles[table]) as cursor:
-                added, step = 0, len(rows) + 1 if append else _PUT_ROWS
+                added = 0
+                step = len(rows) + 1 if append else _PUT_ROWS
                 for at in range(0, len(rows), step):
                     added += cursor.putmulti(rows[at : at + step], append=append)[1]
                     self._look()
@@ -364,7 +377,8 @@ class WritableRows(Rows):
         self._rows_touched[table] += 2 * len(keys)  # as in `delete`
         try:
             with self._transaction.cursor(self._handles[table]) as cursor:
-                find, delete = cursor.set_key, cursor.delete
+                find = cursor.set_key
+                delete = cursor.delete
                 for key in keys:
                     if find(key):
                         delete()
@@ -398,7 +412,8 @@ class WritableRows(Rows):
         pages = COMMIT_PAGES
         page_bytes = 0  # it stays 0 if no row was touched
         for table in self._handles:
-            rows, put = self._rows_touched[table], self._bytes_put[table]
+            rows = self._rows_touched[table]
+            put = self._bytes_put[table]
             if rows:
                 table_pages, page_bytes = self.pages_for(table, rows, put)
                 pages += table_pages

@@ -43,8 +43,10 @@ log = get_logger("raftstate.storage.state.whole_state")
 
 T = TypeVar("T")
 
-CHILD_ROWS_MIN, CHILD_BYTES_MIN = 50_000, 64 << 20
-"""From either size on, the work takes longer than starting a process."""
+CHILD_ROWS_MIN = 50_000
+"""From this many rows on, the work takes longer than starting a process."""
+CHILD_BYTES_MIN = 64 << 20
+"""The same holds from this size on."""
 COPY_BYTES_PER_ROW_MAX = 2 << 10
 """With larger rows, or many free pages, copying the file takes nearly as long as encoding it."""
 COPY_PIECE_BYTES = 16 << 20
@@ -85,9 +87,11 @@ def feed_state(
         DataLossError: a page is damaged, or the number of rows in a table is wrong.
         StorageError: the disk, LMDB or the child process failed.
     """
-    report, counts = _reporter(tables, work), {table: tables.count(table) for table in Table}
+    report = _reporter(tables, work)
+    counts = {table: tables.count(table) for table in Table}
     with ExitStack() as stack:
-        pieces = copy = None
+        pieces = None
+        copy = None
         if _is_large(tables):
             commit = tables.commit()
             copy = _copy(stack, commit, *content_of(tables), work)
@@ -201,7 +205,8 @@ def _encode(
     scan: Callable[[Table], Iterable[Row]], counts: RowCounts, meta: SnapshotMeta
 ) -> Iterator[tuple[bytes, RowCounts]]:
     """Yield the pieces of a snapshot, each with the numbers of the rows so far."""
-    encoder, done = SnapshotEncoder(), dict.fromkeys(Table, 0)
+    encoder = SnapshotEncoder()
+    done = dict.fromkeys(Table, 0)
     yield encoder.begin(meta), done
     for table in Table:
         for rows in _blocks(scan(table)):
@@ -223,6 +228,7 @@ def _blocks(table_rows: Iterable[Row]) -> Iterator[list[Row]]:
         block_bytes += len(row[0]) + len(row[1])
         if block_bytes >= BLOCK_BYTES:
             yield rows
-            rows, block_bytes = [], 0
+            rows = []
+            block_bytes = 0
     if rows:
         yield rows

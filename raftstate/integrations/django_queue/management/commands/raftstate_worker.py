@@ -32,7 +32,8 @@ class Command(BaseCommand):
 
     def handle(self, *_: object, **options: Any) -> None:
         """See Django's `BaseCommand`."""
-        alias, name = options["backend"], options["queue"]
+        alias = options["backend"]
+        name = options["queue"]
         backend = task_backends[alias] if alias in task_backends.settings else None
         if not isinstance(backend, RaftBackend):
             raise CommandError(f"TASKS[{alias!r}] must have the BACKEND {RaftBackend.__module__}.RaftBackend")

@@ -91,7 +91,8 @@ class CancelCheck:
 
     async def look(self, call: Made) -> bool:
         """Return whether a tidy cancel is requested. Stop the run if an ancestor was cancelled."""
-        claim, prompt, self._prompt = self._claim, self._prompt, None
+        claim = self._claim
+        prompt, self._prompt = self._prompt, None
         if prompt is not call.caller or time.monotonic() > self._fresh_until_s:
             if claim.record.parent is not None:
                 await self._stop_below_cancel()

@@ -65,7 +65,8 @@ class GroupShield:
         self._put_off = {
             (task, own) for task, own in self._put_off if own is None or not introspection.has_body_ended(own)
         }
-        tasks, owners = {task for task, _ in self._put_off}, {task for task, own in self._put_off if own}
+        tasks = {task for task, _ in self._put_off}
+        owners = {task for task, own in self._put_off if own}
         undoing = set(self._handlers.undoing(tasks, owners) if self._may_go_on() else ())
         for task, own in [each for each in self._put_off if each[0] not in undoing]:
             self._put_off.remove((task, own))

@@ -101,7 +101,8 @@ class Handlers:
         `owners`: tasks in the body of a group. They get more time for their next call.
         """
         calls = {each.caller: each for each in self._journal.open_calls}
-        is_working, now_s = any(each.kind in WORK for each in calls.values()), time.monotonic()
+        is_working = any(each.kind in WORK for each in calls.values())
+        now_s = time.monotonic()
 
         def is_undoing(task: Task) -> bool:
             if task.done():

@@ -120,7 +120,8 @@ async def _let_older_waits_go_first(run: JobRun, call: Call) -> None:
     With the scope "call", the first call gets the cancel. That may be an older wait which the journal has
     held back.
     """
-    cancels, made = run.calls.cancels, call.journal.open_calls
+    cancels = run.calls.cancels
+    made = call.journal.open_calls
     older = [each for each in made if each.made_at < call.made_at and each.kind in ("sleep", "message")]
     while cancels.scope == "call" and not cancels.is_told and not all(each.is_over for each in older):
         await _pause(run)
@@ -128,7 +129,8 @@ async def _let_older_waits_go_first(run: JobRun, call: Call) -> None:
 
 def _runs_in_spared_step(run: JobRun, call: Call) -> bool:
     """Return whether a call is within a step that was running when the cancel came, and has time left."""
-    cancels, scope = run.calls.cancels, call.journal.scope
+    cancels = run.calls.cancels
+    scope = call.journal.scope
     return scope is not None and scope not in cancels.entered and time.monotonic() < cancels.seen_s + FINISH_S
 
 
@@ -149,7 +151,8 @@ async def _passes_over(run: JobRun, call: Call) -> bool:
 
 async def _may_have_begun(run: JobRun, steps: list[Call]) -> bool:
     """Return whether an earlier run may have been interrupted in one of these steps. It must then finish."""
-    job, names = run.claim.record, {each.name for each in steps}
+    job = run.claim.record
+    names = {each.name for each in steps}
     # With the scope "job", all tasks had stopped before the cancel was stored.
     had_stopped = run.claim.rules.cancel_scope == "job" and run.calls.cancels.is_told
     if job.follows_lost_try and not had_stopped and not all(each.follows_new_outcome for each in steps):
@@ -168,8 +171,10 @@ async def _widen_scope(run: JobRun) -> None:
 
 async def raise_cancel(run: JobRun, call: Call) -> None:
     """End a call with `JobCancelledError`. Return if another call has just become the first to do so."""
-    calls, claim = run.calls, run.claim
-    cancels, error = calls.cancels, outcomes.cancel_error(run)
+    calls = run.calls
+    claim = run.claim
+    cancels = calls.cancels
+    error = outcomes.cancel_error(run)
     await run.end_replay(call.name)
     if call.journal.scope is None:
         if cancels.scope == "job" and call.lineage:
@@ -196,8 +201,11 @@ async def _until_all_tasks_stop(run: JobRun, call: Call) -> None:
 
     If only waits are left that the cancel doesn't end, such as those for children, this parks the job.
     """
-    calls, journal, cancels = run.calls, call.journal, run.calls.cancels
-    call.has_stopped, seen = True, None
+    calls = run.calls
+    journal = call.journal
+    cancels = run.calls.cancels
+    call.has_stopped = True
+    seen = None
     journal.stop_deferring()
     while calls.tasks.is_shared and not cancels.is_told and time.monotonic() < cancels.seen_s + FINISH_S:
         if seen == calls.tasks.changes:  # no task has begun or ended a call during the last pause

@@ -51,7 +51,8 @@ class Fingerprints:
         """Take note of what a call is made with."""
         # The row is encrypted like the job's others. The job's prefix keeps jobs from being compared.
         digest = blake2b(self._claim.keys.of_run(), digest_size=12)
-        opaque = self._opaque[name] = []
+        opaque: list[Callable[[], object]] = []
+        self._opaque[name] = opaque
         for part in _parts_of(given):
             if isinstance(part, bytes):
                 digest.update(part)

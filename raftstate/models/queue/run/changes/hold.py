@@ -100,9 +100,11 @@ async def leave_if_held(run: JobRun, call: Call) -> None:
 
 async def _ask(run: JobRun, reason: str, call: str, question: str) -> bool:
     """Return the stored answer for a reason, or put the job on hold."""
-    claim, calls = run.claim, run.calls
+    claim = run.claim
+    calls = run.calls
     name = f"held: {reason:.{_NAME_MAX}}"
-    key, messages = claim.keys.named(StepRow.WAIT, name), below(claim.keys.message(HELD))
+    key = claim.keys.named(StepRow.WAIT, name)
+    messages = below(claim.keys.message(HELD))
     async with calls.storing:
         while calls.hold is None:
             # Each pass reads the hold's wait, and returns its answer if it has one. Otherwise it commits the

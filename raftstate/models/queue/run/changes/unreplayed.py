@@ -28,7 +28,8 @@ from raftstate.models.queue.timeline.history import Call, History
 
 async def read_history(run: JobRun) -> History:
     """Return the job's calls as they were when this run first asked."""
-    calls, claim = run.calls, run.claim
+    calls = run.calls
+    claim = run.claim
     async with calls.loading:  # each task of a wide job asks at once
         if calls.history is None:
             calls.history = await History.read(claim.rows, claim.record, 0, None)
@@ -67,7 +68,8 @@ async def unreplayed_calls(run: JobRun) -> list[str]:
 
 def missed_steps(run: JobRun, history: History) -> list[str]:
     """Return the finished steps and children that this run has not made, although unchanged code would."""
-    calls, record = run.calls, run.calls.journal.record
+    calls = run.calls
+    record = run.calls.journal.record
     begun = {short_name(name) for name in calls.order.began}
     listed = {name_in(key) for key in record.listed}
     optional = {name_in(key) for key in record.optional_calls()}
@@ -95,7 +97,8 @@ def missed_inner_steps(run: JobRun, history: History) -> list[str]:
 
     After a failed attempt, a step may make other calls. So only those since its last one count.
     """
-    scopes, missed = {journal.scope for journal, _ in run.calls.errors.raised}, []
+    scopes = {journal.scope for journal, _ in run.calls.errors.raised}
+    missed = []
     this_run = history.runs_of({run.claim.token})
     for call in finished_calls(history):
         if call.outer is not None and call.outer in scopes and call.name not in run.calls.order.began:

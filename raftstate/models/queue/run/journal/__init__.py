@@ -27,5 +27,7 @@ second task on. Calls from other threads, and calls after the function's end, ar
 turns. `decisions` has the rules that need no state of their own.
 """
 
-CALL_TIMEOUT_S, GAP_TIMEOUT_S = 10.0, 1.0
-"""How long a replay waits for a call that an entry lists: normally, and after a gap."""
+CALL_TIMEOUT_S = 10.0
+"""How long a replay normally waits for a call that an entry lists."""
+GAP_TIMEOUT_S = 1.0
+"""How long it waits for such a call after a gap."""

@@ -10,8 +10,10 @@ from raftstate.models.queue.run.journal.order import OWN, Entry
 from raftstate.models.queue.run.journal.record import Record
 from raftstate.protocol.operations import Delete, Put
 
-OUTCOMES_MAX, OUTCOME_BYTES_MAX = 20, 500_000
-"""Limits on the outcomes of one commit. etcd allows 126 operations and 1.5 MB."""
+OUTCOMES_MAX = 20
+"""The most outcomes in one commit. etcd allows 126 operations."""
+OUTCOME_BYTES_MAX = 500_000
+"""The most bytes in the outcomes of one commit. etcd allows 1.5 MB."""
 
 
 class OpenCall(Protocol):
@@ -95,7 +97,8 @@ def must_save_order(record: Record, new: Collection[OpenCall], is_shared: bool, 
 
 def batch_length(changes: Iterable[Change]) -> int:
     """Return how many of these outcomes share the next commit. The end of a wait goes alone."""
-    count = size = 0
+    count = 0
+    size = 0
     for change in changes:
         size += size_of(change)
         if count and (change.compares or size > OUTCOME_BYTES_MAX):

@@ -51,14 +51,18 @@ class Journal:
     record: Record
     writer: Writer
     """These two exist once it `is_loaded`."""
-    is_loaded = is_closed = has_failed = _has_changed = False
+    is_loaded = False
+    is_closed = False
+    has_failed = False
+    _has_changed = False
     has_new_outcome = False
     """Whether it has delivered an outcome that this run has produced. The journal of a step also counts those
     from before that step.
     """
     deferred = 0
     """How many early calls wait until a new wait has ended. They don't keep the job from parking."""
-    _may_defer, _early_since_s = True, math.inf
+    _may_defer = True
+    _early_since_s = math.inf
     check: Callable[[Collection[Call]], Exception | None] | None = None
     """Returns why some new calls must not begin, for `strict=True`."""
 
@@ -94,7 +98,8 @@ class Journal:
 
     def load(self, record: Record) -> None:
         """Take the stored order."""
-        self.record, self.is_loaded = record, True
+        self.record = record
+        self.is_loaded = True
         self.writer = Writer(self._claim, self._cancels, record, self._go_on_after_commit)
         if self.is_closed:
             self.writer.close()
@@ -128,14 +133,16 @@ class Journal:
 
     def add(self, call: Call, rank: int | None) -> None:
         """Register a call that the function has just made. `rank`: see `Call`."""
-        call.rank, call.is_own = rank, call.caller is self._main
+        call.rank = rank
+        call.is_own = call.caller is self._main
         call.follows_new_outcome = self.has_new_outcome
         if not self.is_closed:
             self.errors.note_call(call)
         if self.is_closed or not (call.is_own or call.lineage):
             call.has_turn = True
             return
-        call.is_ordered, self._open[call.key] = True, call
+        call.is_ordered = True
+        self._open[call.key] = call
         call.must_be_listed = self.errors.may_undo(call)
         self.record.note_call(call.key, call.is_own)
         if not call.is_own and call.caller not in self._others:
@@ -189,7 +196,8 @@ class Journal:
         """End a call, with or without its outcome. `is_cut`: its task was cancelled."""
         if call.is_over:
             return
-        call.is_over, call.is_cut = True, is_cut
+        call.is_over = True
+        call.is_cut = is_cut
         if call.rank is not None and call.is_counted and not is_cut:
             self._outcomes[call.name] = self._outcomes.get(call.name, 0) + 1
         if self.is_closed:
@@ -209,7 +217,9 @@ class Journal:
 
     def stop_deferring(self) -> None:
         """Let the early calls go on, and all later ones."""
-        early, self._early, self._may_defer = sorted(self._early), [], False
+        early = sorted(self._early)
+        self._early = []
+        self._may_defer = False
         for _, _, call in early:
             if not (call.is_over or call.has_turn):
                 self._enqueue(call)
@@ -219,13 +229,15 @@ class Journal:
     async def let_record_go_first(self, call: Call) -> None:
         """Replay all that can be replayed before a new call goes on."""
         if self._early and not self.is_closed and call.journal is self:
-            call.has_turn, self._new[call.key] = False, call
+            call.has_turn = False
+            self._new[call.key] = call
         self.stop_deferring()
         await call.wait_for_turn()
 
     def close(self) -> None:
         """Take note that the function has ended. Its open calls go on in any order."""
-        self.is_closed, self.deferred = True, 0
+        self.is_closed = True
+        self.deferred = 0
         self.pacer.stop_waiting()
         if self.is_loaded:
             self.writer.close()
@@ -284,7 +296,8 @@ class Journal:
             return bool(self._early) and self.writer.task is None and self._wait_for_former_calls()
 
         # 4. A stored error with a lower rank must go first, so give its task time to make that call.
-        rank, unasked = self._loose[0][0] if self._loose else sys.maxsize, self.errors.unasked_ranks
+        rank = self._loose[0][0] if self._loose else sys.maxsize
+        unasked = self.errors.unasked_ranks
         if unasked and not self._is_alone() and min(unasked) < rank and self.record.is_passed:
             return self.pacer.wait(journal.GAP_TIMEOUT_S, unasked.clear)
 
@@ -324,11 +337,14 @@ class Journal:
 
         def give_up() -> None:
             self.record.give_up(is_expected, self._open)
-            self._new, self._loose, self._early = {}, [], []
+            self._new = {}
+            self._loose = []
+            self._early = []
             for call in self._open.values():
                 self._enqueue(call)
             if not is_expected:
-                self._has_changed, name = True, name_in(missing)
+                name = name_in(missing)
+                self._has_changed = True
                 message = "%s has not come to its call %r in the recorded place, so its code has changed"
                 log.warning(message, self._claim.what, name)
                 self.writer.notes.append(self._claim.entry(TimelineRow.of_change(name)))
@@ -338,7 +354,9 @@ class Journal:
 
     def _wait_for_former_calls(self) -> bool:
         """Wait for the missing calls before the first early one, or go on without them. Return False."""
-        former, place, now_s = self.record.former, self._early[0][0], time.monotonic()
+        former = self.record.former
+        place = self._early[0][0]
+        now_s = time.monotonic()
         others = [it for it in self._open.values() if not it.is_early]
         makers = former.makers_of_missing(place)
         is_race = bool(others) and awaits_race(self._main, {each.caller for each in self._open.values()})
@@ -356,7 +374,9 @@ class Journal:
 
     def _begin_new(self) -> bool:
         """Let the new calls begin or refuse them. If a later run would need the order, store that first."""
-        new, record, writer = self._new.values(), self.record, self.writer
+        new = self._new.values()
+        record = self.record
+        writer = self.writer
         refusal = None if self.check is None else self.check(new)
         if refusal is not None and not self._has_changed:
             seconds = LINGER_S if self._is_alone() else self._timeout_s

@@ -55,7 +55,8 @@ class FormerOrder:
 
     def rank_of(self, key: str) -> int | None:
         """Return the rank of a call's outcome, which is below that of all loose ones; None: it has none."""
-        entries, place = self.order.entries, self.place_of(key)
+        entries = self.order.entries
+        place = self.place_of(key)
         return place - len(entries) - 1 if place and entries[place - 1].key == key else None
 
     def _missing(self, entries: Iterable[Entry]) -> Iterator[tuple[str, int]]:
@@ -102,7 +103,8 @@ class FormerOrder:
 
     def rewind(self) -> None:
         """Go back to the entries that were overtaken, because a new wait has ended."""
-        self.reached, self._overtaken_at = min(self.reached, self._overtaken_at), len(self.order.entries)
+        self.reached = min(self.reached, self._overtaken_at)
+        self._overtaken_at = len(self.order.entries)
 
     def prepend(self, entries: list[Entry], order: list[Entry]) -> None:
         """Put new former entries before the existing ones, after yet another deploy.
@@ -110,12 +112,15 @@ class FormerOrder:
         The existing entries lose the calls and outcomes that the whole `order` has, too. A removed call keeps
         its place after the outcome that came before it, because the code makes it again after a rollback.
         """
-        old, listed = self.order.entries, {key for each in order for key in each.calls}
+        old = self.order.entries
+        listed = {key for each in order for key in each.calls}
         removed = {key for each in old for key, how in each.calls.items() if how == CUT} - listed
-        delivered, places = {each.key for each in order}, {each.key: at for at, each in enumerate(entries, 1)}
+        delivered = {each.key for each in order}
+        places = {each.key: at for at, each in enumerate(entries, 1)}
         # One group for each new entry, one before them, and one at the end for the old entries.
         # `place` is the group of the latest outcome so far, which a removed call joins.
-        groups, place = [[], *([each] for each in entries), []], 0
+        groups = [[], *([each] for each in entries), []]
+        place = 0
         for key, calls, is_error in old:
             calls = {each: how for each, how in calls.items() if how != CUT and each not in listed}
             if key is None or key in delivered:

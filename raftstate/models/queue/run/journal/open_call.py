@@ -29,16 +29,24 @@ class Call(Made):
     """Whether it waits for its place in the former order."""
     follows_new_outcome = False
     """Whether it was made after an outcome that this run has produced. Then no earlier run has begun it."""
-    knows_of_cancel = is_spared = has_stopped = False
-    """Whether it has seen a tidy cancel; whether that passes over it; whether it is about to raise that."""
+    knows_of_cancel = False
+    """Whether it has seen a tidy cancel."""
+    is_spared = False
+    """Whether a tidy cancel passes over it."""
+    has_stopped = False
+    """Whether it is about to raise a tidy cancel."""
     has_begun = False
     """Whether it is a step that has passed the check for a cancel."""
     parked: Parked | None = None
     """Its wait, while that is ready to park the job."""
     is_own = False
     """Whether the function's own task or thread has made it."""
-    is_ordered = is_over = must_be_listed = False
-    """Whether the journal orders it; whether it was left; whether an entry must list it before it begins."""
+    is_ordered = False
+    """Whether the journal orders it."""
+    is_over = False
+    """Whether it was left."""
+    must_be_listed = False
+    """Whether an entry must list it before it begins."""
     has_turn = False
     """Whether it may begin, or take its outcome."""
     signal: asyncio.Future[None] | None = None
@@ -73,6 +81,7 @@ class Call(Made):
 
     def give_turn(self, refusal: BaseException | None = None) -> None:
         """Let the caller go on, or raise `refusal` in it."""
-        self.has_turn, self.refusal = True, refusal
+        self.has_turn = True
+        self.refusal = refusal
         if self.signal is not None and not self.signal.done():
             self.signal.set_result(None)

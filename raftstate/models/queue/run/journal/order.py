@@ -29,10 +29,13 @@ _NAME_MAX = 60
 _CALLS_MAX = 50
 """How many calls an entry lists. A page must fit into a transaction beside a large result."""
 
-OWN, OTHER, CUT = range(3)
-"""How an entry lists a call. OWN: the function's own task has made it. OTHER: another task has. CUT: it has
-ended without an outcome, as when its task was cancelled, so a replay need not make it.
-"""
+# How an entry lists a call.
+OWN = 0
+"""The function's own task has made the call."""
+OTHER = 1
+"""Another task has made the call."""
+CUT = 2
+"""The call has ended without an outcome, as when its task was cancelled, so a replay need not make it."""
 
 
 class Entry(NamedTuple):
@@ -78,7 +81,8 @@ class Order:
     @classmethod
     async def read(cls, claim: JobClaim, kind: str, scope: Element) -> Order:
         """Return the stored order of a scope. `kind`: that of its rows."""
-        order, page = cls(claim.keys.of_run(kind, scope)), 0
+        order = cls(claim.keys.of_run(kind, scope))
+        page = 0
         while len(order.entries) == page * PAGE_ENTRIES and (row := await claim.stored(order._key(page))):
             try:
                 order.entries += _decode_page(row.value)

@@ -106,7 +106,8 @@ class Record:
         It passes the next entry if that holds only this call and its result, and no later entry lists a call
         of another task.
         """
-        entries, at = self.order.entries, self._at
+        entries = self.order.entries
+        at = self._at
         if not self._straight_from <= at < len(entries) or entries[at] != (key, {key: OWN}, False):
             return False
         self._at = at + 1

@@ -28,7 +28,8 @@ class Pacer:
         self._on_release = on_release
         self.turns = 0
         """The turns of the event loop to wait before the next delivery."""
-        self._requests = self._reports_left = 0
+        self._requests = 0
+        self._reports_left = 0
         self._timer: asyncio.TimerHandle | None = None
         self._is_ticking = False
 

@@ -17,8 +17,10 @@ from raftstate.models.queue.run.journal.open_call import Call
 from raftstate.models.queue.run.journal.record import Record
 from raftstate.protocol.operations import Delete, Put
 
-_ROWS_MAX, _ROW_BYTES_MAX = 20, 200_000
-"""Limits on the rows of one commit, besides its outcomes."""
+_ROWS_MAX = 20
+"""The most rows in one commit, besides its outcomes."""
+_ROW_BYTES_MAX = 200_000
+"""The most bytes in those rows."""
 
 
 class _Ended(NamedTuple):
@@ -101,7 +103,8 @@ class Writer:
         batch = [each for each in batch if not each.is_stored.done()]
         calls = [each.call for each in batch if not (self._is_closed or each.call.is_over)]
         indexes = [self._record.append(call.key, call.is_error) for call in calls]
-        is_stored, failure = False, None
+        is_stored = False
+        failure = None
         try:
             is_stored = await self._write_with_order(sum((each.change for each in batch), Change()))
         except GeneratorExit:

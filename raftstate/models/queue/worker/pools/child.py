@@ -79,7 +79,8 @@ class _Parent:
     def ask(self, method: str, args: tuple[Any, ...], named: dict[str, Any]) -> Outcome[Any]:
         """Send a request. A slow store must hold up neither the job's other tasks nor their results."""
         number = next(self._numbers)
-        outcome = self._pending[number] = Outcome[Any]()
+        outcome = Outcome[Any]()
+        self._pending[number] = outcome
         self.send(Request(number, method, args, named))
         return outcome
 
@@ -215,12 +216,14 @@ def _run_program(setup: Setup) -> None:
         # Otherwise Python 3.15 warns in each traceback that this module has no loader for its lines.
         linecache.getlines(setup.main_file)
         vars(module).update(runpy.run_path(setup.main_file, run_name=module.__name__))
-    sys.modules["__main__"] = sys.modules[module.__name__] = module
+    sys.modules["__main__"] = module
+    sys.modules[module.__name__] = module
 
 
 def _load(setup: Setup, runner: asyncio.Runner) -> Calls:
     job_process.is_loading = True
-    sys.path, sys.argv = setup.path, setup.argv
+    sys.path = setup.path
+    sys.argv = setup.argv
     if setup.main_module or setup.main_file:
         _run_program(setup)
     job_process.is_loading = False
@@ -236,13 +239,16 @@ def _load(setup: Setup, runner: asyncio.Runner) -> Calls:
 def _run_order(order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runner) -> TryEnd | Last:
     store = _ParentStore(parent, order.clocks)
     job = AsyncJob(JobRows(store, order.rules.name), order.rules, order.record, order.data)
-    store.job = parent.job = job
-    job.token, job._run.worker = order.token, store
+    store.job = job
+    parent.job = job
+    job.token = order.token
+    job._run.worker = store
     acting_for.set(order.record.sealed_for)
     is_async = inspect.iscoroutinefunction(calls.on_end) if order.has_ended else calls.is_async(job.queue)
     run = job._run
     run.claim.label_hashes = partial(store._ask, "label_hashes")
-    run.thread, run.may_be_killed = None if is_async else threading.current_thread(), True
+    run.thread = None if is_async else threading.current_thread()
+    run.may_be_killed = True
     try:
         job_argument = job if is_async else Job._for_worker(job, _run_on_job_loop)
         with ForksEnd(), observe_call(job, order.has_ended):

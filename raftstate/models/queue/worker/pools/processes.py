@@ -39,7 +39,8 @@ from raftstate.protocol.clocks import Clocks, sets_no_deadline
 LENGTH = struct.Struct("!I")
 """The length prefix of each pickle."""
 _PROGRAM = "from raftstate.models.queue.worker.pools.child import main; main()"
-_POLL_S, _AGAIN_S = 0.005, 1.0
+_POLL_S = 0.005
+_AGAIN_S = 1.0
 _FLAGS = {
     "B": "dont_write_bytecode",
     "O": "optimize",
@@ -127,7 +128,8 @@ def _setup(calls: Calls) -> Setup:
                 f"child processes can't import {each!r:.80}; define it at the top of a module ({error})",
                 field=field,
             ) from None
-    main_module = main_file = ""
+    main_module = ""
+    main_file = ""
     if any(b"__main__" in each for each in pickles):  # only then does the program run again in each child
         module = sys.modules["__main__"]
         if module.__spec__ is not None and module.__spec__.name != "__main__":  # not `python FOLDER`
@@ -199,7 +201,8 @@ class _Child:
                     self.job._run.warning = message.text
                     continue
                 if isinstance(message, Last):
-                    self.is_gone, message = True, message.outcome
+                    self.is_gone = True
+                    message = message.outcome
                     self.kill()
                 if not self.outcome.done():
                     self.outcome.set_result(message)
@@ -357,7 +360,8 @@ class ProcessPool(Pool):
         child = self._idle.pop()
         child.calls += not has_ended
         child.unconfirmed.clear()
-        child.job, child.outcome = job, asyncio.get_running_loop().create_future()
+        child.outcome = asyncio.get_running_loop().create_future()
+        child.job = job
         child.send(
             Order(job._rules, job._record, job._data, job.token, has_ended, clocks_of(job._rows.store))
         )

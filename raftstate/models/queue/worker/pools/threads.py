@@ -115,7 +115,8 @@ class ThreadPool(Pool):
 
     async def call(self, job: AsyncJob, late: OnLateResult | None, has_ended: bool) -> bytes | Failure:
         """See `Pool.call`."""
-        thread, context = await self._idle.get(), self._context.copy()
+        thread = await self._idle.get()
+        context = self._context.copy()
         context.run(acting_for.set, job._record.sealed_for)
         running = thread.call(partial(context.run, self._for_job, job, has_ended))
         try:
