@@ -22,7 +22,9 @@ from raftstate.pb.v1 import lease_pb2
 from raftstate.protocol.operations import Granted
 
 SHORT_TTL_S_MAX = 5.0
-"""A longer lease has the time to wait for its stream. A fleet's copies would only add to an outage."""
+"""Only leases with at most this TTL get copies. A longer one has time to wait for its stream, and copies from
+a whole fleet would only add to an outage.
+"""
 FIRST_FRACTION = 0.25
 """The first copy leaves after this fraction of the renewal's timeout."""
 PAUSE_FRACTION = 0.075
@@ -32,11 +34,20 @@ waits are longer.
 
 
 async def hedge(transport: Transport, tracker: LeaderTracker, write: Write, lease_id: int) -> str | None:
-    """Send copies until the write has its outcome. If one has given it its result, return its address."""
+    """Send copies of a renewal until it has an outcome.
+
+    Args:
+        write: the renewal. The first copy that succeeds resolves it.
+        lease_id: the lease that it renews.
+
+    Returns:
+        The address whose answer to a copy resolved the write; None: no copy did.
+    """
     loop = asyncio.get_running_loop()
     request = lease_pb2.LeaseRenewRequest(id=lease_id, context={"cluster_id": tracker.cluster_id})
 
-    async def send(address: str) -> str | None:
+    async def send_copy(address: str) -> str | None:
+        """Return the address if its answer resolves the write."""
         with suppress(RpcFailure, RaftstateError):  # the write itself reports a lasting problem
             began_s = loop.time()
             seen_index = tracker.applied_index
@@ -48,21 +59,26 @@ async def hedge(transport: Transport, tracker: LeaderTracker, write: Write, leas
                 return address
         return None
 
+    copies: list[asyncio.Task[str | None]] = []
     async with asyncio.TaskGroup() as group:
-        copies = list[asyncio.Task[str | None]]()
-        fraction = FIRST_FRACTION
-        tried_at = loop.time()
+        wait_fraction = FIRST_FRACTION
+        last_sent_s = loop.time()
         while not write.future.done():
-            wait_s = tracker.latency.extend(fraction * write.timeout_s)
+            wait_s = tracker.latency.extend(wait_fraction * write.timeout_s)
             done, _ = await asyncio.wait([write.future], timeout=wait_s)
-            address = tracker.choice.node or tracker.choice.home
-            fraction = PAUSE_FRACTION
-            if not done and loop.time() < write.deadline and tracker.balancers.may_be_balancer(address):
-                addresses = address, *tracker.choice.after(address, tracker.endpoints)
+            wait_fraction = PAUSE_FRACTION
+            current_address = tracker.choice.node or tracker.choice.home
+            is_pending = not done and loop.time() < write.deadline
+            if is_pending and tracker.balancers.may_be_balancer(current_address):
+                addresses = [current_address, *tracker.choice.after(current_address, tracker.endpoints)]
                 address = addresses[len(copies) % len(addresses)]
-                tracker.balancers.refresh(address, tried_at)
-                tried_at = loop.time()
-                copies.append(group.create_task(send(address)))
+                tracker.balancers.refresh(address, last_sent_s)
+                last_sent_s = loop.time()
+                copies.append(group.create_task(send_copy(address)))
         for copy in copies:
             copy.cancel()
-    return next(filter(None, (copy.result() for copy in copies if not copy.cancelled())), None)
+
+    for copy in copies:
+        if not copy.cancelled() and copy.result():
+            return copy.result()
+    return None

@@ -8,7 +8,8 @@ Three things escape these budgets, so this module measures the process:
   objects, not by their size.
 - gRPC receives a whole request before it tells its size. The port asks how much room is left for those.
 
-Without Linux's /proc, it does nothing.
+All limits here are about the *excess*: the anonymous memory of the process, less `client_memory_bytes`.
+Without Linux's /proc, this module does nothing.
 """
 
 from __future__ import annotations
@@ -38,9 +39,11 @@ SURGE_BYTES = 48 << 20
 CALM_BYTES_A_SECOND = 64 << 20
 """The calm rate: growth up to this speed is normal."""
 COLLECT_GROWTH_BYTES = 64 << 20
-"""A collection may hold the event loop for a tenth of a second. So the next waits for this much growth."""
+"""A garbage collection may block the event loop for 0.1 s, so the next one waits for this much growth."""
 TRIM_GAP_S = 0.05
+"""The shortest time between two trims. A trim returns freed blocks to the system."""
 WATCH_S = 0.02
+"""The time between two samples of the watching thread."""
 
 
 class Port(Protocol):
@@ -54,29 +57,35 @@ class Port(Protocol):
 
 
 class Heap(DriverPart):
-    """Looks at the process at each tick. `clients`: their budget.
+    """Measures the process at each tick, and frees memory if it has grown too much.
 
-    While the port may receive much, a thread looks more often. gRPC's threads go on receiving during a long
-    turn of the event loop, and they make its turns longer.
+    While the port may receive much, a thread measures more often. Ticks are not enough then: gRPC's threads
+    go on receiving during a long turn of the event loop, and they make its turns longer.
+
+    Args:
+        clients: the memory budget of the clients.
+        port: told to end its calls during a surge.
     """
 
     def __init__(self, clients: ClientMemory, port: Port) -> None:
         self._clients = clients
         self._port = port
         self._trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+        """None: the C library is not glibc."""
         self._trimmed_s = 0.0
         self._least_bytes = 0
-        """The least `_beyond_bytes` since the last collection."""
+        """The lowest excess since the last garbage collection."""
         self._counted_bytes = 0.0
+        """The memory that the clients' budget explains. It rises with the budget's use, but falls slowly."""
         self._calm_bytes = math.inf
         """What the uncounted memory would have been at the last sample, without a surge."""
         self._calm_s = 0.0
         """The time of that sample."""
         self._statm: int | None = None
-        # It stays open, because descriptors may be short later. A sandbox may forbid it.
+        # The file stays open, because descriptors may be short later. A sandbox may forbid opening it.
         with suppress(FileNotFoundError, PermissionError):
             self._statm = os.open("/proc/self/statm", os.O_RDONLY)
-        self._wanted = threading.Event()
+        self._should_watch = threading.Event()
         self._is_stopped = False
         self._thread = OwnThread("raftstate-heap", self._watch)
         self._thread.start()
@@ -86,75 +95,79 @@ class Heap(DriverPart):
 
         There is no limit unless the process surges or is full, because most slow requests are not large.
         """
-        beyond_bytes = self._trimmed_bytes()
-        if beyond_bytes <= FULL_BYTES and not self._surges(beyond_bytes):
+        excess_bytes = self._trim_and_measure()
+        if excess_bytes <= FULL_BYTES and not self._detect_surge(excess_bytes):
             return math.inf, False
-        self._wanted.set()  # the next tick may be late
-        return FULL_BYTES - beyond_bytes, beyond_bytes > SHORT_BYTES
+        self._should_watch.set()  # the next tick may be late
+        return FULL_BYTES - excess_bytes, excess_bytes > SHORT_BYTES
 
     def ticked(self) -> None:
         """See `DriverPart.ticked`."""
-        beyond_bytes = self._trimmed_bytes()
-        self._surges(beyond_bytes)
+        excess_bytes = self._trim_and_measure()
+        self._detect_surge(excess_bytes)  # only to take the sample
         if self._port.may_receive_much():
-            self._wanted.set()
+            self._should_watch.set()
         else:
-            self._wanted.clear()
-        self._least_bytes = min(self._least_bytes, beyond_bytes)
-        if beyond_bytes > max(FULL_BYTES, self._least_bytes + COLLECT_GROWTH_BYTES):
+            self._should_watch.clear()
+
+        self._least_bytes = min(self._least_bytes, excess_bytes)
+        has_grown = excess_bytes > self._least_bytes + COLLECT_GROWTH_BYTES
+        if has_grown and excess_bytes > FULL_BYTES:
             gc.collect()
-            self._trimmed_s = 0.0
-            self._least_bytes = self._trimmed_bytes()
+            self._trimmed_s = 0.0  # so that a trim is due at once
+            self._least_bytes = self._trim_and_measure()
 
     def _watch(self) -> None:
-        while self._wanted.wait() and not self._is_stopped:
+        """Run the watching thread."""
+        while self._should_watch.wait() and not self._is_stopped:
             self._end_surge()
             time.sleep(WATCH_S)
 
     def _end_surge(self) -> None:
-        beyond_bytes = self._beyond_bytes()  # trimming would wait for the threads that receive
-        if self._surges(beyond_bytes) and beyond_bytes > SHORT_BYTES:
+        """End the receiving calls if the process surges and memory is short. Otherwise trim if it is full."""
+        excess_bytes = self._measure()  # a trim would wait for the threads that receive
+        is_surging = self._detect_surge(excess_bytes)
+        if is_surging and excess_bytes > SHORT_BYTES:
             self._port.end_receiving()
-            self._calm_bytes = beyond_bytes - self._counted_bytes
-        elif beyond_bytes > FULL_BYTES:
-            self._trimmed_bytes()
+            self._calm_bytes = excess_bytes - self._counted_bytes  # only further growth is a new surge
+        elif excess_bytes > FULL_BYTES:
+            self._trim_and_measure()
 
-    def _surges(self, beyond_bytes: int) -> bool:
-        """Take a sample, and return whether it shows a surge."""
+    def _detect_surge(self, excess_bytes: int) -> bool:
+        """Record a sample, and return whether it shows a surge."""
         now_s = time.monotonic()
-        allowed_bytes = (now_s - self._calm_s) * CALM_BYTES_A_SECOND
+        calm_growth_bytes = (now_s - self._calm_s) * CALM_BYTES_A_SECOND
         self._calm_s = now_s
-        # Memory stays for a while after its reservation has ended. That is no growth.
-        self._counted_bytes = max(self._clients.used_bytes, self._counted_bytes - allowed_bytes / 2)
-        uncounted_bytes = beyond_bytes - self._counted_bytes
-        calm_bytes = self._calm_bytes + allowed_bytes
+        # Memory stays in use for a while after its reservation has ended. That must not look like growth.
+        self._counted_bytes = max(self._clients.used_bytes, self._counted_bytes - calm_growth_bytes / 2)
+        uncounted_bytes = excess_bytes - self._counted_bytes
+        calm_bytes = self._calm_bytes + calm_growth_bytes
         self._calm_bytes = min(uncounted_bytes, calm_bytes)
         return uncounted_bytes > calm_bytes + SURGE_BYTES
 
-    def _trimmed_bytes(self) -> int:
-        """Return `_beyond_bytes`, after returning freed blocks if that is due."""
-        beyond_bytes = self._beyond_bytes()
-        if (
-            beyond_bytes <= SHORT_BYTES
-            or self._trim is None
-            or time.monotonic() < self._trimmed_s + TRIM_GAP_S
-        ):
-            return beyond_bytes
+    def _trim_and_measure(self) -> int:
+        """Trim if memory is short and a trim is due. Return the excess after that, in bytes."""
+        excess_bytes = self._measure()
+        if excess_bytes <= SHORT_BYTES or self._trim is None:
+            return excess_bytes
+        if time.monotonic() < self._trimmed_s + TRIM_GAP_S:
+            return excess_bytes
         self._trim(0)
         self._trimmed_s = time.monotonic()
-        return self._beyond_bytes()
+        return self._measure()
 
-    def _beyond_bytes(self) -> int:
-        """Return the anonymous memory of the process, less `client_memory_bytes`."""
+    def _measure(self) -> int:
+        """Return the excess in bytes. It is negative while the process is smaller than the clients' limit."""
         if self._statm is None:
             return 0
-        _, resident, shared, *_ = os.pread(self._statm, 256, 0).split()
-        return (int(resident) - int(shared)) * mmap.PAGESIZE - self._clients.limit_bytes
+        _, resident_pages, shared_pages, *_ = os.pread(self._statm, 256, 0).split()
+        anonymous_bytes = (int(resident_pages) - int(shared_pages)) * mmap.PAGESIZE
+        return anonymous_bytes - self._clients.limit_bytes
 
     def stopped(self, _reason: str) -> None:
         """See `DriverPart.stopped`."""
         self._is_stopped = True
-        self._wanted.set()
+        self._should_watch.set()
         self._thread.join()
         if self._statm is not None:
             os.close(self._statm)

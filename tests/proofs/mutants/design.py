@@ -226,8 +226,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "a session with too many bytes of answers does not even run its lowest serial",
         Edit(
             "raftstate/server/machine/commands/batch.py",
-            "(run_bytes > room_bytes and serial > floor)",
-            "(run_bytes > room_bytes and serial >= floor)",
+            "new_bytes > room_bytes and serial > floor",
+            "new_bytes > room_bytes and serial >= floor",
         ),
         caught_by="test_a_session_over_its_limit_of_bytes_runs_only_the_lowest_serial",
     ),

@@ -18,7 +18,7 @@ MIB = 1 << 20
 def process(monkeypatch):
     process = SimpleNamespace(beyond_bytes=0, now_s=1.0, surges=[], clients=ClientMemory(128 * MIB))
     monkeypatch.setattr(heap, "time", SimpleNamespace(monotonic=lambda: process.now_s, sleep=time.sleep))
-    monkeypatch.setattr(Heap, "_beyond_bytes", lambda _: process.beyond_bytes)
+    monkeypatch.setattr(Heap, "_measure", lambda _: process.beyond_bytes)
     process.port = SimpleNamespace(
         may_receive_much=lambda: False,
         end_receiving=lambda: process.surges.append(process.beyond_bytes // MIB),

@@ -68,63 +68,77 @@ def run_batch(
 ) -> tuple[BatchResult, StoredAnswers]:
     """Run the commands of a batch in their order.
 
+    Every command of the store passes through this loop. It is one long function so that a plain put needs no
+    further call.
+
     Args:
-        keyspace: the keys that they read and write.
+        keyspace: the keys that the commands read and write.
         at: the batch's position in the log.
-        batch: as parsed.
+        batch: the parsed batch.
         checked: the result of its checks.
-        session: with the batch's floor applied.
-        results: the session's answers to the batch's serials, also to those that it has just given up.
+        session: the batch's session, with the batch's floor applied; None: it has none.
+        results: the session's stored answers to the batch's serials, including serials just given up.
 
     Returns:
-        The result of the batch, and the answers that are new in the session.
+        The result of the batch, and the new answers to store in the session.
     """
     if session is None:
         floor = 0
-        ceiling = _SERIAL_END
+        window_end = _SERIAL_END
         room_bytes = BATCH_ANSWERS_BYTES_MAX
     else:
         floor = session.floor
-        ceiling = session.floor + SESSION_WINDOW
+        window_end = session.floor + SESSION_WINDOW
         room_bytes = SESSION_BYTES_MAX - session.stored_bytes
     faults = checked.faults
     budget = keyspace.budget
     budget.begin_batch()
+
     # The most common batch has only new puts that nothing can refuse. It needs none of the checks below.
+    has_only_puts = 0 < len(checked.pairs) == len(checked.serials)
+    may_be_refused = faults or keyspace.requires_needs or room_bytes < 0
     if (
-        0 < len(checked.pairs) == len(checked.serials)
-        and not (faults or keyspace.requires_needs or room_bytes < 0)
-        and floor <= min(checked.serials) <= max(checked.serials) < ceiling
+        has_only_puts
+        and not may_be_refused
+        and floor <= min(checked.serials)
+        and max(checked.serials) < window_end
         and results.keys().isdisjoint(checked.serials)
     ):
         return _put_all(keyspace, checked)
 
-    # The commands that run now. A put without a previous pair needs only its serial and its revision.
-    serials: list[int] = []
-    revisions: list[int] = []
-    answers: list[Answer] = []
-    replacements: dict[int, Answer] = {}
+    # A put that returns no previous pair needs no `Answer`, only its serial and its revision.
+    put_serials: list[int] = []
+    put_revisions: list[int] = []
+    answers: list[Answer] = []  # of all other commands that run now
+    redacted: dict[int, Answer] = {}  # by serial: stored in place of an answer that contains an erased key
     not_run = BatchResult([], [], [])  # repeated answers, and refusals for lack of room
     repeated_bytes = 0
     repeated_pairs = 0
     has_many_pairs = False
     for position, command in enumerate(batch.commands[:]):  # a loop over the field itself is slower
         serial = command.serial
+
+        # 1. Repeat a stored answer, or refuse a stale serial.
         if serial in results or serial < floor:
             pair_bytes, pair_count = _repeat(not_run, serial, results.get(serial), keyspace.revision, floor)
             repeated_bytes += pair_bytes
             repeated_pairs += pair_count
             has_many_pairs = budget.has_many_pairs(repeated_pairs)
             continue
-        run_bytes = budget.answer_bytes
-        is_full = has_many_pairs or repeated_bytes + run_bytes > BATCH_ANSWERS_BYTES_MAX
-        if is_full or serial >= ceiling or (run_bytes > room_bytes and serial > floor):
-            if is_full or session is None:
+
+        # 2. Refuse the command if there is no room for its answer.
+        new_bytes = budget.answer_bytes
+        is_batch_full = has_many_pairs or repeated_bytes + new_bytes > BATCH_ANSWERS_BYTES_MAX
+        is_session_full = new_bytes > room_bytes and serial > floor
+        if is_batch_full or is_session_full or serial >= window_end:
+            if is_batch_full or session is None:
                 fault = _full_fault(session, has_many_pairs)
             else:
                 fault = _window_fault(serial, session)
             not_run.answers.append(Answer(serial, keyspace.revision, fault))
             continue
+
+        # 3. Run it.
         if position in faults:
             answer = Answer(serial, keyspace.revision, faults[position])
         elif position in checked.renewals:
@@ -133,30 +147,34 @@ def run_batch(
             put = command.put
             key = put.key
             needs = put.needs
-            refusal = keyspace.check_needs(key, needs) if needs or keyspace.requires_needs else None
-            previous = refusal or keyspace.put(key, put.value, put.prev_kv, put.lease)
-            if previous is None:
-                serials.append(serial)
-                revisions.append(keyspace.revision)
+            refusal = None
+            if needs or keyspace.requires_needs:
+                refusal = keyspace.check_needs(key, needs)
+            outcome = refusal or keyspace.put(key, put.value, put.prev_kv, put.lease)
+            if outcome is None:
+                put_serials.append(serial)
+                put_revisions.append(keyspace.revision)
                 continue
-            if isinstance(previous, Fault):
-                answer = Answer(serial, keyspace.revision, previous)
+            if isinstance(outcome, Fault):
+                answer = Answer(serial, keyspace.revision, outcome)
             else:
-                answer = Answer(serial, keyspace.revision, prev_kvs=[previous])
+                answer = Answer(serial, keyspace.revision, prev_kvs=[outcome])
         elif command.HasField("erase"):
             answer = _erase(keyspace, serial, command.erase)
-            replacements |= _answers_without_key(command.erase.key, answers)
+            redacted |= _answers_without_key(command.erase.key, answers)
         else:
             answer = _run(keyspace, at, command, checked.simple.get(position))
             if keyspace.to_erase:
                 for key in erase_deleted(keyspace):
-                    replacements |= _answers_without_key(key, (*answers, answer))
+                    redacted |= _answers_without_key(key, (*answers, answer))
         has_many_pairs = budget.has_many_pairs(repeated_pairs)
         answers.append(answer)
 
-    stored = StoredAnswers(serials, revisions, [replacements.get(each.serial, each) for each in answers])
-    result = BatchResult(serials + not_run.serials, revisions + not_run.revisions, answers + not_run.answers)
-    return result, stored
+    answers_to_store = [redacted.get(answer.serial, answer) for answer in answers]
+    result = BatchResult(
+        put_serials + not_run.serials, put_revisions + not_run.revisions, answers + not_run.answers
+    )
+    return result, StoredAnswers(put_serials, put_revisions, answers_to_store)
 
 
 def _put_all(keyspace: Keyspace, checked: BatchCheck) -> tuple[BatchResult, StoredAnswers]:
