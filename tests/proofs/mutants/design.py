@@ -43,8 +43,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "the log is cut up to the last applied entry, not up to the last durable checkpoint",
         Edit(
             "raftstate/server/node/files/log_compaction.py",
-            "        durable_index = self.state.durable_applied_index\n        margin_bytes",
-            "        durable_index = self.log_writer._log.last_hard_state.commit\n        margin_bytes",
+            "        durable_index = self._state.durable_applied_index\n        margin_bytes",
+            "        durable_index = self._log_writer._log.last_hard_state.commit\n        margin_bytes",
         ),
         caught_by="test_the_log_is_not_cut_beyond_a_checkpoint_that_is_not_durable_yet",
     ),
@@ -77,8 +77,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "nodes apply commands without checking them again",
         Edit(
             "raftstate/server/machine/commands/batch.py",
-            "faults, budget = checked.faults, keyspace.budget",
-            "faults, budget = {}, keyspace.budget",
+            "faults = checked.faults",
+            "faults = {}",
         ),
         caught_by="test_a_refused_command_gets_an_answer_and_the_rest_of_its_batch_runs",
     ),
@@ -226,8 +226,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "a session with too many bytes of answers does not even run its lowest serial",
         Edit(
             "raftstate/server/machine/commands/batch.py",
-            "(run_bytes > room_bytes and serial > floor)",
-            "(run_bytes > room_bytes and serial >= floor)",
+            "new_bytes > room_bytes and serial > floor",
+            "new_bytes > room_bytes and serial >= floor",
         ),
         caught_by="test_a_session_over_its_limit_of_bytes_runs_only_the_lowest_serial",
     ),
@@ -293,8 +293,8 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         Edit(
             "raftstate/server/node/files/state_swap.py",
-            "        term = self.log_store.term(meta.index)\n",
-            "        term = self.log_store.term(meta.index) if meta.index >= boundary else meta.term\n",
+            "        term = self._log_store.term(meta.index)\n",
+            "        term = self._log_store.term(meta.index) if meta.index >= boundary else meta.term\n",
         ),
         Edit(
             "raftstate/server/node/files/state_swap.py",
