@@ -74,6 +74,14 @@ def test_a_kill_hides_neither_a_struck_refund_nor_a_repeated_one() -> None:
 
 @pytest.mark.gate
 @pytest.mark.sqlite
+def test_a_lost_charge_is_named_although_another_task_s_handler_parks_the_job() -> None:
+    name = "group | add a wait before charge b | deploy at the kill | kill and cancel after charge b"
+
+    assert_none_is_wrong(cases_named(name, f"{name} | with the option"))
+
+
+@pytest.mark.gate
+@pytest.mark.sqlite
 @pytest.mark.case(194)
 def test_a_restore_repeats_no_charge_of_a_child() -> None:
     assert_none_is_wrong(cases_named("call | restore at wait go"))

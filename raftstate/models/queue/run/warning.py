@@ -62,12 +62,22 @@ async def warn(run: JobRun, is_last_run: bool, has_failed: bool) -> str:
         findings[:0] = *_recorded_steps(run, history, running, has_failed), *_unrecorded_steps(run, history)
         findings += _failed_steps(run, history)
     text = _format([(names, reason) for names, reason in findings if names != []])
+    stored = StoredWarning(doubts, text, _struck_after_loss(run))
+    row = Put(claim.keys.of_run(StepRow.WARNING), codec.encode_row(stored))
     if text and text != calls.last_warning.text:
         log_warning(claim.what, text, is_cancelled=calls.cancels.is_told)
         first = next((call.name for call in history.in_order() if call.last("cancel")), "")
-        row = Put(claim.keys.of_run(StepRow.WARNING), codec.encode_row(StoredWarning(doubts, text)))
         await claim.write_lasting(row, claim.entry(TimelineRow.of_remark("warning", first, text)))
+    elif stored.struck_after_loss != calls.last_warning.struck_after_loss:
+        await claim.write_lasting(row)
     return text
+
+
+def _struck_after_loss(run: JobRun) -> str:
+    """See `StoredWarning.struck_after_loss`. Only the cancel's first call has an entry in the timeline."""
+    calls = run.calls
+    struck = sorted(calls.cancels.raised_in & calls.order.after_loss)
+    return calls.last_warning.struck_after_loss or next(iter(struck), "")
 
 
 def of_interrupted(names: list[str]) -> str:
@@ -163,7 +173,7 @@ def _unrecorded_steps(run: JobRun, history: History) -> Iterator[_Finding]:
         yield struck, f"a lost try may have begun {format_names(struck)} before the cancel"
 
     first = [call for call in history.in_order() if any(each.entry.follows_loss for each in call.written)]
-    names = {call.name for call in first} | run.calls.order.after_loss
+    names = {call.name for call in first} | run.calls.order.after_loss | {_struck_after_loss(run)}
     failed = [each.call.name for each in raised if each.call.name in names]
     failed += (call.name for call in first if call.last("attempt") and not call.last("step"))
     if failed:
