@@ -14,7 +14,6 @@ to wait. Otherwise it asks only when a read needs it.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from math import ceil
 from typing import NamedTuple
 
@@ -77,7 +76,6 @@ class _Bound(NamedTuple):
     arrived_ns: int
 
 
-@dataclass(eq=False, repr=False)
 class Freshness:
     """Keeps the newest confirmation, and asks for new ones.
 
@@ -89,15 +87,22 @@ class Freshness:
         stretch: see `Timing.stretch`.
     """
 
-    clock: Clock
-    read: Callable[[int, ReadDone], None]
-    applied_index: Callable[[], int]
-    error_of: Callable[[Rejected], RaftstateError]
-    confirmation_ns: Callable[[], int] = lambda: 0
-    stretch: float = 1.0
-
-    def __post_init__(self) -> None:
-        self._answer_ns_max = int(ANSWER_NS_MAX * self.stretch)
+    def __init__(
+        self,
+        clock: Clock,
+        read: Callable[[int, ReadDone], None],
+        applied_index: Callable[[], int],
+        error_of: Callable[[Rejected], RaftstateError],
+        confirmation_ns: Callable[[], int] = lambda: 0,
+        stretch: float = 1.0,
+    ) -> None:
+        self._clock = clock
+        self._read = read
+        self._applied_index = applied_index
+        self._error_of = error_of
+        self._confirmation_ns = confirmation_ns
+        self._stretch = stretch
+        self._answer_ns_max = int(ANSWER_NS_MAX * self._stretch)
         self._newest: Confirmed | None = None
         self._waiting: dict[Waiter[Confirmed | Rejected], _Bound] = {}
         """The bounded reads that wait. The answer to anybody's question may be enough for them."""
@@ -117,7 +122,7 @@ class Freshness:
     def newest(self) -> Confirmed | None:
         """Return the newest confirmation that is valid for the current state; None: there is none."""
         newest = self._newest
-        if newest is None or self.applied_index() < newest.applied_index:
+        if newest is None or self._applied_index() < newest.applied_index:
             return None  # the state has been replaced by an older one since
         return newest
 
@@ -125,7 +130,7 @@ class Freshness:
         """Return the maximum age of a state with this confirmation, in us; None: unknown."""
         if abs(self._wall_ahead_ns() - confirmed.wall_ahead_ns) > STEP_NS_MAX:
             return None
-        passed_ns = self.clock.boot_ns() - confirmed.asked_ns
+        passed_ns = self._clock.boot_ns() - confirmed.asked_ns
         return int((passed_ns * DRIFT + READING_NS) / 1_000) + 1
 
     async def confirm(self, timeout_s: float) -> Confirmed:
@@ -137,7 +142,7 @@ class Freshness:
         self._ask(int(timeout_s * 1e9), waiting.resolve)
         outcome = await waiting
         if isinstance(outcome, Rejected):
-            raise self.error_of(outcome)
+            raise self._error_of(outcome)
         return outcome
 
     def is_young(self, age_ms_max: int) -> bool:
@@ -153,13 +158,13 @@ class Freshness:
         that doesn't count, because this node or the answer has stalled.
         """
         self.waited += 1
-        deadline_ns = self.clock.boot_ns() + int(timeout_s * 1e9)
+        deadline_ns = self._clock.boot_ns() + int(timeout_s * 1e9)
         while True:
-            await self.confirm(max(0, deadline_ns - self.clock.boot_ns()) / 1e9)
+            await self.confirm(max(0, deadline_ns - self._clock.boot_ns()) / 1e9)
             allowed_ms = age_ms_max + self._least_age_ms()
             if self._young_enough(allowed_ms) is not None:
                 return
-            if self.clock.boot_ns() >= deadline_ns:
+            if self._clock.boot_ns() >= deadline_ns:
                 raise NoLeaderError(f"{self._describe_too_old(allowed_ms)}: the leader answers too late")
 
     def prefetch(self, timeout_s: float) -> None:
@@ -191,7 +196,7 @@ class Freshness:
                 break
             if isinstance(outcome, Rejected):
                 raise self._refusal(outcome, staleness_ms_max)
-            if self.clock.boot_ns() >= deadline_ns:
+            if self._clock.boot_ns() >= deadline_ns:
                 raise DeadlineError(
                     f"{self._describe_too_old(staleness_ms_max)}: the leader answers too late; raise"
                     " max_lag_ms",
@@ -204,7 +209,7 @@ class Freshness:
         waiting: Waiter[Confirmed | Rejected] = Waiter()
         self._waiting[waiting] = bound
         try:
-            self._ask(max(0, deadline_ns - self.clock.boot_ns()), waiting.resolve)
+            self._ask(max(0, deadline_ns - self._clock.boot_ns()), waiting.resolve)
             return await waiting
         finally:
             del self._waiting[waiting]
@@ -218,14 +223,14 @@ class Freshness:
         return newest if age_ns <= bound.staleness_ms_max * 1_000_000 else None
 
     def _refusal(self, rejected: Rejected, staleness_ms_max: int) -> RaftstateError:
-        error = self.error_of(rejected)
+        error = self._error_of(rejected)
         if not isinstance(error, NoLeaderError):
             return error
         message = f"{self._describe_too_old(staleness_ms_max)}: {error.message}"
         return NoLeaderError(message, field="max_staleness_ms", detail=error.detail)
 
     def _least_age_ms(self) -> int:
-        return ceil(self.confirmation_ns() * DRIFT / 1e6)
+        return ceil(self._confirmation_ns() * DRIFT / 1e6)
 
     def _require_near(self, staleness_ms_max: int) -> None:
         least_ms = self._least_age_ms()
@@ -241,9 +246,9 @@ class Freshness:
 
     def _wall_ahead_ns(self) -> int:
         for _ in range(CLOCK_READS_MAX):
-            boot_ns = self.clock.boot_ns()
-            wall_ns = self.clock.wall_ns()
-            if self.clock.boot_ns() - boot_ns <= READING_NS:
+            boot_ns = self._clock.boot_ns()
+            wall_ns = self._clock.wall_ns()
+            if self._clock.boot_ns() - boot_ns <= READING_NS:
                 break
         return wall_ns - boot_ns
 
@@ -268,7 +273,7 @@ class Freshness:
             if isinstance(outcome, Rejected):
                 done(outcome)
                 return
-            confirmed = Confirmed(outcome, wall_ahead_ns, self.applied_index())
+            confirmed = Confirmed(outcome, wall_ahead_ns, self._applied_index())
             before = self._newest
             if before is None or confirmed.asked_ns >= before.asked_ns:
                 self._newest = confirmed
@@ -278,7 +283,7 @@ class Freshness:
                         waiting.resolve(confirmed)
             done(confirmed)
 
-        self.read(timeout_ns, answered)
+        self._read(timeout_ns, answered)
 
     # -- renewals
 
@@ -286,7 +291,7 @@ class Freshness:
         """Take note of a bounded read. If such reads come often, begin to renew the confirmation for the next
         ones.
         """
-        now_ns = self.clock.boot_ns()
+        now_ns = self._clock.boot_ns()
         before_ns = self._last_read_ns
         self._last_read_ns = now_ns
         if not self.is_renewing and before_ns is not None and now_ns - before_ns <= KEPT_NS:
@@ -294,13 +299,13 @@ class Freshness:
 
     def _unused_ns(self) -> int:
         assert self._last_read_ns is not None
-        return self.clock.boot_ns() - self._last_read_ns
+        return self._clock.boot_ns() - self._last_read_ns
 
     def _renew(self) -> None:
         if self._unused_ns() > KEPT_NS:
             self._next_renewal = None
             return
-        timer = self.clock.call_later(CALM_NS * self.stretch / 1e9, self._renew)
+        timer = self._clock.call_later(CALM_NS * self._stretch / 1e9, self._renew)
         self._next_renewal = timer
 
         def renewed(outcome: Confirmed | Rejected) -> None:
@@ -310,9 +315,9 @@ class Freshness:
             if isinstance(outcome, Rejected):
                 self._next_renewal = None
                 return
-            took_ns = self.clock.boot_ns() - outcome.asked_ns
-            is_prompt = took_ns - self.confirmation_ns() < BUSY_NS
+            took_ns = self._clock.boot_ns() - outcome.asked_ns
+            is_prompt = took_ns - self._confirmation_ns() < BUSY_NS
             interval_ns = BUSY_NS if is_prompt and self._unused_ns() < CALM_NS else CALM_NS
-            self._next_renewal = self.clock.call_later(max(0, interval_ns - took_ns) / 1e9, self._renew)
+            self._next_renewal = self._clock.call_later(max(0, interval_ns - took_ns) / 1e9, self._renew)
 
         self._ask(self._answer_ns_max, renewed)

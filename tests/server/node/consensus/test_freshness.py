@@ -278,7 +278,7 @@ async def test_a_node_asks_regularly_while_bounded_reads_come_and_stops_afterwar
     assert await ask_again() == BUSY_NS
     assert await ask_again(after_ms=5) == CALM_NS  # the nodes are full
     await world.within(1_000)
-    world.freshness.confirmation_ns = lambda: 4 * MS
+    world.freshness._confirmation_ns = lambda: 4 * MS
     assert await ask_again(after_ms=5) == 5 * MS  # they are only far apart
     # The answer took longer than the interval, so the node asks again at once.
     assert await ask_again(after_ms=20) == 20 * MS
