@@ -161,7 +161,7 @@ async def test_all_long_work_of_a_real_node_asks_the_pacer_that_gets_the_lag(
         [(node, loop)] = nodes
         await until_async(lambda: told)
 
-        await store.range(prefix="k", limit=2_000)
+        await store.range(prefix="k", limit=2_000, skip_count=True)
         await until_asked_by("reader")
 
         await store.compact(puts[-1].revision)
