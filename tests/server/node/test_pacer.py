@@ -165,7 +165,7 @@ async def test_all_long_work_of_a_real_node_asks_the_pacer_that_gets_the_lag(
         await until_asked_by("reader")
 
         await store.compact(puts[-1].revision)
-        await until_asked_by("sweep")
+        await until_asked_by("applier")  # for the sweep
 
         # These two run on threads, and ask through `Pacer.work`.
         made = []

@@ -85,7 +85,7 @@ async def test_a_call_for_a_lock_leaves_the_line_as_soon_as_it_is_cancelled(rig,
 @pytest.mark.parametrize("busy_fraction", [-1, 2], ids=["busy", "idle"])
 async def test_the_port_learns_of_the_cancel_of_a_call_that_waits(rig, monkeypatch, busy_fraction):
     monkeypatch.setattr(core, "BUSY_CPU_FRACTION", busy_fraction)
-    monkeypatch.setattr(rig.service.freshness, "read", lambda *_: None)
+    monkeypatch.setattr(rig.service.freshness, "_read", lambda *_: None)
     get = asyncio.create_task(rig.grpc.range(key=b"k"))
     await until_async(lambda: open_calls(rig))
     get.cancel()
