@@ -13,22 +13,29 @@ from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.protocol.operations import Put
 
-MAY_HAVE_WORKED = "its work may not have been undone: its last try has timed out, but may have had an effect"
+_MAY_HAVE_WORKED = "its work may not have been undone: a try has timed out, but may have had an effect"
 
 
 async def has_nothing_to_undo(rows: JobRows, job: JobRecord, timeout: Timeout) -> bool:
-    """Return whether a job waits for a retry, and has no stored call or child. A lost try may hide one."""
-    has_failed = job.status == "waiting" and job.tries > 0 and job.failure is not None
-    if not has_failed or job.resumes_after is not None or job.has_lost_try:
+    """Return whether a job's last try has raised or timed out, and the job has no stored call or child.
+
+    A lost try may hide a call. It makes no difference whether the job has a retry left, or got one by hand.
+    """
+    if job.status not in ("waiting", "dead") or job.resumes_after is not None or job.has_lost_try:
         return False
-    if not job.attempts or job.attempts[-1].started_at != time_of(job.started_ms):
+    if not job.attempts or job.attempts[-1].outcome != "failed":
+        return False
+    if job.started_ms and job.attempts[-1].started_at != time_of(job.started_ms):
         return False  # a stopping worker has put a later try back, perhaps in the middle of a step
+    if job.failure is not None and job.failure.is_final and not job.failure.details:
+        return False  # nothing has raised: the work is done, but its result can't be stored
     return not await has_keys(rows.store, *rows.keys_of(job).steps, timeout)
 
 
-def has_timed_out(job: JobRecord) -> bool:
-    """Return whether a job's last failure was its timeout."""
-    return job.failure is not None and job.failure.text.startswith(TIMED_OUT)
+def timeout_warning(job: JobRecord) -> str:
+    """Return the warning for a job that is cancelled with nothing to undo; empty: no try has timed out."""
+    has_timed_out = any((each.error or "").startswith(TIMED_OUT) for each in job.attempts)
+    return _MAY_HAVE_WORKED if has_timed_out else ""
 
 
 def warning_entry(rows: JobRows, job: JobRecord, text: str) -> Change:

@@ -100,7 +100,7 @@ class Recorder:
         if (after.warning and not after.round_warned_ms) or await rows.store.get(keys.tidy) is None:
             return after
         if await failed_cancel.has_nothing_to_undo(rows, after, None):
-            text = failed_cancel.MAY_HAVE_WORKED if failed_cancel.has_timed_out(after) else ""
+            text = failed_cancel.timeout_warning(after)
             after = after.ended(rows.store, "cancelled", self._rules.keep_s)
         elif after.status == "dead" and await rows.store.get(keys.of_run(StepRow.CANCELLED)) is None:
             with suppress(DataLossError):  # its log has the failure, and a look at its timeline the damage

@@ -55,18 +55,21 @@ async def test_a_failed_child_is_not_started_again_and_holds_up_no_refund(store,
 
 @scopes
 @pytest.mark.parametrize("times_out", [False, True])
-@pytest.mark.parametrize("cancel_comes", ["during the try", "afterwards"])
+@pytest.mark.parametrize(
+    "cancel_comes", ["during the try", "during the last try", "afterwards", "after retry"]
+)
 async def test_a_job_without_calls_is_not_tried_again(store, scope, times_out, cancel_comes):
     tries = []
 
     @raftstate.job(
         wait=0 if cancel_comes == "during the try" else 3_600,
+        retries=0 if cancel_comes in ("during the last try", "after retry") else 4,
         timeout=1 if times_out else None,
         cancel_scope=scope,
     )
     async def ship(context: AsyncJobContext) -> None:
         tries.append(context.tries)
-        if cancel_comes == "during the try":
+        if cancel_comes.startswith("during"):
             await job.cancel(tidy=True)
         await asyncio.sleep(HANG_S if times_out else 0)
         raise ConnectionError
@@ -76,9 +79,63 @@ async def test_a_job_without_calls_is_not_tried_again(store, scope, times_out, c
         async with store.worker(ship):
             await until_it_has_failed(job)
         await job.cancel(tidy=True)
+    if cancel_comes == "after retry":
+        await store.work(ship, until_empty=True)
+        await job.retry()
+        await job.cancel(tidy=True)
     job, warnings = await ended(store, job, ship)
     assert (job.status, tries) == ("cancelled", [1])
     assert ["timed out" in each for each in warnings] == [True] * times_out
+
+
+async def test_a_job_whose_result_is_too_large_has_not_raised(store):
+    @raftstate.job
+    async def report(context: AsyncJobContext) -> bytes:
+        await job.cancel(tidy=True)
+        return bytes(2_000_000)
+
+    job = await store.queue(report).add()
+    job, _ = await ended(store, job, report)
+    assert job.status == "dead"
+
+
+@pytest.mark.parametrize("is_typed", [True, False])
+async def test_a_retried_job_whose_only_step_has_failed_names_it(store, is_typed):
+    def charge() -> None:
+        raise ConnectionError
+
+    async def order(context: AsyncJobContext) -> None:
+        await context.step("charge", charge)
+
+    async def work() -> None:
+        if is_typed:
+            await store.work(raftstate.job(retries=0)(order), until_empty=True)
+        else:
+            await queue.work(order, until_empty=True)
+
+    queue = store.queue("order", retries=0)
+    job = await queue.add()
+    await work()
+    await job.retry()
+    await job.cancel(tidy=True)
+    await work()
+    await job.refresh()
+    [warning] = [event.error for event in await job.timeline() if event.kind == "warning"]
+    assert job.status == "cancelled"
+    assert warning.startswith("'charge' may not have been undone")
+
+
+@scopes
+async def test_an_earlier_try_that_has_timed_out_gives_the_warning(store, scope):
+    @raftstate.job(wait=0, timeout=1, cancel_scope=scope)
+    async def ship(context: AsyncJobContext) -> None:
+        await asyncio.sleep(HANG_S if context.tries == 1 else 0)
+        await job.cancel(tidy=True)
+        raise ConnectionError
+
+    job = await store.queue(ship).add()
+    job, [warning] = await ended(store, job, ship)
+    assert (job.status, "timed out" in warning) == ("cancelled", True)
 
 
 async def test_a_job_that_fails_between_two_steps_until_it_is_dead_names_the_finished_one(store):
