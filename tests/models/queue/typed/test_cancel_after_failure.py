@@ -138,6 +138,40 @@ async def test_an_earlier_try_that_has_timed_out_gives_the_warning(store, scope)
     assert (job.status, "timed out" in warning) == ("cancelled", True)
 
 
+@scopes
+@pytest.mark.parametrize("form", ["call", "map", "first"])
+@pytest.mark.parametrize("has_step", [False, True])
+async def test_a_child_that_fails_its_last_try_keeps_no_cancel_from_its_parent(store, scope, form, has_step):
+    effects = []
+
+    @raftstate.job(retries=0, cancel_scope=scope)
+    async def ship(context: AsyncJobContext, number: int) -> None:
+        if has_step:
+            await context.step("address", str)
+        await job.cancel(tidy=True)
+        raise ConnectionError
+
+    @raftstate.job(wait=0, cancel_scope=scope)
+    async def order(context: AsyncJobContext) -> None:
+        await context.step("charge", effects.append, "charge")
+        try:
+            if form == "first":
+                await context.join("shipped", [await context.start("ship", ship, 1)], first=True)
+            await (context.call("ship", ship, 1) if form == "call" else context.map("ship", ship, [1]))
+        except JobCancelled:
+            await context.call("refund", refund)  # the parent is replayed after this
+            raise
+
+    @raftstate.job
+    async def refund(context: AsyncJobContext) -> None:
+        effects.append("refund")
+
+    job = await store.queue(order).add()
+    job, warnings = await ended(store, job, order, ship, refund)
+    assert (job.status, effects, warnings) == ("cancelled", ["charge", "refund"], [])
+    assert [each.status async for each in store.queue(ship).jobs()] == ["dead" if has_step else "cancelled"]
+
+
 async def test_a_job_that_fails_between_two_steps_until_it_is_dead_names_the_finished_one(store):
     @raftstate.job(wait=0, retries=2, cancel_scope="job")
     async def order(context: AsyncJobContext) -> None:
