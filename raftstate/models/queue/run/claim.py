@@ -117,6 +117,10 @@ class JobClaim:
         """Sequence numbers for this run's log lines and timeline entries."""
         self.label_hashes: Callable[[Labels], Awaitable[list[bytes]]] = partial(label_hashes, rows.store)
         """A child process has no keys, so it replaces this by a request to its parent."""
+        self.open_steps: dict[str, int] = {}
+        """The steps whose attempts run, or ran when the run was stopped, each with its start in ms."""
+        self.tell_parent: Callable[[str, bool], None] | None = None
+        """In a child process, this passes `note_step` on to the worker."""
 
     @property
     def queue_name(self) -> str:
@@ -155,6 +159,15 @@ class JobClaim:
     @cached_property
     def _numbering_log(self) -> asyncio.Lock:
         return asyncio.Lock()
+
+    def note_step(self, name: str, is_open: bool) -> None:
+        """Take note that an attempt of a step begins, or has ended. Threads may call this."""
+        if self.tell_parent is not None:
+            self.tell_parent(name, is_open)
+        elif is_open:
+            self.open_steps[name] = now_ms()
+        elif not self.is_stopped:
+            self.open_steps.pop(name, None)
 
     # ---- writing
 

@@ -5,6 +5,8 @@ result or its failure deletes that row. The key has the try's token, so the time
 An interrupted run leaves its rows. A cancel lets those steps finish, and a `warning` names any that never do.
 
 The job never waits for these writes. One that fails is repeated at the next tick.
+
+A worker that puts a job back first adds rows for all steps that it has interrupted; see `record_interrupted`.
 """
 
 from __future__ import annotations
@@ -20,16 +22,21 @@ import msgspec
 
 from raftstate.errors import RaftstateError
 from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.outages import OUTAGES
 from raftstate.models.base.records import now_ms
 from raftstate.models.codec import codec
 from raftstate.models.queue.run.claim import JobClaim, Suspended
 from raftstate.models.queue.stored.record import JobRecord, is_lost
+from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX, StepRow, below
 from raftstate.models.queue.stored.wait_record import RUNNING_MAX, RunningRecord, RunningStep
 from raftstate.models.queue.timeline.events import running_steps
+from raftstate.protocol.clocks import without_deadlines
 from raftstate.protocol.operations import Delete, Put
 
 SLOW_S = 0.5
+_INTERRUPTED_FROM = 2**32
+"""`record_interrupted` numbers its rows from here, apart from those of `SlowSteps`."""
 
 
 @dataclass(eq=False, slots=True)
@@ -126,8 +133,7 @@ class SlowSteps:
             (), (Put(keys.of_run(StepRow.HAS_SLOW_STEPS), codec.encode(True)), *map(Delete, stale))
         )
         if self._may_have_old_rows:
-            own, (start, end) = keys.running(self._claim.token), below(keys.running())
-            change += Change((), (Delete(start, range_end=own), Delete(own + b"\xff", range_end=end)))
+            change += _delete_rows_of_other_tries(self._claim)
         for each in unstored:
             since_ms = now_ms() - int((time.monotonic() - each.begun_s) * 1_000)
             row = msgspec.msgpack.encode(RunningRecord(each.name[:NAME_LENGTH_MAX], since_ms))
@@ -138,6 +144,47 @@ class SlowSteps:
                     each.is_stored = True
                 self._shown = [each for each in self._shown if each not in ended]
         self._tick_after(SLOW_S / 2)
+
+
+def _delete_rows_of_other_tries(claim: JobClaim) -> Change:
+    own = claim.keys.running(claim.token)
+    start, end = below(claim.keys.running())
+    return Change((), (Delete(start, range_end=own), Delete(own + b"\xff", range_end=end)))
+
+
+async def record_interrupted(claim: JobClaim, rows: JobRows) -> None:
+    """Give each step that a stop has interrupted a row, if the job is still with this worker.
+
+    This runs in the worker, because a child process is killed at once.
+    """
+    try:
+        change = await _missing_rows(claim, rows)
+        if change.operations:
+            with without_deadlines():
+                await claim.commit_once(change)
+    except OUTAGES as error:  # a stop doesn't wait for the store
+        names = list(claim.open_steps)
+        log.warning("%s can't record its interrupted steps %.200s: %s", claim.what, names, error)
+    except RaftstateError:
+        pass  # the job's owner was forgotten, for example; the worker must go on
+
+
+async def _missing_rows(claim: JobClaim, rows: JobRows) -> Change:
+    job = claim.record
+    shown = {step.name for step in (await running_steps(rows, job, None, claim.token)).values()}
+    steps = [RunningRecord(name[:NAME_LENGTH_MAX], ms) for name, ms in claim.open_steps.copy().items()]
+    missing = [step for step in steps if step.name not in shown][: RUNNING_MAX - len(shown)]
+    if not missing:
+        return Change()
+    marker = claim.keys.of_run(StepRow.HAS_SLOW_STEPS)
+    puts = (
+        Put(claim.keys.running(claim.token, number), msgspec.msgpack.encode(step))
+        for number, step in enumerate(missing, _INTERRUPTED_FROM)
+    )
+    change = Change((), (Put(marker, codec.encode(True)), *puts))
+    if job.generation and not job.has_lost_try and await rows.store.get(marker) is None:
+        change += _delete_rows_of_other_tries(claim)  # earlier releases leave those of earlier rounds
+    return change
 
 
 def has_timed_out(job: JobRecord, step: RunningStep) -> bool:

@@ -14,6 +14,7 @@ from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
 from raftstate.models.queue import inbox
 from raftstate.models.queue.run import ending
+from raftstate.models.queue.run.slow_steps import record_interrupted
 from raftstate.models.queue.stored.record import TIMED_OUT
 from raftstate.models.queue.stored.wait_record import Ending
 from raftstate.models.queue.worker import outcomes
@@ -75,6 +76,8 @@ async def run_try(
     # 2. End the function's other tasks. After a failure, forget the errors whose calls may run again.
     await ending.close(run)
     outcome = await ending.conclude(run, outcome)
+    if was_stopped and run.claim.open_steps and not isinstance(outcome, bytes | Failure):
+        await record_interrupted(run.claim, job._rows)
     if outcome is None:
         return  # it was cancelled or taken from this worker, or the worker puts it back
 

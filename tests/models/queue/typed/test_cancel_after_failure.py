@@ -198,8 +198,9 @@ async def test_a_try_that_a_stopping_worker_has_put_back_has_not_raised(store, s
     async def order(context: AsyncJobContext) -> None:
         if context.tries == 1:
             raise ConnectionError
+        await context.step("charge", int if effects else charge)
         try:
-            await context.step("charge", int if effects else charge)
+            await context.sleep("delivery", 3_600)
         except JobCancelled:
             await context.step("refund", effects.append, "refund")
             raise

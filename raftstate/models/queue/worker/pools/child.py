@@ -46,6 +46,7 @@ from raftstate.models.queue.worker.pools.processes import (
     Order,
     Request,
     Setup,
+    Stepped,
     Warned,
     encode_message,
 )
@@ -242,6 +243,7 @@ def _run_order(order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runn
     is_async = inspect.iscoroutinefunction(calls.on_end) if order.has_ended else calls.is_async(job.queue)
     run = job._run
     run.claim.label_hashes = partial(store._ask, "label_hashes")
+    run.claim.tell_parent = lambda name, is_open: parent.send(Stepped(name, is_open))
     run.thread, run.may_be_killed = None if is_async else threading.current_thread(), True
     try:
         job_argument = job if is_async else Job._for_worker(job, _run_on_job_loop)

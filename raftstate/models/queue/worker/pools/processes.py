@@ -99,6 +99,13 @@ class Warned(NamedTuple):
     text: str
 
 
+class Stepped(NamedTuple):
+    """An attempt of a step begins, or has ended; see `JobClaim.note_step`."""
+
+    name: str
+    is_open: bool
+
+
 class Early(NamedTuple):
     """A function's outcome, sent while its steps still run. It is used if the job times out first."""
 
@@ -170,6 +177,8 @@ class _Child:
         self.is_gone = False
         self.outcome: asyncio.Future[TryEnd] = asyncio.get_running_loop().create_future()
         """The outcome of its start, and later that of its current order."""
+        self.all_read: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        """Is done once its last message was read."""
         self.job: AsyncJob | None = None
         self._answering = Tasks()
         self.unconfirmed: dict[bytes, Change] = {}
@@ -183,6 +192,7 @@ class _Child:
             await self._read_messages(reader)
         finally:
             self._answering.cancel()
+            self.all_read.set_result(None)
 
     async def _read_messages(self, reader: asyncio.StreamReader) -> None:
         with suppress(asyncio.IncompleteReadError, ConnectionError):
@@ -197,6 +207,9 @@ class _Child:
                     continue
                 if isinstance(message, Warned) and self.job is not None:
                     self.job._run.warning = message.text
+                    continue
+                if isinstance(message, Stepped) and self.job is not None:
+                    self.job._run.claim.note_step(*message)
                     continue
                 if isinstance(message, Last):
                     self.is_gone, message = True, message.outcome
@@ -366,6 +379,7 @@ class ProcessPool(Pool):
         except asyncio.CancelledError:
             child.kill()
             await job._run.claim.send_again(list(child.unconfirmed.values()))
+            await asyncio.wait([child.all_read], timeout=_AGAIN_S)  # it may just have begun a step
             raise
         self._release(child)
         return outcome

@@ -1,0 +1,93 @@
+"""A stopping worker records the steps that it interrupts, however young, so a tidy cancel lets them end."""
+
+import asyncio
+import threading
+from pathlib import Path
+
+import pytest
+
+import raftstate
+from raftstate import AsyncJobContext, JobCancelled, JobContext
+from raftstate.models.queue.run import slow_steps
+from tests.models.queue.typed.cancelling import ended
+from tests.support.waiting import HANG_S, until_async
+
+pytestmark = pytest.mark.gate
+released = threading.Event()
+
+
+def book(ledger: str, effect: str) -> bool:
+    """Add an effect to a file, and return whether it is the first."""
+    with Path(ledger).open("a") as file:
+        is_first = file.tell() == 0
+        file.write(f"{effect} ")
+    return is_first
+
+
+def charge(ledger: str) -> None:
+    if book(ledger, "charge"):
+        released.wait(HANG_S)
+        raise ConnectionError
+
+
+async def charge_async(ledger: str) -> None:
+    if book(ledger, "charge"):
+        await asyncio.sleep(HANG_S)
+
+
+def order(job: JobContext, ledger: str) -> None:
+    job.step("charge", charge, ledger)
+    try:
+        job.sleep("delivery", 3_600)
+    except JobCancelled:
+        job.step("refund", book, ledger, "refund")
+        raise
+
+
+async def order_async(job: AsyncJobContext, ledger: str) -> None:
+    await job.step("charge", charge_async, ledger)
+    try:
+        await job.sleep("delivery", 3_600)
+    except JobCancelled:
+        await job.step("refund", book, ledger, "refund")
+        raise
+
+
+@pytest.mark.parametrize("scope", ["call", "job"])
+@pytest.mark.parametrize("function", [order, order_async])
+@pytest.mark.parametrize("processes", [None, pytest.param(1, marks=pytest.mark.processes)])
+async def test_a_step_that_has_just_begun_is_undone(store, monkeypatch, tmp_path, scope, function, processes):
+    monkeypatch.setattr(slow_steps, "SLOW_S", HANG_S)
+    definition = raftstate.job(cancel_scope=scope)(function)
+    ledger = tmp_path / "ledger"
+    ledger.touch()
+    released.clear()
+    job = await store.queue(definition).add(str(ledger))
+    async with store.worker(definition, grace=0, processes=processes):
+        await until_async(ledger.read_text)
+    await job.cancel(tidy=True)
+    job, warnings = await ended(store, job, definition)
+    released.set()
+    assert (job.status, ledger.read_text(), warnings) == ("cancelled", "charge charge refund ", [])
+
+
+async def test_a_step_between_two_attempts_is_not_interrupted(store):
+    attempts = []
+
+    def charge() -> None:
+        attempts.append("charge")
+        raise ConnectionError
+
+    @raftstate.job
+    async def order(context: AsyncJobContext) -> None:
+        await context.with_options(retries=1, wait=HANG_S, suspend_after=None).step("charge", charge)
+
+    async def is_pausing():
+        return any(event.kind == "attempt" for event in await job.timeline())
+
+    job = await store.queue(order).add()
+    async with store.worker(order, grace=0.1):
+        await until_async(is_pausing)
+    await job.cancel(tidy=True)
+    job, _ = await ended(store, job, order)
+    assert (job.status, attempts) == ("cancelled", ["charge"])
