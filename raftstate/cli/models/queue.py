@@ -163,9 +163,8 @@ def _show_job(options: ClusterOptions, client: Client, job: Job) -> None:
         if value is not None and name != "waiting_for":
             _print_field(name, printable(value.encode()) if isinstance(value, str) else json_text(value))
     if fields["warning"]:
-        _print_field(
-            "to do", "check these steps, and undo them by hand if needed; don't retry the job after that"
-        )
+        advice = "check what is still in effect, and undo only that by hand; don't retry the job after that"
+        _print_field("to do", advice)
     for label in labels.items():
         _print_field("label", printable("=".join(label).encode()))
     for kept in rounds:

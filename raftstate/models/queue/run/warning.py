@@ -76,16 +76,21 @@ def of_interrupted(names: list[str]) -> str:
 
 def of_unreached_cancel(history: History) -> str:
     """Return the warning for a job that has died before a call could raise its tidy cancel; empty: none."""
-    names = [call.name for call in finished_calls(history)]
-    return _format([(names, "each try has failed before a call could raise the cancel")] if names else [])
+    calls = finished_calls(history)
+    if not calls:
+        return ""
+    # A step may be a refund after an error, so this only says what has run.
+    steps = format_names([call.name for call in calls if call.last("step")], _NAMES_MAX)
+    children = format_names([call.name for call in calls if not call.last("step")], _NAMES_MAX)
+    text = "its work may not have been undone: each try has failed before a call could raise the cancel"
+    return text + f". Finished steps: {steps}" * bool(steps) + f". Children: {children}" * bool(children)
 
 
 def log_warning(what: str, text: str, *, is_cancelled: bool = False) -> None:
     """Log the warning of a job."""
     joint = " was cancelled, and" if is_cancelled else ":"
-    log.warning(
-        "%s%s %s. Check these steps, and undo them by hand unless you retry the job", what, joint, text
-    )
+    advice = "Check what is still in effect, and undo only that by hand, unless you retry the job"
+    log.warning("%s%s %s. %s", what, joint, text, advice)
 
 
 def unfinished_handlers(run: JobRun) -> list[str]:

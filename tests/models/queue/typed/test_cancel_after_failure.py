@@ -172,6 +172,31 @@ async def test_a_child_that_fails_its_last_try_keeps_no_cancel_from_its_parent(s
     assert [each.status async for each in store.queue(ship).jobs()] == ["dead" if has_step else "cancelled"]
 
 
+async def test_a_parent_first_gets_the_error_of_a_dead_child(store, caplog):
+    effects = []
+
+    @raftstate.job(retries=0)
+    async def ship(context: AsyncJobContext) -> None:
+        await context.step("address", str)
+        await job.cancel(tidy=True)
+        raise ConnectionError
+
+    @raftstate.job(wait=0, retries=1, cancel_scope="job")
+    async def order(context: AsyncJobContext) -> None:
+        await context.step("charge", effects.append, "charge")
+        try:
+            await context.call("ship", ship)
+        except ConnectionError:
+            await context.step("refund", effects.append, "refund")
+            raise
+
+    job = await store.queue(order).add()
+    job, [warning] = await ended(store, job, order, ship)
+    assert (job.status, effects) == ("dead", ["charge", "refund"])
+    assert warning.endswith("Finished steps: 'charge', 'refund'. Children: 'ship'")
+    assert "undo them" not in caplog.text
+
+
 async def test_a_job_that_fails_between_two_steps_until_it_is_dead_names_the_finished_one(store):
     @raftstate.job(wait=0, retries=2, cancel_scope="job")
     async def order(context: AsyncJobContext) -> None:
@@ -182,7 +207,8 @@ async def test_a_job_that_fails_between_two_steps_until_it_is_dead_names_the_fin
     job = await store.queue(order).add()
     job, [warning] = await ended(store, job, order)
     assert (job.status, job.tries) == ("dead", 3)
-    assert warning.startswith("'charge' may not have been undone")
+    assert warning.startswith("its work may not have been undone")
+    assert warning.endswith("Finished steps: 'charge'")
 
 
 @scopes
