@@ -118,3 +118,16 @@ def log_failure(rules: Rules, job: JobRecord) -> None:
         log.error("queue %r: job %.200r is dead after try %d: %s", *args, reason)
     else:
         log.warning("queue %r: job %.200r has failed in try %d, and will run again: %s", *args, failure.text)
+
+
+def log_delayed_cancel(rules: Rules, job: JobRecord) -> None:
+    """Log that a tidy cancel must wait for a job's retry, and how to end the job sooner."""
+    parent = "" if job.parent is None else f" Its parent {job.parent.id!r:.80} may wait as long."
+    log.warning(
+        "queue %r: the tidy cancel of job %.200r waits %.0f s for the next try.%s A plain cancel ends this"
+        " job now, but undoes none of its steps",
+        rules.name,
+        job.id,
+        max(0, job.due_ms - now_ms()) / 1_000,
+        parent,
+    )

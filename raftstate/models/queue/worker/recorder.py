@@ -105,6 +105,8 @@ class Recorder:
         elif after.status == "dead" and await rows.store.get(keys.of_run(StepRow.CANCELLED)) is None:
             with suppress(DataLossError):  # its log has the failure, and a look at its timeline the damage
                 text = of_unreached_cancel(await History.read(rows, claimed, 0, None))
+        elif after.status == "waiting" and after.due_ms:
+            outcomes.log_delayed_cancel(self._rules, after)
         if text:
             with without_deadlines():
                 entry = failed_cancel.warning_entry(rows, claimed, text)

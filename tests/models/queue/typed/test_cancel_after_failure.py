@@ -197,6 +197,34 @@ async def test_a_parent_first_gets_the_error_of_a_dead_child(store, caplog):
     assert "undo them" not in caplog.text
 
 
+@scopes
+async def test_the_log_says_how_to_end_a_child_whose_retry_holds_up_a_refund(store, scope, caplog):
+    effects = []
+
+    @raftstate.job(wait=3_600, cancel_scope=scope)
+    async def ship(context: AsyncJobContext) -> None:
+        await context.step("address", str)
+        await job.cancel(tidy=True)
+        raise ConnectionError
+
+    @raftstate.job(cancel_scope=scope)
+    async def order(context: AsyncJobContext) -> None:
+        try:
+            await context.call("ship", ship)
+        except JobCancelled:
+            await context.step("refund", effects.append, "refund")
+            raise
+
+    job = await store.queue(order).add(id="o")
+    async with store.worker(order, ship):
+        await until_async(lambda: "will run again" in caplog.text)
+    assert caplog.text.count("Its parent 'o' may wait as long. A plain cancel ends this job now") == 1
+    [child] = [each async for each in store.queue(ship).jobs()]
+    await child.cancel()
+    job, _ = await ended(store, job, order, ship)
+    assert (job.status, effects) == ("cancelled", ["refund"])
+
+
 async def test_a_job_that_fails_between_two_steps_until_it_is_dead_names_the_finished_one(store):
     @raftstate.job(wait=0, retries=2, cancel_scope="job")
     async def order(context: AsyncJobContext) -> None:
