@@ -60,7 +60,11 @@ _RoundOption = Annotated[int | None, typer.Option(min=1, show_default="the prese
 
 @app.command("list")
 def list_queues(options: ClusterOptions) -> None:
-    """List the queues with their figures. With --json, one object per line."""
+    """List the queues with their figures. With --json, one object per line.
+
+    "waiting" jobs are ready for a worker, and "delayed" ones wait for a time, a message or children. With the
+    running ones, they are "unfinished". "waiting for" counts a job once for each kind of wait that it has.
+    """
     numbers = *_COUNTS, "oldest", "mean time", "unfinished"
     with (
         options.listing("queue", *numbers, "waiting for", right=numbers) as add_row,
@@ -87,8 +91,13 @@ def list_queues(options: ClusterOptions) -> None:
 def _describe_waits(queue: Queue, stats: QueueStats) -> str:
     """Say what the unfinished jobs of a queue wait for."""
     waits = queue._run(wait_counts(queue._async)) if stats.delayed else {}
-    counts = {"worker": stats.waiting, **waits, "due time": stats.delayed - sum(waits.values())}
-    return ", ".join(f"{kind} {count:,}" for kind, count in counts.items() if count > 0)
+    questions = waits.pop("question", 0)
+    parked = waits.pop("any", 0)
+    counts = {"worker": stats.waiting, **waits, "due time": stats.delayed - parked}
+    parts = {kind: f"{kind} {count:,}" for kind, count in counts.items() if count > 0}
+    if questions and "message" in parts:
+        parts["message"] += f" (question {questions:,})"
+    return ", ".join(parts.values())
 
 
 @app.command()

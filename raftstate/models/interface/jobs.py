@@ -31,7 +31,7 @@ async def queue_hints(queue: AsyncQueue, sample: int, limit_s: float) -> list[Hi
 
 
 async def wait_counts(queue: AsyncQueue) -> dict[str, int]:
-    """Return how many jobs wait for a question, a message, children and a sleep."""
+    """Return how many jobs wait for a question, a message, children, a sleep and any; see `count_waits`."""
     return await count_waits(queue._rows, None)
 
 

@@ -15,12 +15,15 @@ import msgspec
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import ListReader, read_keys
 from raftstate.models.base.store import Timeout
+from raftstate.models.base.tuples import Element, unpack
 from raftstate.models.queue.stored.rows import WAITING, JobRows, Listed
 
 _Span = tuple[bytes, bytes]
 
 _STATUSES: tuple[Listed, ...] = ("waiting", "delayed", "running", "done", "dead", "cancelled", "scheduled")
 _WAITS = ("question", "message", "children", "sleep")
+_PARKED_MAX = 10_000
+"""Up to this many keys are read to find the jobs that wait for several kinds of things."""
 _MEAN_JOBS = 100
 """`mean_s` is the mean over this many jobs."""
 _PAGE_ROWS = 50
@@ -80,10 +83,20 @@ async def stats_of(rows: JobRows, timeout: Timeout) -> QueueStats:
 
 
 async def count_waits(rows: JobRows, timeout: Timeout) -> dict[str, int]:
-    """Return how many jobs wait for each kind of thing. A job with several kinds counts for each."""
+    """Return how many jobs wait for each kind of thing, and for "any". A question is a message, too.
+
+    A job with several kinds counts for each. Above `_PARKED_MAX` waits, it also counts repeatedly for "any".
+    """
     reader = ListReader(rows.store, timeout)
     counts = {kind: await _count_rows(reader, [rows.span("parked", kind)]) for kind in _WAITS}
-    counts["message"] -= counts["question"]  # a question is listed as a message, too
+    kinds = [kind for kind in _WAITS if counts[kind] and kind != "question"]
+    counts["any"] = sum(counts[kind] for kind in kinds)
+    if len(kinds) > 1 and counts["any"] <= _PARKED_MAX:
+        ids = set[Element]()
+        for kind in kinds:
+            async for page in reader.pages(*rows.span("parked", kind), keys_only=True):
+                ids.update(unpack(row.key)[-1] for row in page.kvs)
+        counts["any"] = len(ids)
     return counts
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import sys
 from pathlib import Path
@@ -13,6 +14,7 @@ import typer
 import raftstate
 from raftstate.cli.models import queue_retry
 from raftstate.models.base import records
+from raftstate.testing import JobDriver
 from tests.support.commands import Run
 from tests.ui.subscriptions import fire_now, renew
 
@@ -290,4 +292,25 @@ def test_the_list_says_what_unfinished_jobs_wait_for(run: Run) -> None:
             store.queue(ticket).add(question)
         store.work(ticket, until_empty=True)
         store.queue(ticket).add(None)
-    assert run("queue", "list").out.split()[-7:] == b"4 worker 1, question 2, message 1".split()
+    assert run("queue", "list").out.split()[-7:] == b"4 worker 1, message 3 (question 2)".split()
+
+
+@pytest.mark.gate
+@pytest.mark.usefixtures("_worked")
+def test_a_job_with_several_waits_hides_no_kind_in_the_list(run: Run) -> None:
+    @raftstate.job(name="tickets")
+    async def ticket(job: raftstate.AsyncJobContext) -> None:
+        await asyncio.gather(
+            job.receive(raftstate.Topic("approval", bool), question="Refund?"),
+            job.receive(raftstate.Topic("parcel", bool)),
+            job.sleep("reminder", 3_600),
+        )
+
+    async def prepare() -> None:
+        async with raftstate.connect_async(timeout=60) as store:
+            await store.queue(ticket).add()
+            await JobDriver().run_async(store, ticket, skip=0)
+            await store.queue(ticket).add(delay=3_600)
+
+    asyncio.run(prepare())
+    assert run("queue", "list").out.split()[-10:] == b"2 message 1 (question 1), sleep 1, due time 1".split()
