@@ -79,8 +79,9 @@ class Schedule:
     that doesn't divide its field, or exceeds its range. If you mean those times, write a list or a range:
     `1-31/2`.
 
-    Any worker of the queue that knows the zone adds the jobs, even a busy one. A fixed time that daylight
-    saving skips runs right after the gap, and a repeated one runs once.
+    Any worker of the queue that knows the zone adds the jobs, even a busy one. A time is *fixed* if neither
+    its minute nor its hour begins with `*`. A fixed time that daylight saving skips runs right after the gap,
+    and a repeated one runs once.
     """
 
     cron: str

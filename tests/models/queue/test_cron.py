@@ -38,7 +38,7 @@ def test_steps_that_fit_get_no_warning(cron: str) -> None:
 def test_the_warning_has_the_true_times_and_the_schedule_is_added(
     store: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
-    times = "1970-01-01 01:00:00, 1970-01-01 02:00:00, 1970-01-01 03:00:00 (UTC)"
+    times = "1970-01-01 01:00:00+00:00, 1970-01-01 02:00:00+00:00, 1970-01-01 03:00:00+00:00 (UTC)"
     assert doubt_about("*/90 * * * *", "UTC", 0).endswith(f"Its next times are {times}")
     assert store.queue("q").add(id="s", cron="*/90 * * * *").status == "scheduled"
     assert "cron '*/90 * * * *' has the step */90" in caplog.text

@@ -256,6 +256,7 @@ async def test_the_oldest_job_may_have_any_priority(
         ({"cron": "* * * * *"}, "needs an id"),
         ({"id": "a", "cron": "daily"}, "cron must have minute, hour"),
         ({"id": "a", "cron": "0 0 32 2 *"}, "cron must have minute, hour"),
+        ({"id": "a", "cron": "0 0 7 * * ?"}, "cron with six fields must have second, minute, hour"),
         ({"id": "a", "cron": "0 0 31 2 *"}, "names a date that never comes"),
         ({"id": "a", "cron": "0 0 0 31 4,jun *"}, "names a date that never comes"),
         ({"id": "a", "cron": "0 0 */31 2 1#5"}, "names a date that never comes"),

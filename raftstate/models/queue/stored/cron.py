@@ -59,9 +59,14 @@ def next_ms(cron: str, zone: str, after_ms: int) -> int:
                 " of a month, write L as the day",
                 field="cron",
             ) from None
+        rule = "cron must have minute, hour, day, month and weekday (0-7; 1 is Monday), such as '0 7 * * 1',"
+        if isinstance(cron, str) and len(cron.split()) == 6:
+            rule = (
+                "cron with six fields must have second, minute, hour, day, month and weekday (0-7; 1 is"
+                " Monday; * for any), such as '0 0 7 * * 1',"
+            )
         raise InvalidArgumentError(
-            "cron must have minute, hour, day, month and weekday (0-7; 1 is Monday), such as '0 7 * * 1',"
-            f" or be one of {', '.join(_NICKNAMES)}; got {cron!r:.80}: {str(error).lower()}",
+            f"{rule} or be one of {', '.join(_NICKNAMES)}; got {cron!r:.80}: {str(error).lower()}",
             field="cron",
         ) from None
 
@@ -114,7 +119,7 @@ def doubt_about(cron: str, zone: str, after_ms: int) -> str | None:
     times = []
     for _ in range(3):
         after_ms = next_ms(cron, zone, after_ms)
-        times.append(f"{datetime.fromtimestamp(after_ms // 1_000, ZoneInfo(zone)):%Y-%m-%d %H:%M:%S}")
+        times.append(datetime.fromtimestamp(after_ms // 1_000, ZoneInfo(zone)).isoformat(" "))
     return f"cron {cron!r} {'. It also '.join(doubts)}. Its next times are {', '.join(times)} ({zone})"
 
 
