@@ -4,6 +4,10 @@ The work runs without sleeps while the lag stays as low as it was before. When t
 between its steps, and the longer the lag stays high, the longer it sleeps. It never stops, because a
 follower may be waiting for the result. If the lag stays high while the work is at its slowest, it has other
 causes. It then counts as usual, and the work speeds up again.
+
+The work must yield before writers do. Writers wait for a follower with readers from `HARMLESS_LAG_NS` on
+(`consensus.flow.lag_limit`), and that keeps the lag near its usual value. So where that limit applies, the
+work slows down at the same lag, whatever is usual.
 """
 
 from __future__ import annotations
@@ -39,17 +43,23 @@ class Pacer:
         self.sleep_ratio = 0.0
         """How long the work sleeps, as a multiple of the step before."""
 
-    def note_lag(self, lag_ns: int) -> None:
-        """Take a tick's highest lag. Slow the work down if it is too high, and otherwise speed it up."""
+    def note_lag(self, lag_ns: int, is_lag_limited: Callable[[], bool]) -> None:
+        """Take a tick's highest lag. Slow the work down if it is too high, and otherwise speed it up.
+
+        `is_lag_limited`: returns whether writers may have to wait for this lag.
+        """
         is_idle = self._now_ns() >= self._idle_at_ns
         if is_idle or self.sleep_ratio == SLEEP_RATIO_MAX:
             self._usual_ns.append(lag_ns)
         if is_idle:
             self.sleep_ratio = 0.0
-        elif lag_ns > max(HARMLESS_LAG_NS, TOLERANCE * median_low(self._usual_ns)):
+        elif lag_ns > HARMLESS_LAG_NS and (is_lag_limited() or self._is_unusual(lag_ns)):
             self.sleep_ratio = min(SLEEP_RATIO_MAX, 1.5 * self.sleep_ratio + 0.5)
         else:
             self.sleep_ratio = max(0.0, 0.75 * self.sleep_ratio - 0.02)
+
+    def _is_unusual(self, lag_ns: int) -> bool:
+        return lag_ns > TOLERANCE * median_low(self._usual_ns)
 
     def sleep_s(self, step_s: float) -> float:
         """Return how long to sleep after a step of background work that took so long."""

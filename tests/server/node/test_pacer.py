@@ -24,6 +24,7 @@ class Rig:
 
     def __init__(self) -> None:
         self.now_s, self.slept_s = 100.0, 0.0
+        self.is_lag_limited = False
         self.pacer = Pacer(lambda: round(self.now_s * 1e9))
 
     def sleep(self, seconds: float) -> None:
@@ -33,14 +34,14 @@ class Rig:
     def idle(self, lag_ms: int) -> None:
         self.now_s += 60
         for _ in range(USUAL_TICKS):
-            self.pacer.note_lag(lag_ms * 1_000_000)
+            self.pacer.note_lag(lag_ms * 1_000_000, lambda: self.is_lag_limited)
 
     def sleeps(self, lags_ms: list[int], step_s: float = STEP_S) -> list[float]:
         """Do a step of work at each lag, and return the sleep after each."""
         work, sleeps = self.pacer.work(lambda: None, lambda *_: None), []
         work.pause()
         for lag_ms in lags_ms:
-            self.pacer.note_lag(lag_ms * 1_000_000)
+            self.pacer.note_lag(lag_ms * 1_000_000, lambda: self.is_lag_limited)
             self.now_s, self.slept_s = self.now_s + step_s, 0.0
             work.pause()
             sleeps.append(round(self.slept_s, 6))
@@ -73,6 +74,13 @@ def test_a_lag_that_sleeping_does_not_lower_becomes_the_usual_one(rig: Rig) -> N
     rig.idle(5)
     assert rig.sleeps([60] * USUAL_TICKS * 2)[-1] == 0
     assert rig.sleeps([130])[-1] > 0
+
+
+def test_where_writers_wait_for_the_lag_the_work_slows_down_at_their_threshold(rig: Rig) -> None:
+    rig.is_lag_limited = True
+    rig.idle(25)
+    assert rig.sleeps([20] * 10) == [0] * 10
+    assert rig.sleeps([21] * USUAL_TICKS * 2)[-1] == SLEEP_RATIO_MAX * STEP_S
 
 
 def test_a_step_that_has_waited_for_the_disk_earns_no_long_sleep(rig: Rig) -> None:
@@ -153,7 +161,7 @@ async def test_all_long_work_of_a_real_node_asks_the_pacer_that_gets_the_lag(
         assert {pacer for pacer, _ in asked} == told
 
     monkeypatch.setattr(Node, "_make_driver", remember)
-    monkeypatch.setattr(Pacer, "note_lag", lambda pacer, *_: told.add(pacer))
+    monkeypatch.setattr(Pacer, "note_lag", lambda pacer, *_, **__: told.add(pacer))
     monkeypatch.setattr(Pacer, "sleep_s", sleep_s)
     async with connect_async(f"embedded:{tmp_path / 'store'}", timeout=60) as store:
         for _ in range(2):

@@ -9,6 +9,7 @@ import threading
 import time
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -286,6 +287,35 @@ async def test_the_answers_of_a_group_leave_corked_and_no_socket_stays_so(served
     monkeypatch.setattr(core, "WATCH_S", 60)
     await asyncio.gather(*(served.kv.Get(kv_pb2.GetRequest(key=b"k")) for _ in range(200)))
     assert states == {(1, 0)}
+
+
+@pytest.mark.parametrize(
+    ("is_busy", "calls", "gathers"),
+    [(True, core.GATHER_CALLS_MIN, True), (True, core.GATHER_CALLS_MIN - 1, False), (False, 20, False)],
+)
+async def test_only_a_busy_port_with_several_open_calls_lets_its_events_gather(
+    served, monkeypatch, is_busy, calls, gathers
+):
+    monkeypatch.setattr(core, "WATCH_S", 600)  # it would measure anew whether the node is busy
+    port, loop, gate = served.server._server, asyncio.get_running_loop(), Gate()
+    served.node.on_write = gate
+    port._is_busy = is_busy
+    waits_s = []
+
+    def call_later(delay_s, callback, *arguments):
+        if callback == port._take_events:
+            waits_s.append(delay_s)
+        return loop.call_later(delay_s, callback, *arguments)
+
+    monkeypatch.setattr(port, "loop", Mock(wraps=loop, call_later=call_later))
+    held = [served.kv.Put(kv_pb2.PutRequest(key=b"k")) for _ in range(calls)]
+    await until_async(lambda: sum(served.node.commands) == calls)
+    for _ in range(10):  # the port looks once more, and finds no event
+        await asyncio.sleep(0)
+    gate.open()
+    await asyncio.gather(*held)
+    assert bool(waits_s) == gathers
+    assert all(wait_s <= core.GATHER_S_MAX for wait_s in waits_s)
 
 
 @pytest.mark.parametrize("then", ["timer", "stop"])

@@ -15,6 +15,7 @@ The driver only uses the clock, disk, network and random source that it is given
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
+from functools import partial
 from typing import Any, TypeVarTuple
 
 from raftstate._util.logs import get_logger
@@ -49,6 +50,7 @@ from raftstate.server.node.consensus.writes.proposals import Proposals
 from raftstate.server.node.consensus.writes.requests import DriverCalls, Requests
 from raftstate.server.node.environment import Timing, World
 from raftstate.server.node.health import Health
+from raftstate.server.node.pacer import Pacer
 from raftstate.server.node.peers.frames import FrameError
 from raftstate.server.node.peers.messages import (
     Basis,
@@ -206,6 +208,15 @@ class Driver:
         """
         self.parts.add(part)
         self._handlers.update(part.handlers)
+
+    def report_lag_to(self, pacer: Pacer) -> None:
+        """Give the pacer of background work each tick's highest lag."""
+        self.lag.on_peak = partial(pacer.note_lag, is_lag_limited=self._is_lag_limited)
+
+    def _is_lag_limited(self) -> bool:
+        """Return whether writers may wait for the lag that this node measures: see `flow.lag_limit`."""
+        has_readers = bool(self.lag_limit.followers) if self._role is Role.LEADER else self.is_followed()
+        return has_readers and self.lag_limit.is_on
 
     def _health_changed(self) -> None:
         for part in self.parts:

@@ -26,6 +26,22 @@ def test_a_small_write_waits_for_some_milliseconds_of_bulk_on_any_machine(cost_u
 
 
 @pytest.mark.gate
+def test_a_leader_that_is_short_of_cpu_keeps_its_log_short_for_small_writes():
+    """Entries then commit slowly for lack of CPU, and that must not be taken for distance."""
+    bulk = Bulk(50, one_way_ms=10, settle_s=0)
+    admission = bulk.leader.driver.admission
+    note_apply = admission.note_apply
+    admission.note_apply = lambda time, work: note_apply(ApplyTime(time.took_ns, time.took_ns // 2), work)
+    bulk.cluster.run_for(2)
+    most_work = 0
+    for _ in range(200):
+        bulk.cluster.run_for(0.005)
+        sent = bulk.leader.driver.proposals.in_log(bulk.leader.driver.applied_index)
+        most_work = max(most_work, sum(each.work for each in sent))
+    assert 0.9 < most_work / admission.batch_operations < 1.5
+
+
+@pytest.mark.gate
 def test_distance_does_not_shrink_the_rate():
     assert Bulk(50, one_way_ms=80).busy_share() > 0.85
 

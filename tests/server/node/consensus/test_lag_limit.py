@@ -109,6 +109,39 @@ def test_it_also_keeps_up_with_batches_that_are_only_just_large(writers, clients
     assert max(bulk.lags_ms) < 50
 
 
+@pytest.mark.gate
+def test_background_work_on_a_follower_yields_before_the_writers_do():
+    bulk = Read(1.15 * BATCH_MS)
+    bulk.cluster.run_for(4)  # so that a lag near the limit is the usual one
+    pacer, step_s, sleeps_s = bulk.follower.pacer, 0.004, []
+
+    def work():
+        sleeps_s.append(pacer.sleep_s(step_s))
+        busy_share = step_s / (step_s + sleeps_s[-1])
+        bulk.batch_ms = BATCH_MS * (1.15 + 0.4 * busy_share)  # the work takes the follower's CPU
+        bulk.cluster.time.call_later(step_s + sleeps_s[-1], work)
+
+    work()
+    bulk.cluster.run_for(5)
+    held_before_s = bulk.held_s()
+    sleeps_s.clear()
+    bulk.lags_ms.clear()
+    bulk.cluster.run_for(1)
+    assert bulk.held_s() > held_before_s
+    assert sum(sleeps_s) > 0.5, "while writers wait, the work mostly sleeps"
+    assert len(sleeps_s) * step_s > 0.2, "but it goes on"
+    assert max(bulk.lags_ms) < 50
+
+
+@pytest.mark.parametrize("is_on", [True, False])
+def test_the_pacer_knows_on_which_nodes_writers_wait_for_the_lag(is_on):
+    bulk = Read(BATCH_MS)
+    nodes = [bulk.leader, bulk.follower, bulk.followers[0]]
+    for node in nodes:
+        node.driver.lag_limit.is_on = is_on
+    assert [node.driver._is_lag_limited() for node in nodes] == [is_on, is_on, False]
+
+
 def test_nothing_waits_while_the_lag_is_harmless():
     bulk = Read(BATCH_MS)
     assert bulk.busy_share() > FULL_SHARE

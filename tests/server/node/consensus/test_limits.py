@@ -62,7 +62,6 @@ def test_the_earliest_retry_counts_but_none_is_shorter_than_a_timer():
 
 
 def test_a_new_limit_is_one_function_in_the_leader_s_list():
-    """This is the example of the node's design page."""
     bulk = Bulk(50, writers=0, settle_s=0)
     opens_ns = bulk.cluster.time.now_ns + 7 * MS
 
