@@ -27,8 +27,8 @@ async def has_nothing_to_undo(rows: JobRows, job: JobRecord, timeout: Timeout) -
         return False
     if job.started_ms and job.attempts[-1].started_at != time_of(job.started_ms):
         return False  # a stopping worker has put a later try back, perhaps in the middle of a step
-    if job.failure is not None and job.failure.is_final and not job.failure.details:
-        return False  # nothing has raised: the work is done, but its result can't be stored
+    if job.failure is not None and job.failure.is_final:
+        return False  # that is the job's outcome, and its parent may have a handler for it
     return not await has_keys(rows.store, *rows.keys_of(job).steps, timeout)
 
 

@@ -369,9 +369,6 @@ class Joining(Waiting):
         await self._read_outcomes(wanted)
         if not (failed := self._failed(wanted)):
             return await super()._end(ended, change)
-        if self._row is not None and self._decode(self._row).ended_ms:
-            # An earlier try has got this error. As in a step that has failed, the cancel now comes first.
-            await landing.check_cancel(run, self.call, self._row)
         statuses = [self._outcomes[name][1].status if name in self._outcomes else None for name in failed]
         if self._is_cancel_due and (None in statuses or "cancelled" in statuses):
             await landing.raise_cancel(run, self.call)

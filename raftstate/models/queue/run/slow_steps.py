@@ -80,13 +80,17 @@ class SlowSteps:
 
     @contextmanager
     def ending(self, name: str) -> Iterator[tuple[Delete, ...]]:
-        """Wrap the commit of an attempt's outcome. Yield the deletes that the commit must include."""
+        """Wrap the commit of an attempt's outcome. Yield the deletes that the commit must include.
+
+        The outcome also ends the step's earlier interruptions. Otherwise no cancel could land in it any more.
+        """
         attempt = self._running.pop(name, None)
+        earlier = [Delete(key) for key, step in self.interrupted.items() if step.name == name][:RUNNING_MAX]
         if attempt is None or not attempt.key:
-            yield ()
+            yield tuple(earlier)
             return
         was_stored = attempt.is_stored
-        yield (Delete(attempt.key),)
+        yield (Delete(attempt.key), *earlier)
         if was_stored and attempt in self._shown:  # otherwise its put may come later, so a tick deletes again
             self._shown.remove(attempt)
 
@@ -164,7 +168,7 @@ async def record_interrupted(claim: JobClaim, rows: JobRows) -> None:
         if change.operations:
             with without_deadlines():
                 await claim.commit_once(change)
-    except RaftstateError as error:  # a stop doesn't wait for the store, and other jobs must be put back
+    except RaftstateError as error:  # no retry, because the stop must go on
         names = list(claim.open_steps)
         log.warning("%s can't record its interrupted steps %.200s: %s", claim.what, names, error)
 

@@ -110,10 +110,13 @@ def after_late_result(
 
 def log_failure(rules: Rules, job: JobRecord) -> None:
     """Log why the last try of a job has failed, if it has."""
-    if (failure := job.failure) is None or job.status == "cancelled":
+    failure = job.failure
+    if failure is None:
         return
     args = rules.name, job.id, job.tries
-    if job.status == "dead":
+    if job.status == "cancelled":
+        log.warning("queue %r: job %.200r has failed in try %d, and is cancelled: %s", *args, failure.text)
+    elif job.status == "dead":
         reason = failure.traceback.rstrip() or failure.text
         log.error("queue %r: job %.200r is dead after try %d: %s", *args, reason)
     else:

@@ -58,7 +58,7 @@ async def test_a_failed_child_is_not_started_again_and_holds_up_no_refund(store,
 @pytest.mark.parametrize(
     "cancel_comes", ["during the try", "during the last try", "afterwards", "after retry"]
 )
-async def test_a_job_without_calls_is_not_tried_again(store, scope, times_out, cancel_comes):
+async def test_a_job_without_calls_is_not_tried_again(store, caplog, scope, times_out, cancel_comes):
     tries = []
 
     @raftstate.job(
@@ -86,6 +86,7 @@ async def test_a_job_without_calls_is_not_tried_again(store, scope, times_out, c
     job, warnings = await ended(store, job, ship)
     assert (job.status, tries) == ("cancelled", [1])
     assert ["timed out" in each for each in warnings] == [True] * times_out
+    assert "try 1" in caplog.text, "the log has the failure"
 
 
 async def test_a_job_whose_result_is_too_large_has_not_raised(store):
@@ -140,14 +141,11 @@ async def test_an_earlier_try_that_has_timed_out_gives_the_warning(store, scope)
 
 @scopes
 @pytest.mark.parametrize("form", ["call", "map", "first"])
-@pytest.mark.parametrize("has_step", [False, True])
-async def test_a_child_that_fails_its_last_try_keeps_no_cancel_from_its_parent(store, scope, form, has_step):
+async def test_a_child_that_fails_its_last_try_keeps_no_cancel_from_its_parent(store, scope, form):
     effects = []
 
     @raftstate.job(retries=0, cancel_scope=scope)
     async def ship(context: AsyncJobContext, number: int) -> None:
-        if has_step:
-            await context.step("address", str)
         await job.cancel(tidy=True)
         raise ConnectionError
 
@@ -159,17 +157,42 @@ async def test_a_child_that_fails_its_last_try_keeps_no_cancel_from_its_parent(s
                 await context.join("shipped", [await context.start("ship", ship, 1)], first=True)
             await (context.call("ship", ship, 1) if form == "call" else context.map("ship", ship, [1]))
         except JobCancelled:
-            await context.call("refund", refund)  # the parent is replayed after this
+            await context.step("refund", effects.append, "refund")
             raise
 
-    @raftstate.job
-    async def refund(context: AsyncJobContext) -> None:
-        effects.append("refund")
+    job = await store.queue(order).add()
+    job, warnings = await ended(store, job, order, ship)
+    assert (job.status, effects, warnings) == ("cancelled", ["charge", "refund"], [])
+
+
+@scopes
+@pytest.mark.parametrize("is_final", [False, True])
+async def test_a_dead_child_s_error_reaches_its_handler_in_spite_of_a_cancel(store, scope, is_final):
+    """The child has a step, or has raised an error that no retry would mend. The handler fails once."""
+    effects = []
+
+    @raftstate.job(retries=0)
+    async def ship(context: AsyncJobContext) -> None:
+        if not is_final:
+            await context.step("address", int)
+        await job.cancel(tidy=True)
+        raise raftstate.NonRetryableError("no such address") if is_final else ConnectionError
+
+    @raftstate.job(wait=0, cancel_scope=scope)
+    async def order(context: AsyncJobContext) -> None:
+        await context.step("charge", effects.append, "charge")
+        try:
+            await context.call("ship", ship)
+        except (ConnectionError, raftstate.NonRetryableError):
+            effects.append("lookup")
+            if effects.count("lookup") == 1:
+                raise TimeoutError from None
+            await context.step("refund", effects.append, "refund")
 
     job = await store.queue(order).add()
-    job, warnings = await ended(store, job, order, ship, refund)
-    assert (job.status, effects, warnings) == ("cancelled", ["charge", "refund"], [])
-    assert [each.status async for each in store.queue(ship).jobs()] == ["dead" if has_step else "cancelled"]
+    job, warnings = await ended(store, job, order, ship)
+    assert effects[:3] == ["charge", "lookup", "lookup"]
+    assert effects[3:] == ["refund"] if scope == "job" else "'charge'" in warnings[0]
 
 
 async def test_a_parent_first_gets_the_error_of_a_dead_child(store, caplog):

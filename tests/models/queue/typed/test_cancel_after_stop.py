@@ -71,6 +71,31 @@ async def test_a_step_that_has_just_begun_is_undone(store, monkeypatch, tmp_path
     assert (job.status, ledger.read_text(), warnings) == ("cancelled", "charge charge refund ", [])
 
 
+@pytest.mark.parametrize("scope", ["call", "job"])
+async def test_a_step_that_has_failed_since_the_stop_is_not_interrupted_any_more(store, scope):
+    effects = []
+
+    async def ship() -> None:
+        effects.append("ship")
+        await asyncio.sleep(HANG_S if effects == ["ship"] else 0)
+        await job.cancel(tidy=True)
+        raise ConnectionError
+
+    @raftstate.job(wait=0, cancel_scope=scope)
+    async def order(context: AsyncJobContext) -> None:
+        try:
+            await context.step("ship", ship)
+        except JobCancelled:
+            await context.step("refund", effects.append, "refund")
+            raise
+
+    job = await store.queue(order).add()
+    async with store.worker(order, grace=0):
+        await until_async(lambda: effects)
+    job, _ = await ended(store, job, order)
+    assert (job.status, effects) == ("cancelled", ["ship", "ship", "refund"])
+
+
 async def test_a_step_between_two_attempts_is_not_interrupted(store):
     attempts = []
 
