@@ -6,8 +6,8 @@ follower may be waiting for the result. If the lag stays high while the work is 
 causes. It then counts as usual, and the work speeds up again.
 
 The work must yield before writers do. Writers wait for a follower with readers from `HARMLESS_LAG_NS` on
-(`consensus.flow.lag_limit`), and that keeps the lag near its usual value. So where that limit applies, the
-work slows down at the same lag, whatever is usual.
+(`consensus.flow.lag_limit`), and that keeps the lag near its usual value. So while bulk writers may have to
+wait, the work slows down at the same lag, whatever is usual.
 """
 
 from __future__ import annotations

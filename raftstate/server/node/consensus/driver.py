@@ -77,6 +77,10 @@ DEADLINES_NS = 20_000_000
 """The time between two checks of the deadlines, once requests or reads have to wait. Most are answered long
 before their deadline, so they get no timer unless a tick finds them.
 """
+LAG_LIMITED_NS = 1_000_000_000
+"""Writers count as limited by the lag for this long after a leader has held one back for it, or a follower
+has reported a bulk entry.
+"""
 
 
 class Driver:
@@ -215,8 +219,10 @@ class Driver:
 
     def _is_lag_limited(self) -> bool:
         """Return whether writers may wait for the lag that this node measures: see `flow.lag_limit`."""
-        has_readers = bool(self.lag_limit.followers) if self._role is Role.LEADER else self.is_followed()
-        return has_readers and self.lag_limit.is_on
+        last_ns = self.lag_limit.held_ns if self._role is Role.LEADER else self.meters.bulk_reported_ns
+        if last_ns is None or not self.lag_limit.is_on:
+            return False
+        return self._clock.monotonic_ns() < last_ns + LAG_LIMITED_NS
 
     def _health_changed(self) -> None:
         for part in self.parts:

@@ -28,6 +28,8 @@ class Meters(DriverPart):
         self._driver = driver
         self.due: set[int] = set()
         """The peers whose next heartbeat or answer gets measurements, even if it has a context."""
+        self.bulk_reported_ns: int | None = None
+        """When this node last reported a bulk entry."""
         self._reporting: set[int] = set()
         """The peers that have sent an `applied_index` as leaders, or a `log_write_ns` as followers. Early
         releases send neither, so all their heartbeats and answers count.
@@ -43,6 +45,7 @@ class Meters(DriverPart):
         raft = driver.raw.raft
         if raft.lead in (NONE, raft.id) or not last_bulk_index(results) or not driver.is_followed():
             return
+        self.bulk_reported_ns = driver.world.clock.monotonic_ns()
         answer = HeartbeatAnswer(is_unasked=True)
         driver.lag.report(answer)
         driver.stalls.report(answer)

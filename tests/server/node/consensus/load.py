@@ -117,4 +117,4 @@ def request(work, client=None, *, only_renews=False, arrived_ns=0):
 def in_log(*sent):
     """Return what a leader has in flight with these requests."""
     size_bytes = sum(each.size_bytes for each in sent)
-    return InFlight(sent, size_bytes, leads=True, has_leases=False, commands_max=WINDOW_COMMANDS_MAX)
+    return InFlight(list(sent), size_bytes, leads=True, has_leases=False, commands_max=WINDOW_COMMANDS_MAX)

@@ -135,11 +135,15 @@ def test_background_work_on_a_follower_yields_before_the_writers_do():
 
 @pytest.mark.parametrize("is_on", [True, False])
 def test_the_pacer_knows_on_which_nodes_writers_wait_for_the_lag(is_on):
-    bulk = Read(BATCH_MS)
+    bulk = Read(1.25 * BATCH_MS)
     nodes = [bulk.leader, bulk.follower, bulk.followers[0]]
     for node in nodes:
         node.driver.lag_limit.is_on = is_on
     assert [node.driver._is_lag_limited() for node in nodes] == [is_on, is_on, False]
+    bulk._send = lambda: None
+    bulk.cluster.run_for(2.5)
+    assert bulk.leader.driver.lag_limit.followers
+    assert not any(node.driver._is_lag_limited() for node in nodes), "only bulk waits, and there is none"
 
 
 def test_nothing_waits_while_the_lag_is_harmless():

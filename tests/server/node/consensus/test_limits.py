@@ -11,7 +11,8 @@ from raftstate.server.node.consensus.flow.backlog import OVERDUE_NS, Backlog
 from raftstate.server.node.consensus.flow.holds import Hold
 from raftstate.server.node.consensus.flow.limits import PAUSE_NS_MIN, WINDOW_COMMANDS_MAX, hold_for_window
 from raftstate.server.node.consensus.flow.request import BULK_WORK, COMMAND_BYTES, Kind
-from tests.server.node.consensus.load import MS, Bulk, in_log, puts, renewal, request, submit
+from raftstate.server.node.consensus.writes.gate import UNLIMITED, Writes
+from tests.server.node.consensus.load import MS, PUT, Bulk, in_log, puts, renewal, request, submit
 
 
 @pytest.mark.parametrize(
@@ -77,6 +78,31 @@ def test_a_new_limit_is_one_function_in_the_leader_s_list():
     assert renewed[0].index < written[0].index
     held_s = bulk.leader.driver.requests.holds.totals_s()[Hold.LOG_BUSY]
     assert held_s == pytest.approx(0.007, abs=0.001)
+
+
+def test_a_limit_sees_the_requests_of_this_turn_too():
+    def hold_third_bulk(request, in_flight, _now_ns):
+        ahead = sum(each.kind is Kind.BULK for each in in_flight.requests)
+        return Hold.LOG_BUSY if request.kind is Kind.BULK and ahead >= 2 else None
+
+    in_flight = in_log(request(BULK_WORK))
+    assert [in_flight.admit(request(BULK_WORK), [hold_third_bulk], 0) for _ in range(2)] == [
+        None,
+        Hold.LOG_BUSY,
+    ]
+
+
+@pytest.mark.parametrize("why", ["shortened", "no room"])
+def test_requests_that_are_refused_in_their_turn_hold_up_nobody(why):
+    bulk = Bulk(50, writers=0, settle_s=0)
+    driver, outcomes = bulk.leader.driver, []
+    driver.proposals._may_have_long_keys = lambda: True
+    if why == "no room":
+        driver.gate.set(Writes.NONE, "no room", UNLIMITED)
+    for _ in range(20):
+        driver.submit(PUT, 1, 5_000 * MS, outcomes.append, "a", 300, is_shortened=why == "shortened")
+    bulk.cluster.run_for(0.002)
+    assert [each.applied_never for each in outcomes] == [True] * 20
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -82,6 +82,8 @@ class LagLimit(DriverPart):
         """The time for waits that had built up at `_counted_ns`."""
         self._counted_ns = 0
         self._is_waiting = False
+        self.held_ns: int | None = None
+        """When it last held a request back."""
 
     def hold(self, request: Request, in_flight: InFlight, now_ns: int) -> Hold | None:
         """A `Limit`: bulk waits for the reports of late followers."""
@@ -90,6 +92,7 @@ class LagLimit(DriverPart):
         wait_ns = self._wait_ns(now_ns)
         if not wait_ns:
             return None
+        self.held_ns = now_ns
         in_flight.retry_after(min(wait_ns, BATCH_NS))  # in case that no report comes
         return Hold.FOLLOWER_LAG
 

@@ -53,10 +53,10 @@ class InFlight:
     """
 
     def __init__(
-        self, sent: Sequence[Request], size_bytes: int, *, leads: bool, has_leases: bool, commands_max: int
+        self, sent: list[Request], size_bytes: int, *, leads: bool, has_leases: bool, commands_max: int
     ) -> None:
-        self.sent = sent
-        """Those of earlier turns."""
+        self.requests = sent
+        """Those of earlier turns, and then those that this turn has admitted."""
         self.size_bytes = size_bytes
         self.leads = leads
         self.bytes_max = WINDOW_BYTES_WITH_LEASES_MAX if has_leases else WINDOW_BYTES_MAX
@@ -83,6 +83,7 @@ class InFlight:
                 reason = limit(request, self, now_ns)
                 if reason is not None:
                     return reason
+        self.requests.append(request)
         request.work_ahead = self.work
         request.bytes_ahead = self.size_bytes
         self.commands += request.commands
@@ -129,7 +130,7 @@ def hold_for_late_renewal(request: Request, in_flight: InFlight, now_ns: int) ->
     """
     if request.size_bytes < UPLOAD_BYTES_MIN:
         return None
-    for each in in_flight.sent:
+    for each in in_flight.requests:
         if each.kind is Kind.RENEWAL and each.bytes_ahead >= UPLOAD_BYTES_MIN:
             timeout_ns = each.deadline_ns - each.arrived_ns
             if now_ns - each.arrived_ns > timeout_ns * LATE_FRACTION:

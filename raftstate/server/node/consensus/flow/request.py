@@ -33,7 +33,7 @@ class Kind(Enum):
     RENEWAL = auto()
     """It only renews leases. It goes ahead of all others, and passes the limits."""
     SMALL = auto()
-    """It takes turns with the other clients, but never waits for a follower's lag."""
+    """It takes turns with the other clients, and may pass bulk that waits for a follower's lag."""
     BULK = auto()
     """It takes turns, and all limits apply."""
 

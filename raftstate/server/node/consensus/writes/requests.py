@@ -271,6 +271,8 @@ class Requests:
         due = self._take_due(in_flight, limits, now_ns)
         self._admission.note_admitted(in_flight, now_ns)
         self._proposals.propose(due)
+        if self._backlog and any(request.sent_to == NONE for request in due):
+            self._retry_after(0)  # the limits have counted requests that were then refused
 
     def _forward_due(self, leader: int) -> None:
         sent = self._forwards.sent_to(leader)
@@ -283,7 +285,7 @@ class Requests:
                 self._backlog.append(request)
                 self.holds.note(Hold.NO_LEADER)
 
-    def _in_flight(self, sent: Sequence[Request], size_bytes: int, *, leads: bool) -> InFlight:
+    def _in_flight(self, sent: list[Request], size_bytes: int, *, leads: bool) -> InFlight:
         has_leases = self._progress.applied.leases > 0
         return InFlight(
             sent, size_bytes, leads=leads, has_leases=has_leases, commands_max=self.window_commands_max
@@ -297,9 +299,8 @@ class Requests:
         if reason is Hold.FOLLOWER_LAG:  # only bulk waits for that, so small requests pass it
             reason = self._take(self._backlog.first_small, in_flight, limits, now_ns, due) or reason
         self.holds.note(reason)
-        if in_flight.retry_ns and not self._is_retry_scheduled:
-            self._is_retry_scheduled = True
-            self._clock.call_later(in_flight.retry_ns / 1e9, self._retry)
+        if in_flight.retry_ns:
+            self._retry_after(in_flight.retry_ns)
         return due
 
     def _take(
@@ -326,6 +327,11 @@ class Requests:
             self._backlog.remove(request)
             due.append(request)
         return None
+
+    def _retry_after(self, wait_ns: float) -> None:
+        if not self._is_retry_scheduled:
+            self._is_retry_scheduled = True
+            self._clock.call_later(wait_ns / 1e9, self._retry)
 
     def _retry(self) -> None:
         self._is_retry_scheduled = False
