@@ -318,8 +318,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "a node misses that its clock was set while it waited for the leader's answer",
         Edit(
             "raftstate/server/node/consensus/freshness.py",
-            "Confirmed(outcome, wall_ahead_ns, self.applied_index())",
-            "Confirmed(outcome, self._wall_ahead_ns(), self.applied_index())",
+            "Confirmed(outcome, wall_ahead_ns, self._applied_index())",
+            "Confirmed(outcome, self._wall_ahead_ns(), self._applied_index())",
         ),
         caught_by="test_a_step_of_the_wall_clock_voids_all_confirmations_also_one_under_way",
     ),

@@ -161,8 +161,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "the age of a follower's state counts from the leader's answer, not from the request",
         Edit(
             "raftstate/server/node/consensus/freshness.py",
-            "Confirmed(outcome, wall_ahead_ns, self.applied_index())",
-            "Confirmed(self.clock.boot_ns(), wall_ahead_ns, self.applied_index())",
+            "Confirmed(outcome, wall_ahead_ns, self._applied_index())",
+            "Confirmed(self._clock.boot_ns(), wall_ahead_ns, self._applied_index())",
         ),
         caught_by="test_an_isolated_node_never_understates_the_age_of_its_state",
     ),
@@ -202,8 +202,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "a confirmation stops ageing when its renewal is due, so a cut-off node serves stale bounded reads",
         Edit(
             "raftstate/server/node/consensus/freshness.py",
-            "passed_ns = self.clock.boot_ns() - confirmed.asked_ns",
-            "passed_ns = min(self.clock.boot_ns() - confirmed.asked_ns, CALM_NS)",
+            "passed_ns = self._clock.boot_ns() - confirmed.asked_ns",
+            "passed_ns = min(self._clock.boot_ns() - confirmed.asked_ns, CALM_NS)",
         ),
         caught_by="test_real_nodes_serve_no_stale_read_through_a_partition",
     ),
