@@ -17,18 +17,16 @@ _MAY_HAVE_WORKED = "its work may not have been undone: a try has timed out, but 
 
 
 async def has_nothing_to_undo(rows: JobRows, job: JobRecord, timeout: Timeout) -> bool:
-    """Return whether a job's last try has raised or timed out, and the job has no stored call or child.
+    """Return whether a job waits for a retry after a failure, and has no stored call or child.
 
-    A lost try may hide a call. It makes no difference whether the job has a retry left, or got one by hand.
+    A lost try may hide a call. A dead job stays dead, because its parent may have a handler for its error.
     """
-    if job.status not in ("waiting", "dead") or job.resumes_after is not None or job.has_lost_try:
+    if job.status != "waiting" or job.resumes_after is not None or job.has_lost_try:
         return False
     if not job.attempts or job.attempts[-1].outcome != "failed":
         return False
     if job.started_ms and job.attempts[-1].started_at != time_of(job.started_ms):
         return False  # a stopping worker has put a later try back, perhaps in the middle of a step
-    if job.failure is not None and job.failure.is_final:
-        return False  # that is the job's outcome, and its parent may have a handler for it
     return not await has_keys(rows.store, *rows.keys_of(job).steps, timeout)
 
 

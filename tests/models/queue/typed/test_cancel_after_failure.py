@@ -55,21 +55,19 @@ async def test_a_failed_child_is_not_started_again_and_holds_up_no_refund(store,
 
 @scopes
 @pytest.mark.parametrize("times_out", [False, True])
-@pytest.mark.parametrize(
-    "cancel_comes", ["during the try", "during the last try", "afterwards", "after retry"]
-)
+@pytest.mark.parametrize("cancel_comes", ["during the try", "afterwards", "after retry"])
 async def test_a_job_without_calls_is_not_tried_again(store, caplog, scope, times_out, cancel_comes):
     tries = []
 
     @raftstate.job(
         wait=0 if cancel_comes == "during the try" else 3_600,
-        retries=0 if cancel_comes in ("during the last try", "after retry") else 4,
+        retries=0 if cancel_comes == "after retry" else 4,
         timeout=1 if times_out else None,
         cancel_scope=scope,
     )
     async def ship(context: AsyncJobContext) -> None:
         tries.append(context.tries)
-        if cancel_comes.startswith("during"):
+        if cancel_comes == "during the try":
             await job.cancel(tidy=True)
         await asyncio.sleep(HANG_S if times_out else 0)
         raise ConnectionError
@@ -140,43 +138,19 @@ async def test_an_earlier_try_that_has_timed_out_gives_the_warning(store, scope)
 
 
 @scopes
-@pytest.mark.parametrize("form", ["call", "map", "first"])
-async def test_a_child_that_fails_its_last_try_keeps_no_cancel_from_its_parent(store, scope, form):
-    effects = []
-
-    @raftstate.job(retries=0, cancel_scope=scope)
-    async def ship(context: AsyncJobContext, number: int) -> None:
-        await job.cancel(tidy=True)
-        raise ConnectionError
-
-    @raftstate.job(wait=0, cancel_scope=scope)
-    async def order(context: AsyncJobContext) -> None:
-        await context.step("charge", effects.append, "charge")
-        try:
-            if form == "first":
-                await context.join("shipped", [await context.start("ship", ship, 1)], first=True)
-            await (context.call("ship", ship, 1) if form == "call" else context.map("ship", ship, [1]))
-        except JobCancelled:
-            await context.step("refund", effects.append, "refund")
-            raise
-
-    job = await store.queue(order).add()
-    job, warnings = await ended(store, job, order, ship)
-    assert (job.status, effects, warnings) == ("cancelled", ["charge", "refund"], [])
-
-
-@scopes
-@pytest.mark.parametrize("is_final", [False, True])
-async def test_a_dead_child_s_error_reaches_its_handler_in_spite_of_a_cancel(store, scope, is_final):
-    """The child has a step, or has raised an error that no retry would mend. The handler fails once."""
+@pytest.mark.parametrize("child", ["has a step", "has no call", "is never retried"])
+async def test_a_dead_child_s_error_reaches_its_handler_in_spite_of_a_cancel(store, scope, child):
+    """The handler fails once before its refund."""
     effects = []
 
     @raftstate.job(retries=0)
     async def ship(context: AsyncJobContext) -> None:
-        if not is_final:
+        if child == "has a step":
             await context.step("address", int)
         await job.cancel(tidy=True)
-        raise raftstate.NonRetryableError("no such address") if is_final else ConnectionError
+        if child == "is never retried":
+            raise raftstate.NonRetryableError("no such address")
+        raise ConnectionError
 
     @raftstate.job(wait=0, cancel_scope=scope)
     async def order(context: AsyncJobContext) -> None:
