@@ -51,6 +51,8 @@ def test_cases_that_are_right_on_a_release_are_still_right() -> None:
         "race in a task | un-nest note slow 2 | deploy at wait end",
         "pay run by position | nest note slow 2 | deploy at wait 0",
         "nested groups | kill and cancel before charge a",
+        "inner steps | add a flaky step before charge a | deploy at the kill"
+        " | kill and cancel long after charge a",
         "again beside a listener | kill and cancel before charge 0",
         "background | add a wait before charge a | deploy at wait a | cancel at wait a",
         "other carrier | rename the error of ship a | deploy at wait undone | cancel at wait undone",

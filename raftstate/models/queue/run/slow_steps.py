@@ -59,6 +59,8 @@ class SlowSteps:
         self._next: asyncio.TimerHandle | asyncio.Task[None] | None = None
         self.interrupted: dict[bytes, RunningStep] = {}
         """The steps that earlier runs have left as running, by the keys of their rows."""
+        self._not_rerun: set[str] = set()
+        """The names of those that have no outcome in this try yet, except the ones that had timed out."""
         self._may_have_old_rows = False
         """Whether any rows count as those of earlier rounds, which earlier releases leave behind."""
 
@@ -69,6 +71,9 @@ class SlowSteps:
         has_rows = await claim.stored(claim.keys.of_run(StepRow.HAS_SLOW_STEPS)) is not None
         if has_rows or job.has_lost_try or (job.attempts and not job.generation):
             self.interrupted = await running_steps(claim.rows, job, None)
+            self._not_rerun = {
+                step.name for step in self.interrupted.values() if not has_timed_out(job, step)
+            }
         else:
             self._may_have_old_rows = job.generation > 0
 
@@ -79,13 +84,18 @@ class SlowSteps:
             self._tick_after(SLOW_S)
 
     @contextmanager
-    def ending(self, name: str) -> Iterator[tuple[Delete, ...]]:
+    def ending(self, name: str, *, has_failed: bool = False) -> Iterator[tuple[Delete, ...]]:
         """Wrap the commit of an attempt's outcome. Yield the deletes that the commit must include.
 
         The outcome also ends the step's earlier interruptions. Otherwise no cancel could land in it any more.
+        A failure doesn't while other interrupted steps have yet to run, because they may be its inner steps.
         """
         attempt = self._running.pop(name, None)
-        earlier = [Delete(key) for key, step in self.interrupted.items() if step.name == name][:RUNNING_MAX]
+        self._not_rerun.discard(name)
+        earlier = []
+        if not (has_failed and self._not_rerun):
+            keys = [key for key, step in self.interrupted.items() if step.name == name]
+            earlier = [Delete(key) for key in keys[:RUNNING_MAX]]
         if attempt is None or not attempt.key:
             yield tuple(earlier)
             return
