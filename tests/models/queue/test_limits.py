@@ -173,7 +173,7 @@ async def test_cron_has_nicknames_and_warns_of_six_fields(
     assert (await queue.add(id="a", cron="@daily")).due_at == datetime(2030, 1, 8, tzinfo=UTC)
     assert not caplog.messages
     await queue.add(id="b", cron="0 7 * * * *")
-    assert "2030-01-07 06:07:00, 2030-01-07 07:07:00" in caplog.messages[0]
+    assert "2030-01-07 06:07:00+00:00, 2030-01-07 07:07:00+00:00" in caplog.messages[0]
 
 
 @pytest.mark.parametrize("given", [{"limit": 0}, {"rate": 5}, {"rate": (5, 0)}, {"rate_per_key": (0, 1)}])
