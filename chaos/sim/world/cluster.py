@@ -176,7 +176,7 @@ class SimNode:
             history_retention_ns=self.cluster.retention_s * 1_000 * MS,
         )
         self.driver.requests.window_commands_max = self.cluster.window_commands_max
-        self.driver.report_lag_to(self.pacer)
+        self.driver.report_lag_to(self.pacer.note_lag)
         Refill(
             self.driver,
             durable_index=lambda: read_meta(self.checkpoint).applied_index,

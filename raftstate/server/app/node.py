@@ -224,7 +224,7 @@ class Node(DriverPart):
             )
             self.driver.add(self._saved_ages)
         LeaderLogging(self.driver)
-        self.driver.report_lag_to(self._pacer)
+        self.driver.report_lag_to(self._pacer.note_lag)
         self._stores.log.budget = WaitBudget()
         self._log_reads = Workers("raftstate-log-read")
         old = OldEntries(self._stores.log, self._log_reads, raw.raft.max_message_bytes, self._send_entries)

@@ -161,7 +161,7 @@ async def test_all_long_work_of_a_real_node_asks_the_pacer_that_gets_the_lag(
         assert {pacer for pacer, _ in asked} == told
 
     monkeypatch.setattr(Node, "_make_driver", remember)
-    monkeypatch.setattr(Pacer, "note_lag", lambda pacer, *_, **__: told.add(pacer))
+    monkeypatch.setattr(Pacer, "note_lag", lambda pacer, *_: told.add(pacer))
     monkeypatch.setattr(Pacer, "sleep_s", sleep_s)
     async with connect_async(f"embedded:{tmp_path / 'store'}", timeout=60) as store:
         for _ in range(2):

@@ -15,7 +15,6 @@ The driver only uses the clock, disk, network and random source that it is given
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
-from functools import partial
 from typing import Any, TypeVarTuple
 
 from raftstate._util.logs import get_logger
@@ -50,7 +49,6 @@ from raftstate.server.node.consensus.writes.proposals import Proposals
 from raftstate.server.node.consensus.writes.requests import DriverCalls, Requests
 from raftstate.server.node.environment import Timing, World
 from raftstate.server.node.health import Health
-from raftstate.server.node.pacer import Pacer
 from raftstate.server.node.peers.frames import FrameError
 from raftstate.server.node.peers.messages import (
     Basis,
@@ -213,9 +211,9 @@ class Driver:
         self.parts.add(part)
         self._handlers.update(part.handlers)
 
-    def report_lag_to(self, pacer: Pacer) -> None:
-        """Give the pacer of background work each tick's highest lag."""
-        self.lag.on_peak = partial(pacer.note_lag, is_lag_limited=self._is_lag_limited)
+    def report_lag_to(self, note_lag: Callable[[int, Callable[[], bool]], None]) -> None:
+        """Give each tick's highest lag to the pacer of background work: see `Pacer.note_lag`."""
+        self.lag.on_peak = lambda lag_ns: note_lag(lag_ns, self._is_lag_limited)
 
     def _is_lag_limited(self) -> bool:
         """Return whether writers may wait for the lag that this node measures: see `flow.lag_limit`."""
