@@ -350,13 +350,16 @@ async def test_a_step_takes_one_request_and_a_replay_one_read(store, monkeypatch
     assert counts == [(52, 1), (1, 0)]
 
 
+@pytest.mark.parametrize("earlier", ["nothing", "a step", "a sleep"])
 @pytest.mark.parametrize("by", ["a step", "the function"])
-async def test_the_next_step_gets_a_tidy_cancel(store, monkeypatch, by):
-    monkeypatch.setattr(check, "FRESH_S", 600)
+async def test_the_next_step_gets_a_tidy_cancel(store, monkeypatch, by, earlier):
+    monkeypatch.setattr(check, "FRESH_S", 600)  # as on a machine so fast that no commit gets old
     flaky = Flaky()
 
     @raftstate.job
     async def order(job: AsyncJobContext) -> None:
+        if earlier != "nothing":
+            await (job.step("earlier", int) if earlier == "a step" else job.sleep("earlier", 0.001))
         await job.step("first", lambda: added.cancel(tidy=True) if by == "a step" else None)
         if by == "the function":
             await added.cancel(tidy=True)

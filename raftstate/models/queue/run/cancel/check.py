@@ -54,6 +54,8 @@ class CancelCheck:
         self._above: list[bytes] = []
         """The rows that a cancel of an ancestor writes."""
         self._fresh_until_s = 0.0
+        self._may_have_come = False
+        """Whether a commit has failed its `compares` since the store was last asked."""
         self._prompt: object = None
         """The task or thread that has just got an outcome, and has awaited nothing since. Only its next call
         may skip the read of the store.
@@ -73,9 +75,11 @@ class CancelCheck:
         """Compares that fail if this job or an ancestor gets a cancel that this run does not know of."""
         return *self.no_request.compares, *(unmoved(key, None) for key in self._above)
 
-    def note_none(self) -> None:
-        """Take note that a commit has just confirmed `compares`."""
-        if self._above or self._claim.record.parent is None:  # else the ancestors are not known yet
+    def note_commit(self, *, has_held: bool) -> None:
+        """Take note of whether `compares` have held in a commit. A failure outweighs all other commits."""
+        if not has_held:
+            self._may_have_come = True
+        elif self._above or self._claim.record.parent is None:  # else the ancestors are not known yet
             self._fresh_until_s = time.monotonic() + FRESH_S
 
     def note_outcome(self, call: Made) -> None:
@@ -93,7 +97,9 @@ class CancelCheck:
         """Return whether a tidy cancel is requested. Stop the run if an ancestor was cancelled."""
         claim = self._claim
         prompt, self._prompt = self._prompt, None
-        if prompt is not call.caller or time.monotonic() > self._fresh_until_s:
+        if self._may_have_come or prompt is not call.caller or time.monotonic() > self._fresh_until_s:
+            self._may_have_come = False
+            self._fresh_until_s = 0.0  # other tasks must not rely on it while this one reads
             if claim.record.parent is not None:
                 await self._stop_below_cancel()
             self.is_requested = self.is_requested or await claim.rows.store.get(claim.keys.tidy) is not None

@@ -147,16 +147,18 @@ class Writer:
         claim = self._claim
         if change.compares:  # it writes the key that it compares first
             no_cancel = self._cancels.compares
-            if no_cancel and await claim.commit(change + Change(no_cancel)):
-                self._cancels.note_none()
-                return True
+            if no_cancel:
+                has_held = await claim.commit(change + Change(no_cancel))
+                self._cancels.note_commit(has_held=has_held)
+                if has_held:
+                    return True
             if await claim.commit(change):
                 return True
             own = next(each for each in change.operations if each.key == change.compares[0].key)
             row = await claim.rows.store.get(own.key)
             return row is not None and row.value == own.value  # then only the answer was lost
-        if await claim.write_lasting(*change.operations, hoping=self._cancels.compares):
-            self._cancels.note_none()
+        has_held = await claim.write_lasting(*change.operations, hoping=self._cancels.compares)
+        self._cancels.note_commit(has_held=has_held)
         claim.require_claim()
         return True
 
