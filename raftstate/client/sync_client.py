@@ -149,6 +149,14 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
     scan = opening(AsyncClient.scan, Scan)
     revision_at = blocking(AsyncClient.revision_at)
 
+    def read_from(self, endpoint: str) -> None:
+        """Use this node for watches, and for reads that need no leader; see `AsyncClient.read_from`."""
+
+        async def choose() -> None:
+            self._async.read_from(endpoint)
+
+        self._run(choose())
+
     lease = opening(AsyncClient.lease, Lease)
     leases = blocking(AsyncClient.leases)
     register = opening(AsyncClient.register, Registration)

@@ -40,9 +40,10 @@ revision, by the revision of the last change, or by value (as bytes). Ties are i
 
 
 class _Aged(msgspec.Struct, frozen=True, kw_only=True):
-    """A read result with its maximum age. Comparison ignores the age."""
+    """A read result with its maximum age, and the node that has answered. Comparison ignores both."""
 
     staleness_ms: float | None = None
+    node_id: int | None = None
 
     def __eq__(self, other: object) -> bool:
         return type(other) is type(self) and self._compared() == other._compared()
@@ -51,7 +52,7 @@ class _Aged(msgspec.Struct, frozen=True, kw_only=True):
         return hash(self._compared())
 
     def _compared(self) -> tuple[object, ...]:
-        return msgspec.structs.astuple(self)[:-1]  # keyword-only fields come last
+        return msgspec.structs.astuple(self)[:-2]  # keyword-only fields come last
 
 
 class KeyValue(_Aged, frozen=True):
@@ -59,6 +60,9 @@ class KeyValue(_Aged, frozen=True):
 
     `staleness_ms`: set on a pair that `get` returned. It is the maximum age when the node read it: every
     write acknowledged earlier than that is included. None: unknown, or the read named a revision.
+
+    `node_id`: set on a pair that `get` returned. It is the id of the node that has answered from its copy, as
+    in `status`.
     """
 
     key: bytes
@@ -191,8 +195,8 @@ class RangeResult(_Aged, frozen=True):
 
     `more`: whether the range has pairs beyond this page; `next_start` is where the next page begins. `count`:
     the number of keys in the whole range. `revision`: the store's revision at the time of the read. `by_key`:
-    whether the pairs are in ascending key order, which paging needs. `staleness_ms`: the maximum age of the
-    page, as in `KeyValue`.
+    whether the pairs are in ascending key order, which paging needs. `staleness_ms` and `node_id`: the page's
+    maximum age and the node that has answered, as in `KeyValue`.
     """
 
     kvs: tuple[KeyValue, ...]

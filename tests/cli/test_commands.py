@@ -115,14 +115,14 @@ def test_json_has_text_as_text_and_other_bytes_in_base64(run: Run, client: FakeC
     assert run("put", "k", "é", "--json") == (0, b'{"revision": 2}\n', "")
     numbers = {"create_revision": 2, "mod_revision": 2, "version": 1, "lease": "0"}
     pair = {"key": "k", "value": "é", **numbers}
-    assert json.loads(run("get", "k", "--json").out) == {**pair, "staleness_ms": None}
+    assert json.loads(run("get", "k", "--json").out) == {**pair, "staleness_ms": None, "node_id": None}
     client.put(b"\xff", BINARY)
     found = json.loads(run("range", "--json").out)
     assert [(pair.get("key"), pair.get("key_base64"), pair.get("value_base64")) for pair in found["kvs"]] == [
         ("k", None, None),
         (None, "/w==", "AP8KCVw="),
     ]
-    rest = {"count": 2, "more": False, "revision": 3, "staleness_ms": None}
+    rest = {"count": 2, "more": False, "revision": 3, "staleness_ms": None, "node_id": None}
     assert {**found, "kvs": []} == {"kvs": [], **rest}
 
 

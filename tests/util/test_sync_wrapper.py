@@ -47,14 +47,13 @@ def test_calls_look_like_the_async_ones_but_are_plain_methods(face: type, inner:
         assert not inspect.iscoroutinefunction(inspect.unwrap(call)), name
 
 
-def test_a_client_has_all_calls_of_an_async_client() -> None:
-    calls = {name for name in dir(raftstate.AsyncClient) if not name.startswith("_")}
-    assert calls - set(dir(raftstate.Client)) == {
-        "encryption",
-        "is_one_commit",
-        "outside",
-        "read_from",
-    }  # for models and backups
+def test_both_clients_have_the_same_public_calls() -> None:
+    def calls_of(kind: type) -> set[str]:
+        return {name for name in dir(kind) if not name.startswith("_") and callable(getattr(kind, name))}
+
+    assert calls_of(raftstate.Client) == calls_of(raftstate.AsyncClient)
+    others = {name for name in dir(raftstate.AsyncClient) if not name.startswith("_")}
+    assert others - set(dir(raftstate.Client)) == {"encryption", "is_one_commit", "outside"}  # for the models
 
 
 def test_documentation_and_types_are_those_for_threads() -> None:

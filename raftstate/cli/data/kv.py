@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import chain
 from typing import Annotated, Literal
 
 import typer
 
+from raftstate.admin.follower_lag import lag_text
 from raftstate.cli._shared.common import (
     interval_arguments,
     pair_fields,
@@ -21,8 +24,9 @@ from raftstate.cli._shared.common import (
     write_out,
 )
 from raftstate.cli._shared.remote import ClusterOptions, RevisionOption
-from raftstate.client import Client, RangeResult, SortBy
-from raftstate.errors import InvalidArgumentError
+from raftstate.client import Client, KeyValue, RangeResult, SortBy
+from raftstate.client.connection.engine import CLUSTER, engine_of
+from raftstate.errors import InvalidArgumentError, RaftstateError
 from raftstate.protocol.limits import MAX_LAG_MS_DEFAULT, VALUE_BYTES_MAX
 from raftstate.protocol.requests import MAX_LAG_MS_OMITTED
 from raftstate.protocol.types import IfStale
@@ -44,6 +48,12 @@ IfStaleOption = Annotated[
     typer.Option(
         help="What to do if a node's data may be older than --max-lag-ms:"
         ' "forward" the read to another node, "wait" for this one, or "fail" and say how old it may be.'
+    ),
+]
+VerboseOption = Annotated[
+    bool,
+    typer.Option(
+        "--verbose", "-v", help="Also print to stderr which node has answered, and how old its data may be."
     ),
 ]
 
@@ -79,6 +89,7 @@ def get(
     consistency: ConsistencyOption = "linearizable",
     max_lag_ms: LagOption = MAX_LAG_MS_DEFAULT,
     if_stale: IfStaleOption = "forward",
+    verbose: VerboseOption = False,
 ) -> None:
     """Print the value of KEY. A pipe or a file gets its exact bytes. Exit code 1: there is no such key.
 
@@ -93,8 +104,10 @@ def get(
             max_lag_ms=_bound(consistency, max_lag_ms),
             if_stale=if_stale,
         )
+        if verbose and pair is not None:
+            _tell_source(client, pair)
     if options.json:
-        print_json(None if pair is None else {**pair_fields(pair), "staleness_ms": pair.staleness_ms})
+        print_json(None if pair is None else {**pair_fields(pair), **_source_fields(pair)})
     elif pair is not None and sys.stdout.isatty():
         print_text(pair.value.decode(errors="backslashreplace"))
     elif pair is not None:
@@ -154,12 +167,13 @@ def range_(
     consistency: ConsistencyOption = "linearizable",
     max_lag_ms: LagOption = MAX_LAG_MS_DEFAULT,
     if_stale: IfStaleOption = "forward",
+    verbose: VerboseOption = False,
 ) -> None:
     """Print the pairs of [START, END), one per line, with a tab between key and value.
 
     Unprintable bytes are escaped as in Python; --json has the exact bytes. A large range is read in several
     pages, each as fresh as --consistency says. Writes made in between show only in later pages; use `scan` to
-    read everything at one revision. In --json, count, revision and age are those of the first page. --sort
+    read everything at one revision. The count, revision, age and node are those of the first page. --sort
     and --descending work only if the result fits one answer: 10,000 pairs or 3 MiB (on etcd, 1,000 pairs).
     Except on etcd, they refuse a range of more than 100,000 keys, even with --limit. Nodes don't if the order
     is by key.
@@ -194,7 +208,11 @@ def range_(
         )
 
     with options.reader() as client:
-        pages = _pages(read, client, interval_start, limit)
+        rest = _pages(read, client, interval_start, limit)
+        first_page = next(rest)
+        if verbose:
+            _tell_source(client, first_page)
+        pages = chain([first_page], rest)
         if options.json:
             _print_range_json(list(pages), keys_only=keys_only)
         else:
@@ -231,7 +249,7 @@ def _pages(
 def _print_range_json(pages: list[RangeResult], *, keys_only: bool) -> None:
     pairs = [pair_fields(pair, with_value=not keys_only) for page in pages for pair in page]
     first = pages[0]
-    fields = {"count": first.count, "revision": first.revision, "staleness_ms": first.staleness_ms}
+    fields = {"count": first.count, "revision": first.revision, **_source_fields(first)}
     print_json({"kvs": pairs, "more": pages[-1].more, **fields})
 
 
@@ -247,6 +265,27 @@ def _print_range(pages: Iterator[RangeResult], *, keys_only: bool, count_only: b
         left_out = page.count - len(page)
     if left_out:
         tell(f"{shown} of {shown + left_out} keys; --limit left the others out")
+
+
+def _source_fields(result: KeyValue | RangeResult) -> dict[str, float | None]:
+    return {"staleness_ms": result.staleness_ms, "node_id": result.node_id}
+
+
+def _tell_source(client: Client, result: KeyValue | RangeResult) -> None:
+    age_ms = result.staleness_ms
+    age = "unknown" if age_ms is None else f"at most {lag_text(age_ms)}"
+    typer.echo(f"answered by {_describe_node(client, result.node_id)}; age {age}", err=True)
+
+
+def _describe_node(client: Client, node_id: int | None) -> str:
+    """Return a node's name and role, or only its id if it gives no status."""
+    if engine_of(client.endpoints) is not CLUSTER:
+        return engine_of(client.endpoints).name
+    with suppress(RaftstateError):  # the read has worked, so the command must not fail
+        for node in client.status():
+            if node.node_id == node_id and node.name:
+                return f"{node.name} ({node.role})"
+    return f"node {node_id}"
 
 
 def _read_value() -> bytes:

@@ -75,6 +75,8 @@ class BaseClient(HoldsClient):
         self._connections: dict[asyncio.AbstractEventLoop, Connections] = {}
         """Each event loop that uses this client has connections and a session of its own."""
         self._closing: set[Connections] = set()
+        self._chosen_home: str | None = None
+        """The address from `read_from`. Later connections begin there, too, as those of a forked child."""
         self._entered: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
         """The loops that are inside `async with`."""
         self._left: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
@@ -299,6 +301,8 @@ class BaseClient(HoldsClient):
             self.endpoints, loop, self._transport(), self._clocks, self._cluster_id, self.timeout_s
         )
         self._connections[loop] = made
+        if self._chosen_home is not None:
+            made.tracker.set_home(self._chosen_home)
         for other in others:
             made.tracker.adopt(other.tracker)
         # Loops don't announce their end. The newest one's connections stay, so that an embedded node does not

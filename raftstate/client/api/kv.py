@@ -338,8 +338,8 @@ class KvCalls(ValueCalls):
             timeout: seconds for the whole call; None: the client's.
 
         Returns:
-            The pair, or None if the key does not exist. `staleness_ms` of the pair is its maximum age. To
-            learn the age of a missing key, use `range`.
+            The pair, or None if the key does not exist. `staleness_ms` of the pair is its maximum age, and
+            `node_id` the node that has answered. To learn both for a missing key, use `range`.
 
         Raises:
             InvalidArgumentError: an argument is out of its limits; nothing was sent.

@@ -24,10 +24,10 @@ class NodeCalls(BaseClient):
         """Use this node for watches, and for reads that need no leader, as long as it answers.
 
         By default, the client chooses a node at random. A program that reads a lot can spare the leader with
-        this.
+        this. A forked child keeps the choice if the node is in the URL.
 
         Args:
-            endpoint: host:port of a node, as `status` shows it.
+            endpoint: host:port of a node in the URL, or of one that `status` has returned.
 
         Raises:
             InvalidArgumentError: this client does not know that node.
@@ -38,6 +38,7 @@ class NodeCalls(BaseClient):
                 f"this client knows no node at {endpoint!r}; `status` shows the nodes",
                 field="endpoint",
             )
+        self._chosen_home = endpoint
 
     async def status(self, endpoint: str | None = None, *, timeout: Timeout = None) -> list[NodeStatus]:
         """Return the status of each node: first the nodes in the URL, then the others that they know.
