@@ -243,6 +243,8 @@ def test_the_demo_loses_no_checkpoint(tmp_path: Path) -> None:
     # Each file has a checkpoint. The killed worker may have failed to record the last one.
     assert outcome["checkpoints"] >= 60
     assert outcome["failover_ms"] > 0
+    assert 0 < outcome["replication"]["staleness_ms"] <= 50
+    assert b"lag p50 / p99" in ended.stderr
     assert [path.name for path in temporary.iterdir()] == [PORTS_LOCK]
 
 

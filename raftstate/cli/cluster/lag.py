@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 from functools import partial
-from itertools import cycle
 from typing import Annotated, Any
 
 import typer
 
 from raftstate.admin.follower_lag import lag_text
-from raftstate.admin.lag_probe import Reader, probe, summary, write_at
+from raftstate.admin.measured_lag import PREFIX, measure_lag
 from raftstate.cli._shared.common import ProgressPrinter, cell, interrupted_once, new_table, print_text
 from raftstate.cli._shared.remote import ClusterOptions
-from raftstate.client import AsyncClient
 from raftstate.client.connection.engine import CLUSTER, engine_of
-from raftstate.client.connection.methods import GET
 from raftstate.client.connection.url import endpoints_of
-from raftstate.client.sync_client import Client
-from raftstate.errors import FailedPreconditionError, NeededKeyMissingError, RaftstateError
-from raftstate.pb.v1.kv_pb2 import GetRequest
+from raftstate.errors import FailedPreconditionError
 from raftstate.protocol.limits import LAG_MS_MAX, MAX_LAG_MS_DEFAULT
 
 _KINDS = {"sent": "propagation_ms", "lag": "after_acknowledgement_ms", "bound": "bound_ms"}
@@ -31,7 +25,7 @@ def lag(
     options: ClusterOptions,
     rate: Annotated[int, typer.Option(min=0, max=100_000)] = 200,
     seconds: Annotated[int, typer.Option(min=1, max=600)] = 10,
-    prefix: str = "raftstate-lag/",
+    prefix: str = PREFIX,
     max_lag_ms: Annotated[int, typer.Option(min=1, max=LAG_MS_MAX)] = MAX_LAG_MS_DEFAULT,
 ) -> None:
     """Measure how soon each node shows a write, under a load that you choose.
@@ -65,13 +59,15 @@ def lag(
     if (engine := engine_of(endpoints_of(options.url))) is not CLUSTER:
         raise FailedPreconditionError(f"{engine.name} has no followers to measure; name a raftstate cluster")
     with interrupted_once(), options.reader() as client:
-        nodes = _nodes(client)
-        with client.lease(10) as lease:
-            key = f"{prefix}{lease.id}/"
-            client.get(key)  # a missing right ends the command here, and not after the measurement
-            typer.echo(f"writing {rate:,} a second for {seconds} s below {key}; times are in ms", err=True)
-            get = GetRequest(key=key.encode(), consistency="CONSISTENCY_BOUNDED", max_staleness_ms=max_lag_ms)
-            load = client._run(_measure(client._async, nodes, get, lease.id, rate, seconds))
+        nodes, load = measure_lag(
+            client,
+            rate=rate,
+            seconds=seconds,
+            prefix=prefix,
+            max_lag_ms=max_lag_ms,
+            announce=partial(typer.echo, err=True),
+            progress=ProgressPrinter(),
+        )
     problems = [f"{node['name']} was not measured: {node['error']}" for node in nodes if node["error"]]
     if load["unwritten"] or load["seconds"] > seconds + 1:
         problems.append(f"only {load['load_per_s']:,} of {rate:,} writes a second were reached. {_TOO_FAST}")
@@ -100,58 +96,3 @@ def _judge(nodes: list[dict[str, Any]], max_lag_ms: int, load_per_s: float) -> t
     if missing or not measured:
         return "unknown", f"the lag of {', '.join(missing) or 'the followers'} was not measured"
     return "ok", f"{found} {load}, which is within {max_lag_ms:,} ms"
-
-
-def _nodes(client: Client) -> list[dict[str, Any]]:
-    """Return the members as the fields of `--json`, still without their times."""
-    names = {member.client_address: member.name for member in client.members()}
-    if len(names) < 2:
-        raise FailedPreconditionError("this cluster has only one node, so it has no followers to measure")
-    # The URL may know a node by another address than the cluster does. An answer wins over an error.
-    answers = sorted(client.status(), key=lambda each: not each.error)
-    answers = [each if each.error else client._direct(each, "lag") for each in answers]
-    by_name = {name: each for each in answers if (name := each.name or names.get(each.endpoint))}
-    return [
-        {"name": name, "role": each.role or "down", "endpoint": each.endpoint, "error": each.error}
-        for name, each in sorted(by_name.items())
-    ]
-
-
-async def _measure(
-    client: AsyncClient, nodes: list[dict[str, Any]], get: GetRequest, lease: int, rate: int, seconds: int
-) -> dict[str, float]:
-    """Add the times or an error to each node that is up, and return the figures of the load.
-
-    `get` reads the probe's key, which is also the prefix of the load's keys.
-    """
-    loop = asyncio.get_running_loop()
-    progress = ProgressPrinter()
-    began_s = loop.time()
-    put = partial(client.put, lease=lease)
-    keys = cycle(b"%s%d" % (get.key, number) for number in range(1_000))
-
-    async def write() -> int:
-        progress(f"{loop.time() - began_s:.0f} of {seconds} s")
-        return (await put(get.key, b"1")).revision
-
-    async def read(endpoint: str) -> tuple[int, float]:
-        # `client.get` would turn to another node. Half the timeout lets a silent node's error arrive in time.
-        reply = await client._ask_once(endpoint, GET, get, loop.time() + client.timeout_s / 2, write=False)
-        return reply.kv.mod_revision, reply.header.staleness_bound_us / 1_000
-
-    up = [node for node in nodes if not node["error"]]
-    readers = [Reader(partial(read, node["endpoint"]), RaftstateError) for node in up]
-    loading = loop.create_task(write_at(lambda: put(next(keys), bytes(256)), rate, seconds, RaftstateError))
-    try:
-        writes = await probe(write, readers, seconds, client.timeout_s)
-        written, unwritten, took_s = await loading
-    except ExceptionGroup as errors:
-        if errors.subgroup(NeededKeyMissingError):  # encrypting an empty store would outlast this command
-            raise FailedPreconditionError("this store has no keys yet; run `raftstate keys init`") from None
-        raise errors.exceptions[0] from None
-    finally:
-        loading.cancel()
-    for node, reader in zip(up, readers, strict=True):
-        node |= {kind: summary(times) for kind, times in reader.times_ms(writes).items()}
-        node["error"] = "" if "bound_ms" in node else reader.failure
-    return {"load_per_s": round(written / took_s), "unwritten": unwritten, "seconds": round(took_s, 3)}

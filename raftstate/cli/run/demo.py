@@ -1,8 +1,9 @@
 """demo: runs a real job on three nodes, and kills the leader and then the worker.
 
-The steps: start a cluster and the worker (demo_worker). After a third of the files, kill the leader with
-SIGKILL. After two thirds, kill the worker. Restart the dead node and let a new worker finish. Then compare
-what is stored with the files, and with all checkpoints that the workers reported.
+The steps: start a cluster, and show what its followers do (demo_store). Start the worker (demo_worker). After
+a third of the files, kill the leader with SIGKILL. After two thirds, kill the worker. Restart the dead node
+and let a new worker finish. Then compare what is stored with the files, and with all checkpoints that the
+workers reported.
 
 On a store that the user names, it kills only the worker, and deletes its workflow at the end.
 """
@@ -33,6 +34,7 @@ from raftstate._connect import connect
 from raftstate._util.lifeline import Lifeline
 from raftstate.cli._shared.common import console, interrupted_once, megabytes, print_json
 from raftstate.cli.run import demo_worker
+from raftstate.cli.run.demo_store import Replication, show_replication
 from raftstate.cli.run.demo_worker import Manifest, Report
 from raftstate.client import Client
 from raftstate.client.connection.url import ENVIRONMENT_VARIABLE, parse_url
@@ -52,7 +54,7 @@ _SHOWN_FAULTS = 10
 class Outcome(msgspec.Struct, kw_only=True):
     """The result of the demo, as in --json. Sizes are in bytes and cover all checkpoints.
 
-    `failover_ms`: None with --url.
+    `failover_ms` and `replication`: None with --url.
     """
 
     path: str
@@ -69,6 +71,7 @@ class Outcome(msgspec.Struct, kw_only=True):
     manifests_agree: bool
     faults: list[str]
     seconds: float
+    replication: Replication | None = None
 
 
 def demo(
@@ -77,6 +80,8 @@ def demo(
     url: Annotated[str | None, typer.Option(show_default="three new nodes")] = None,
 ) -> None:
     """Run a workflow on three nodes, kill the leader and the worker, and check that nothing was lost.
+
+    Before that, it writes through a follower, reads from a follower, and measures the followers' lag.
 
     Args:
         path: Folder to hash.
@@ -173,6 +178,7 @@ class _Demo:
         leader = cluster.wait_for_leader()
         pids = ", ".join(f"{node.name} pid {node.pid}" for node in cluster.nodes)
         self._print(f"three nodes serve ({pids}); {leader} leads")
+        replication = show_replication(cluster, leader, self._print)
         with self._progress:
             leader, failover_ms = self._work_without_leader(cluster)
             killed_at = self._report_worker_kill()
@@ -182,7 +188,9 @@ class _Demo:
             resumed_at = self._finish()
         deaths = [f"{death.name} ended unexpectedly: {death.cause}" for death in cluster.deaths()]
         with connect(cluster.url, timeout=demo_worker.TIMEOUT_S, keys=False) as store:
-            return self._check(store, began_s, failover_ms, killed_at, resumed_at, deaths)
+            outcome = self._check(store, began_s, failover_ms, killed_at, resumed_at, deaths)
+        outcome.replication = replication
+        return outcome
 
     def _report_worker_kill(self) -> int:
         self._print(f"killed the worker with SIGKILL, {self._done:,} files into the job")
@@ -354,6 +362,8 @@ def _show(output: Console, outcome: Outcome) -> None:
     table = Table(box=None, show_header=False)
     table.add_column(style="bold")
     table.add_column()
+    if outcome.replication is not None:
+        _add_replication(table, outcome.replication)
     skipped = ", ".join(f"{count} skipped ({reason})" for reason, count in sorted(outcome.skipped.items()))
     table.add_row("files", f"{outcome.files:,}" + (f", {skipped}" if skipped else ""))
     table.add_row("checkpoints", f"{outcome.checkpoints:,}")
@@ -381,3 +391,12 @@ def _show(output: Console, outcome: Outcome) -> None:
         output.print(fault, style="red", markup=False)
     if len(outcome.faults) > _SHOWN_FAULTS:
         output.print(f"... and {len(outcome.faults) - _SHOWN_FAULTS} more", style="red")
+
+
+def _add_replication(table: Table, found: Replication) -> None:
+    table.add_row("follower read", f"from {found.read_from}, at most {found.staleness_ms:,.1f} ms old")
+    lags = f"{found.lag_ms['p50']:,.1f} ms / {found.lag_ms['p99']:,.1f} ms"
+    verdict = "within" if found.lag_ms["p99"] <= found.max_lag_ms else "over"
+    table.add_row(
+        "lag p50 / p99", f"{lags} at {found.writes_per_s:,} writes/s, {verdict} {found.max_lag_ms} ms"
+    )

@@ -12,8 +12,7 @@ from pathlib import Path
 import pytest
 
 import raftstate
-from raftstate.admin import lag_probe
-from raftstate.cli.cluster import lag
+from raftstate.admin import lag_probe, measured_lag
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.supervisor import LocalCluster
 from tests.support.commands import Run
@@ -76,8 +75,8 @@ def test_the_verdict_is_about_the_slowest_follower_and_a_high_lag_is_no_failure(
     async def measure(*_: object) -> dict[str, float]:
         return {"load_per_s": 200, "unwritten": 0, "seconds": 10}
 
-    monkeypatch.setattr(lag, "_nodes", lambda _: rows)
-    monkeypatch.setattr(lag, "_measure", measure)
+    monkeypatch.setattr(measured_lag, "_nodes", lambda _: rows)
+    monkeypatch.setattr(measured_lag, "_measure", measure)
     done = run("lag", "--url", one_node)
     assert done.code == code
     assert done.out.decode().splitlines()[-1].startswith(last_line)
