@@ -56,11 +56,13 @@ $(VENV)/.dev: $(VENV)/.run
 
 setup: $(VENV)/.dev  ## [Start] Make .venv with everything that development needs.
 
-demo: $(VENV)/.run  ## [Start] Run the main job: a resumable workflow on three nodes, with its leader and its worker killed.
+demo: $(VENV)/.run  ## [Start] Read from a follower and measure its lag; then kill the leader and the worker of a workflow, and lose nothing.
 	@$(BIN)/raftstate demo
 
 docker: $(VENV)/.dev  ## [Start] Kill, cut off and upgrade three nodes in containers under load; leaves no container behind.
 	@$(PY) -m cluster.exercise
+	@echo "following docs/tour.md"
+	@$(PY) -m pytest -q -rs -m prove tests/system/docs/test_tour.py
 
 # More workers than two cores have use for at once: tests of real processes often wait. Each worker takes a file
 # at a time, in the order that tests/conftest.py gives them.

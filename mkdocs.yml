@@ -36,6 +36,7 @@ markdown_extensions:
 nav:
   - How do I ...?: index.md
   - quickstart.md
+  - tour.md
   - concepts.md
   - client.md
   - choosing.md

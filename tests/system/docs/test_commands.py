@@ -18,6 +18,7 @@ from raftstate.cli.app import app
 from tests.system.docs.pages import PAGES, ROOT, commands, words_of
 
 OTHER_PROGRAMS = {
+    "",  # the shell's `.`, which is no name of a file
     "docker",
     "etcdctl",
     "helm",

@@ -1,0 +1,116 @@
+"""Runs the commands of docs/tour.md in their order, and compares their output with the page.
+
+The tour uses the ports 7001 to 7003. So it runs on a simulated machine, with nodes that are processes.
+`make docker` also runs its first part on this machine, with containers.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from cluster.__main__ import FOLDER
+from cluster.exercise import left_behind
+from tests.system.docs.hosts import hosts
+from tests.system.docs.pages import ROOT, blocks_of, typed
+
+STEPS = [
+    (line, shown) for block in blocks_of(ROOT / "docs/tour.md") for _, _, line, shown in typed(block.text)
+]
+INSTALLS = ("make setup", ". .venv/bin/activate")
+LOOKS = ("raftstate status", "raftstate get", "raftstate lag")
+"""On a busy machine, these may not show the page's output at once."""
+DOWN = "python -m cluster down --delete"
+SETTLED_S = 120.0
+BIN = Path(sys.executable).parent
+
+Shell = Callable[[str], tuple[int, str]]
+
+
+def steady(text: str) -> str:
+    """Return an output without what may differ: figures, spaces, and who has won the second election."""
+    text = re.sub(r"(?m)^\d+ of \d+ s\n", "", text)  # progress
+    # A node forgets its proof of age if the machine's clock is set.
+    text = text.replace("age unknown", "age at most 1 ms").replace("of unknown age", "up to 1 ms old")
+    text = re.sub(r"(?m)^(ok|high)(: the slowest .* which is) (within|over)", r"\2", text)
+    text = re.sub(
+        r"(n[23]) \((follower|leader)\)|(n[23])(?= leads|, lags)|n\d(?= cut off)", "another node", text
+    )
+    text = re.sub(r"\b[0-9a-f]{16}\b|(?<![\w:.])(?!0 [a-z])\d[\d,.]*", "N", text)
+    return "\n".join(" ".join(line.split()) for line in text.strip().splitlines())
+
+
+def shows(output: str, page: str) -> bool:
+    """Return whether an output agrees with the page. `...` stands for any text."""
+    pattern = ".*".join(re.escape(part.strip()) for part in steady(page).split("..."))
+    return not page or re.fullmatch(pattern, steady(output), re.DOTALL) is not None
+
+
+def test_an_output_may_differ_in_its_figures_but_not_in_what_it_shows() -> None:
+    page = "answered by n1 (follower); age at most 2.5 ms\nbonjour\n"
+    assert shows("answered by n1 (follower); age at most 31.0 ms\nbonjour", page)
+    assert not shows("answered by n2 (follower); age at most 2.5 ms\nbonjour", page)
+    assert not shows("answered by n1 (follower); age at most 2.5 ms\nhello", page)
+    assert shows("begun\n12 writes, 0 lost, late", "...\n7 writes, 0 lost, ...\n")
+    assert not shows("begun\n12 writes, 1 lost, late", "...\n7 writes, 0 lost, ...\n")
+
+
+def follow(shell: Shell, steps: list[tuple[str, str]]) -> None:
+    for line, shown in steps:
+        if line in INSTALLS:
+            continue
+        deadline = time.monotonic() + SETTLED_S
+        code, output = shell(line)
+        while line.startswith(LOOKS) and not shows(output, shown) and time.monotonic() < deadline:
+            code, output = shell(line)
+        assert shows(output, shown), f"{line!r} printed:\n{output}"
+        assert bool(code) == shown.startswith("raftstate: "), f"{line!r} ended with {code}:\n{output}"
+
+
+@pytest.mark.gate
+@pytest.mark.root
+@pytest.mark.processes
+@pytest.mark.timeout(600)
+def test_the_tour_shows_what_its_page_shows(tmp_path: Path) -> None:
+    with hosts(tmp_path, {"laptop": "10.0.0.1/24"}) as found:
+        settings = f"cd /tmp; export PATH={BIN}:$PATH PYTHONPATH={ROOT}"
+        steps = [(line.removesuffix(" --docker"), shown) for line, shown in STEPS]
+        follow(lambda line: found["laptop"].run(f"{settings}; {line}"), steps)
+        assert (found["laptop"].folder / "tmp/out/tour/report.html").is_file()
+
+
+@pytest.mark.prove
+@pytest.mark.timeout(1_200)
+def test_the_tour_shows_the_same_in_containers(tmp_path: Path) -> None:
+    if left_behind(FOLDER.name):  # the tour ends by deleting it
+        pytest.skip("a cluster of `python -m cluster up --docker` exists")
+    with socket.socket() as probe:
+        if probe.connect_ex(("127.0.0.1", 7001)) == 0:
+            pytest.skip("port 7001 is in use")
+    environment = {"PATH": f"{BIN}:{os.environ['PATH']}", "TMPDIR": str(tmp_path)}
+    environment |= {name: value for name, value in os.environ.items() if name not in environment}
+    environment.pop("RAFTSTATE_URL", None)
+
+    def shell(line: str) -> tuple[int, str]:
+        ended = subprocess.run(
+            ["sh", "-c", f"{line} 2>&1"],
+            cwd=ROOT,
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        return ended.returncode, ended.stdout
+
+    try:
+        follow(shell, STEPS[: STEPS.index((DOWN, "")) + 1])
+    finally:
+        shell(DOWN)  # in case a step has failed
