@@ -65,7 +65,8 @@ def parse_options() -> argparse.Namespace:
 def run(trial: Trial) -> Verdict:
     """Run a judge in its namespaces, and show each result as it comes."""
     failures = expected.ON_ETCD if trial.on_etcd else expected.ON_RAFTSTATE
-    verdict = Verdict(failures.get(trial.judge, {}), expected.LEFT_OUT.get(trial.judge, {}))
+    total = None if trial.match else expected.TOTALS.get(trial.judge)
+    verdict = Verdict(failures.get(trial.judge, {}), expected.LEFT_OUT.get(trial.judge, {}), total)
     if trial.folder.exists():
         shutil.rmtree(trial.folder)
     trial.folder.mkdir(parents=True)

@@ -2,6 +2,13 @@
 
 from __future__ import annotations
 
+TOTALS = {"go": 224, "aetcd": 63, "etcd3gw": 23}
+"""The number of tests in the suites that the README counts, including those that are left out.
+
+A whole run fails if it finds another number. The README counts no test that is listed here, although a few of
+them pass in most runs, depending on timing.
+"""
+
 _TLS = "it changes the certificates inside etcd's server; the judge `security` tests TLS"
 _LEARNER = "it adds a learner through etcd's API"
 _METRIC = "it reads a metric of etcd's storage"

@@ -23,6 +23,8 @@ class Verdict:
 
     expected: Mapping[str, str]
     left_out: Mapping[str, str]
+    total: int | None = None
+    """How many tests there must be, including those that are left out. None: any number."""
     problems: list[str] = field(default_factory=list)
     """The judge passes if this is empty after `finish`."""
     seconds: float = 0
@@ -48,3 +50,5 @@ class Verdict:
             self.problems.append(f"it crashed with exit code {exit_code}")
         elif self.counts.total() == len(self.left_out):
             self.problems.append("it ran no test")
+        elif self.total is not None and self.counts.total() != self.total:
+            self.problems.append(f"it has {self.counts.total()} tests, but expected.py says {self.total}")
