@@ -246,6 +246,14 @@ async def test_administration_is_refused_with_our_command(rig):
             await rig.grpc.call(name)
 
 
+async def test_range_stream_is_unimplemented(rig):
+    """Kubernetes falls back to `Range` on this status."""
+    request = pb.RangeRequest(key=b"a").SerializeToString()
+    with pytest.raises(grpc.aio.AioRpcError) as caught:
+        await rig.channel.unary_stream("/etcdserverpb.KV/RangeStream")(request).read()
+    assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
+
+
 async def test_a_node_without_the_setting_names_it(served):
     with pytest.raises(grpc.aio.AioRpcError, match="only with etcd_api = true"):
         await served.channel.unary_unary("/etcdserverpb.KV/Range")(b"")
