@@ -77,6 +77,21 @@ Each of these errors is a `raftstate.RaftstateError`. `error.definite` is true i
 not applied. If it is false, a write was sent and may have been applied. `error.field` names the part of the
 request that is at fault. `error.detail` holds what the answering node knew, such as `term` and `leader_id`.
 """
+WORK = """
+> **`definite` doesn't tell whether a job, a step or the body of a lock has done its work.** It is true for
+each error in the next table, although a payment may have been made. The same holds for any error that a job
+or a child has died of, and that `result()` raises again.
+"""
+WORK_OUTCOMES: dict[type[RaftstateError], str] = {
+    errors.StepTimeoutError: "the step may have done its work, or may still do it",
+    errors.StepFailedError: "the step may have done some or all of its work",
+    errors.JobFailedError: "the job or child may have done some or all of its work",
+    errors.JobCancelledError: "the job's earlier steps are not undone",
+    errors.NonRetryableError: "the work up to the error is not undone",
+    errors.WaitTimeoutError: "only the wait has ended; an awaited job goes on",
+    errors.LockLostError: "the work under the lock is not undone",
+}
+"""These errors answer no single request, so their attribute `outcome` would mislead."""
 EXIT_CODES = {
     0: "done",
     EXIT_FAILED: "refused or failed. A write that was refused is certainly not applied. But a command also"
@@ -298,6 +313,8 @@ def errors_page() -> str:
     rows_of = {row.error: row for row in ROWS if row.error is not None}
     rows = []
     for kind in classes:
+        if kind in WORK_OUTCOMES:
+            continue
         row = rows_of.get(kind)
         rows.append(
             (
@@ -305,9 +322,13 @@ def errors_page() -> str:
                 kind.outcome.replace("_", " "),
                 f"{row.status.name}" if row is not None else "",
                 str(exit_code(kind("m"))),
-                " ".join((inspect.getdoc(kind) or "").split()),
+                inspect.getdoc(kind) or "",
             )
         )
+    work_rows = [
+        (f"`{kind.__name__}`", outcome, str(exit_code(kind("m"))), inspect.getdoc(kind) or "")
+        for kind, outcome in WORK_OUTCOMES.items()
+    ]
     codes = []
     for code in Code:
         row = next(each for each in ROWS if each.code == code)
@@ -327,6 +348,9 @@ def errors_page() -> str:
                 prose(ERRORS),
                 "## In Python",
                 table(("error", "outcome", "gRPC status", "exit code", "meaning"), rows),
+                "## Jobs, steps, waits and locks",
+                prose(WORK),
+                table(("error", "outcome", "exit code", "meaning"), work_rows),
                 "## On the command line",
                 table(("exit code", "meaning"), [(str(code), text) for code, text in EXIT_CODES.items()]),
                 "## On the wire",

@@ -34,7 +34,10 @@
         ├── StorageError                a disk, file or LMDB operation failed
         └── InvariantError              something that must always hold did not: our bug, the node stops
 
-`outcome` of an instance is "not_applied" or "unknown". This module imports none of our modules.
+`outcome` of an instance is "not_applied" or "unknown". It is about one request to the store. The errors of
+jobs, steps, waits and locks are definite, too, although the user's code may have done its work.
+
+This module imports none of our modules.
 """
 
 from __future__ import annotations
@@ -57,7 +60,10 @@ class RaftstateError(Exception):
 
     @property
     def definite(self) -> bool:
-        """Whether the request was certainly not applied."""
+        """Whether the request was certainly not applied.
+
+        It doesn't tell whether a job, a step or the body of a lock has done its work.
+        """
         return self.outcome == "not_applied"
 
 

@@ -40,3 +40,22 @@ def test_the_manual_names_no_internal_module() -> None:
             text = re.sub(r"```sql\n.*?```", "", page.read_text(), flags=re.DOTALL)  # there, it is a schema
             named = re.findall(r"\braftstate(?:\.[a-z_]\w*)+", text)
             assert [name for name in named if not PUBLIC.fullmatch(name) and name != HELD] == [], page
+
+
+def outcomes() -> dict[str, str]:
+    """Return the column "outcome" of the page of errors, by the name of the error."""
+    page = (ROOT / "docs/reference/errors.md").read_text()
+    return dict(re.findall(r"^\| `(\w+Error)` \| (.*?) \|", page, re.MULTILINE))
+
+
+def test_no_error_about_jobs_steps_waits_or_locks_is_called_not_applied() -> None:
+    shown = outcomes()
+    about_work = [name for name in shown if re.match("Job|Step|Child|Workflow|Wait|Lock|NonRetryable", name)]
+    assert "StepTimeoutError" in about_work
+    assert [name for name in about_work if shown[name] == "not applied"] == []
+    assert [name for name in about_work if not getattr(raftstate, name)("m").definite] == []  # as released
+
+
+def test_refused_and_unanswered_requests_keep_their_outcomes() -> None:
+    shown = outcomes()
+    assert (shown["ConflictError"], shown["IndefiniteError"]) == ("not applied", "unknown")
