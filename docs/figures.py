@@ -1,4 +1,4 @@
-"""A measured figure with its range over the runs, as the README and evidence/performance.md show it."""
+"""Measured figures and their ratios, as the README and evidence/performance.md show them."""
 
 from __future__ import annotations
 
@@ -18,10 +18,34 @@ class Figure(NamedTuple):
 
     def text(self, unit: str = "") -> str:
         """Return for example "12.5 ms (11.0 to 14.2)"."""
-        return f"{_short(self.value)}{unit} ({_short(self.lowest)} to {_short(self.highest)})"
+        return f"{short(self.value)}{unit} ({short(self.lowest)} to {short(self.highest)})"
 
 
-def _short(number: float) -> str:
+def exactly(value: float) -> Figure:
+    """Return a figure for which no range was recorded."""
+    return Figure(value, value, value)
+
+
+def ratio(ours: Figure, peer: Figure, *, is_rate: bool = False) -> str:
+    """Return our figure over the peer's: bold if ours is worse, and after a ≈ if their ranges overlap."""
+    if peer.value <= 0:
+        return ""
+    quotient = round(ours.value / peer.value, 2)
+    is_close = ours.lowest <= peer.highest and peer.lowest <= ours.highest
+    is_worse = quotient < 1 if is_rate else quotient > 1
+    text = f"≈{quotient:.2f}" if is_close else f"{quotient:.2f}"
+    return f"**{text}**" if is_worse else text
+
+
+def compared(ours: dict[str, Any], name: str, *peers: dict[str, Any]) -> list[str]:
+    """Return cells with our figure of a summary, and its ratio to each peer's. Empty: the peer lacks it."""
+    figure = of_runs(ours, name)
+    is_rate = name.endswith("_per_s")
+    ratios = [ratio(figure, of_runs(peer, name), is_rate=is_rate) if name in peer else "" for peer in peers]
+    return [short(figure.value), *ratios]
+
+
+def short(number: float) -> str:
     """Return a number with three digits, or as a whole number."""
     return f"{number:,.{0 if number >= 100 else 1 if number >= 10 else 2}f}"
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from figures import compared, short
 from text_blocks import prose, table
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # bench is not installed
@@ -15,59 +16,77 @@ from bench.large import tables
 from bench.systems import OURS
 
 STORE = """
-Three nodes hold {size}, under random keys (`large`). The values can't be compressed. All figures are costs,
-so a ratio below 1 favours raftstate. Brackets hold the range of the runs. CPU time is that of all nodes with
-their child processes, the commands and the client.
+Three nodes hold {size}, under random keys (`large`). The values can't be compressed, and all figures are
+costs. The load overwrites {load_per_s:,} random keys a second. Here the lag runs from a write's planned
+sending, so it includes the write's own time.
 """
-STEPS = {
-    "restart": "from a follower's start until it answers a linearizable read.",
-    "wiped member": """the same, while a client overwrites {load_per_s:,} random keys a second. Afterwards,
-        and after the restore, the node's number of keys and a sample of its values are verified.""",
-    "replaced member": """the same, after an operator has told the cluster that the member is lost. etcd
-        always needs that, so its two rows measure the same. raftstate doesn't, but then it waits 5 s before
-        it lets an empty node in.""",
-    "compaction": "after a tenth of the keys was overwritten, until all nodes have deleted the history.",
-    "backup and restore": """the commands; a restore lasts until the new node answers a read. etcd's backup
-        copies a file, and etcd verifies no single row.""",
-    "written for a put": """by one node, in the last tenth of the fill ("late") and in all of it ("mean"). The
-        kernel counts the pages that a process makes dirty, and the device counts what it gets.""",
-}
-PEAKS = """
-Memory is sampled ten times a second. A node's figure includes its child processes, and is that of the
-largest node.
-"""
-LAG = """
-Here the lag runs from a write's planned sending until a read at a follower shows it, under {load_per_s:,}
-writes a second. So it includes the write's own time. "Steady" is that load alone. raftstate's restart,
-compaction and backup run again under it, until there are {samples:,} samples.
+NOTES = """
+A member is *replaced* if an operator has told the cluster that it is lost. etcd always needs that. raftstate
+doesn't, but then it waits 5 s before it lets the *wiped* node in. Restarts, catching up and restores last
+until the node answers a read. etcd's backup copies a file, and verifies no single row. A *late* put is one in
+the last tenth of the fill. For it, the kernel counts the pages that a node makes dirty, and the device counts
+what it gets. Memory is the anonymous memory of the largest node.
 """
 TRIALS = """
-These sizes were tried with `python -m bench large`, on three nodes of raftstate. The rows are those of the
-comparison with etcd. But these are separate runs on other machines, so don't compare the times. A limit of
-memory includes the page cache, and applies to each node and to the commands. An empty cell was not measured.
+These sizes were tried with `python -m bench large`, on three nodes of raftstate. They are separate runs on
+other machines, so don't compare the times. A limit of memory includes the page cache, and applies to each
+node and to the commands. An empty cell was not measured.
 """
+COSTS = (
+    "fill_s",
+    "disk_mb",
+    "anonymous_mb",
+    "restart_s",
+    "scan_s",
+    "join_s",
+    "replace_s",
+    "compact_s",
+    "compact_cpu_s",
+    "backup_s",
+    "restore_s",
+    "put_process_kb",
+    "put_device_kb",
+)
+TITLES = {
+    **{name: tables.COSTS[name] for name in COSTS},
+    "fill_peak_mb": "a node's peak memory during the fill, MB",
+    "backup_command_peak_mb": "the backup command's peak memory, MB",
+    "restore_command_peak_mb": "the restore command's peak memory, MB",
+    **{f"{load}_lag_p99_ms": f"p99 of the lag, {title}, ms" for load, title in tables.LOADS.items()},
+}
+ELECTIONS = {f"{load}_elections": f"elections, {title}" for load, title in tables.LOADS.items()}
 
 
 def large_store(figures: dict[str, Any]) -> Iterator[str]:
     """Yield the blocks about the comparison with etcd."""
-    yield prose(STORE.format(size=tables.describe_size(figures)))
-    yield table(*tables.costs(figures))
-    yield "\n".join(f"- **{step}:** {prose(text.format(**figures))}" for step, text in STEPS.items())
-    yield "The systems are set up like this:"
-    yield "\n".join(f"- **{name}:** {its['settings']}" for name, its in figures["systems"].items())
-    yield prose(PEAKS)
-    yield table(*tables.peaks(figures))
-    lags = tables.lags(figures)
-    if lags.rows:
-        yield prose(LAG.format(**figures))
-        yield table(*lags)
+    ours = figures["systems"][OURS]
+    etcd = figures["systems"].get("etcd", {})
+    rows = [(title, *compared(ours, name, etcd)) for name, title in TITLES.items() if name in ours]
+    rows += [(*row, "") for row in _elections([ours])]
+    yield prose(STORE.format(size=tables.describe_size(figures), load_per_s=figures["load_per_s"]))
+    yield table(("", "raftstate", "over etcd"), rows)
+    yield prose(NOTES)
     yield from tables.caveats(figures)
+
+
+def _elections(summaries: list[dict[str, Any]]) -> Iterator[tuple[str, ...]]:
+    """Yield a row for each load under which a run had an election, with a cell for each summary."""
+    for name, title in ELECTIONS.items():
+        if any(its["spread"][name][1] for its in summaries if name in its):
+            yield title, *(tables.cell(its, name) for its in summaries)
 
 
 def further_trials(trials: list[dict[str, Any]]) -> Iterator[str]:
     """Yield the blocks about the other sizes that were tried."""
+    ours = [trial["systems"][OURS] for trial in trials]
+    rows = [("the load, writes/s", *(f"{trial['load_per_s']:,}" for trial in trials))]
+    rows += [
+        (title, *(short(its[name]) if name in its else "" for its in ours))
+        for name, title in TITLES.items()
+        if any(name in its for its in ours)
+    ]
     yield prose(TRIALS)
-    yield table(*tables.trials(trials))
+    yield table(("", *map(tables.describe_size, trials)), [*rows, *_elections(ours)])
     yield "\n".join(
         " ".join(
             [

@@ -7,40 +7,42 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from figures import compared
 from text_blocks import prose, table
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # bench is not installed
 
 from bench.native import tables
+from bench.systems import OURS
 
 METHOD = """
-One Go program makes these calls with etcd's client, and spreads them over all three nodes (`native`). Unless
-a call is alone, {callers} callers each make one call after another, for {seconds:g} s. There are 1,000 keys
-with values of 256 bytes, and gets are linearizable. The part needs Debian's `golang-go` and
-`golang-etcd-server-dev`. It also measures etcd 3.5 if a program `etcd-3.5` is on the PATH.
+One Go program makes these calls with etcd's client, and spreads them over all three nodes (`native`). A
+figure is the median of {runs} runs. Unless a call is alone, {callers} callers each make one call after
+another. They share one client and one lease, and set no deadline, which suits batching. With
+{many} callers on {clients} clients, and with TLS and a user, each caller has deadlines and its own lease.
+Gets are linearizable, and each compare succeeds.
 """
 NOTES = """
-The *empty handler* is raftstate's gRPC port in three processes that only send a fixed answer. No node on this
-port can be faster. Through etcd's API, each renewal opens a stream of its own (`KeepAliveOnce`). raftstate
-writes a renewal to its log, while etcd's leader notes it only in memory. The load suits batching: all callers
-share one client and one lease, no call has a deadline, and each compare succeeds. Python clients probe the
-lag.
-"""
-HARDER_LOADS = f"""
-The cases with {tables.MANY_CALLERS} callers, and those with TLS and a user, suit batching less. Each call
-has a deadline, and each caller renews a lease of its own. The {tables.MANY_CALLERS} callers are spread over
-{tables.MANY_CLIENTS} clients, and each client has a connection to each node. TLS also covers the
-connections between the nodes. The user has a role for one prefix, and logs in only once.
+CPU time is that of the nodes for one call. "Own contract" makes the same calls by our gRPC contract instead
+of etcd's API. raftstate writes a lease's renewal to its log, while etcd's leader notes it only in memory. The
+part needs Debian's `golang-go` and `golang-etcd-server-dev`. It also measures etcd 3.5 if a program
+`etcd-3.5` is on the PATH.
 """
 
 
 def native(figures: dict[str, Any]) -> Iterator[str]:
     """Yield the blocks about single calls from Go."""
-    yield prose(METHOD.format(**figures))
+    systems = figures["systems"]
+    peers = [name for name in systems if name.startswith("etcd")]
+    rows = []
+    for name, ours in systems[OURS].items():
+        case = tables.CASES[name]
+        etcd = systems["etcd"][name]
+        figure, *ratios = compared(ours, case.figure, *(systems[peer][name] for peer in peers))
+        _, cpu = compared(ours, "cpu_us_per_op", etcd) if "cpu_us_per_op" in ours else ("", "")
+        _, own = compared(systems[tables.OWN][name], case.figure, etcd)
+        rows.append((case.title, figure + (" ms" if case.is_lone else "/s"), *ratios, cpu, own))
+    over = [f"over {peer}" for peer in peers]
+    yield prose(METHOD.format(many=tables.MANY_CALLERS, clients=tables.MANY_CLIENTS, **figures))
+    yield table(("", "raftstate", *over, "CPU over etcd", "own contract over etcd"), rows)
     yield prose(NOTES)
-    if any(tables.CASES[name].load != "shared" for name in figures["cases"]):
-        yield prose(HARDER_LOADS)
-    headings, rows = tables.headings(figures), []
-    for title, lines in tables.sections(figures):
-        rows += [[f"**{title}**", *[""] * (len(headings) - 1)], *lines]
-    yield table(headings, rows)

@@ -2,85 +2,77 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from figures import failover_ms, lag_ms, lag_rate, of_runs
+from figures import compared, exactly, failover_ms, lag_ms, lag_rate, ratio, short
 from fleet_section import fleet
 from large_sections import describe_runs, further_trials, large_store
 from native_section import native
 from text_blocks import prose, table
 
 METHOD = """
+This page compares raftstate with other systems. [`bench/results.json`](../../bench/results.json) has all raw
+figures, their ranges, and each system's settings.
+
+A column "over X" holds a *ratio*: our figure divided by that of X. So below 1 is good for a time or a cost,
+and above 1 for a rate. **Bold marks where we lose.** A ≈ means that the ranges of the two systems' runs
+overlap, so the difference may be noise. A figure of a single run has no range, and gets no ≈.
+
 One run of `make bench` measured this at commit `{commit}`, on one machine: {machine}. All nodes and clients
 share its cores and its disk. So the figures compare systems, and don't tell what your machines will do.
 
-Every write waits for the disk. Unless a section says otherwise, each system has {runs} runs. A figure is the
-median of the runs, and brackets hold the lowest and the highest run. Each run starts a system afresh, and the
-systems take turns, so that noise affects all of them. Clients that make a load pause their garbage
-collection. Each section names its part of the benchmark, and `python -m bench PART` runs that part alone.
+Unless a section says otherwise, raftstate and etcd have three nodes, values have 256 bytes, and a figure is
+the median of {runs} runs. Every write waits for the disk. Each run starts a system afresh, and the systems
+take turns, so that noise affects all of them. Clients that make a load pause their garbage collection. Each
+section names its part of the benchmark, and `python -m bench PART` runs that part alone.
 
-A program can reach raftstate in three ways, and they differ in speed:
+By default, the Python client uses a TCP stream of our own, because a message of gRPC costs Python several
+times as much. It falls back to gRPC if it can't reach that port, for example behind a proxy. Programs in
+other languages use *generated gRPC code* for [our contract](../../proto/raftstate/v1/README.md), or etcd's
+client. Our Python programs call etcd with generated code, too.
 """
-TRANSPORTS = {
-    "raftstate": """The Python client, with its default settings. It sends reads, writes and watches over
-        **a TCP stream of our own**, because a message of gRPC costs Python several times as much. All
-        figures of raftstate are measured this way, unless their row says otherwise.""",
-    "raftstate_grpc": """The Python client **over gRPC alone**. It falls back to that if it can't reach the
-        port of the streams, for example behind a proxy, or if the nodes have `listen_streams = "off"`.""",
-    "generated gRPC code": """Calls by [the contract](../../proto/raftstate/v1/README.md), without our client.
-        Programs in other languages work this way. Our Python programs call etcd this way, too.""",
-}
 LAG = """
-The lag is the time from a write's acknowledgement until a read at a follower shows the write (`lag`). The
-probe of [`raftstate lag`](../operations/monitoring.md#measure-the-lag) times 50 writes a second, while
-another process makes the load. Each system has {runs} runs of {seconds:g} s at each load. The percentiles are
-those of all runs' writes together, and no write is left out. All times are in milliseconds.
+The lag is the time from a write's acknowledgement until a read at a follower shows the write (`lag`). Its p99
+should stay under 50 ms. The probe of [`raftstate lag`](../operations/monitoring.md#measure-the-lag) times 50
+writes a second, while another process makes the load. The p99 covers all writes of {runs} runs of
+{seconds:g} s. Brackets, and the bands in the plot, go from the lowest p99 of a run to the highest.
 
 ![The lag of raftstate and etcd over the load, on all cores and on one](lag.png)
 
-The bands go from the lowest p99 of a run to the highest.
+etcd gets the puts that are due together in one transaction, because our client batches its puts, too. At the
+highest load, 4,096 writers send their next put as soon as they have an answer. "One core" has all nodes, the
+load and the probe on a single core (`lag --cores 1`).
 """
-ONE_CORE = """
-The next table has all nodes, the load and the probe on a single core (`lag --cores 1`). It shows what to
-expect when the nodes are short of CPU time.
+LAG_NOTES = """
+"From the sending" is the p99 counted from the moment at which the write was due, so it includes the write's
+own time. "By a watch" ends when a watch at the follower delivers the write. These two have no ranges. The
+virtual machine's host took up to {ours:.1f} % of the CPU time under a load of ours, and {etcds:.1f} % under
+one of etcd's. That raises the lags.
 """
-LAG_NOTES = {
-    "etcd-batched": """etcd, with the puts that are due together in one transaction. raftstate's client
-        batches puts by itself, so this is the fair comparison.""",
-    "highest": """4,096 writers send their next put as soon as they have an answer. If a system can't reach a
-        fixed rate, as many writes wait for it.""",
-    "by a watch": "the lag until a watch at the follower delivers the write.",
-    "from the sending": "the lag, counted from the moment at which the write was due to be sent.",
-    "bound": "the age that each of raftstate's bounded reads promised not to exceed. etcd reports no age.",
-    "stolen CPU": "the time that the virtual machine's host gave to others. It raises the lags.",
-}
 SILENCE = """
-The leader's process is stopped, and its connections stay open (`failover`). These are the milliseconds until
-a write is acknowledged again. Each system has its default election timeout, and that makes most of the
+The leader's process is stopped {times} times, and its connections stay open (`failover`). A write is
+acknowledged again after {ours}. The ratio to etcd is {over}. The default election timeouts make most of the
 difference: 400 ms in raftstate, and 1,000 ms in etcd. Both can be changed.
-"""
-STALLS = """
-The same part times the longest single write while the nodes do maintenance. It leaves out writes that waited
-while the machine itself stood still.
+
+During maintenance, the longest single write took {stalls}. That leaves out writes that waited while the
+machine itself stood still.
 """
 LONE = """
-These are the milliseconds of one call, without other load (`lone`). The values have 256 bytes, and gets are
-linearizable, except on Redis. All systems run side by side, and the callers take turns of 20 calls, so that
-a slow moment of the disk affects all of them.
+These are the times of one call from Python, without other load (`lone`). Gets are linearizable, except on
+Redis.
 """
 CALLERS = {
-    "raftstate": ("raftstate", "Python client, own TCP stream"),
-    "raftstate_grpc": ("raftstate", "Python client, gRPC"),
-    "raftstate_unary": ("raftstate", "generated gRPC code"),
-    "etcd": ("etcd", "generated gRPC code"),
-    "redis": ("Redis", "redis-py, Redis's protocol"),
+    "raftstate": "our client",
+    "raftstate_grpc": "our client over gRPC",
+    "raftstate_unary": "generated gRPC code",
 }
 REQUESTS = """
-These are the requests a second that one Python process reaches (`compare`). Keys are drawn from 10,000, and
-values have 256 bytes. `get-follower` reads from a node that does not lead. raftstate's client batches
-concurrent requests, and the peers' clients here don't; the [next section](#plain-grpc-calls-and-the-pipeline)
-has etcd with batches.
+One Python process makes concurrent requests for 10,000 keys (`compare`). Our client batches them, and the
+peers' clients here don't; the [next section](#plain-grpc-calls-and-the-pipeline) has etcd with batches. Redis
+has two replicas, and waits for one of them at each write. `get-follower` reads from a node that does not
+lead; our reads there are at most 50 ms old. CPU time is that of the client and the servers for one request,
+without processes that a server forks.
 """
 PLOT = """
 ![The rates of concurrent requests, beside other systems](performance.png)
@@ -88,11 +80,10 @@ PLOT = """
 The thin lines go from the lowest run to the highest.
 """
 GRPC = """
-These are the requests a second with generated gRPC code in Python (`compare`). That client takes much of the
-cores, and so hides how far the servers differ; [calls from Go](#single-calls-from-go) show that.
-The requests go to the leader, and use no session. `put-unary` and `get-unary` make one call for each
-request. `put-pipeline` sends the puts that are issued together as one message: to raftstate over
-[`Pipeline.Write`](../../proto/raftstate/v1/README.md#the-pipeline), and to etcd as one transaction.
+Here both systems get generated gRPC code in Python, at the leader and without a session (`compare`). That
+client takes much of the cores, and so hides how far the servers differ. `put-unary` and `get-unary` make one
+call for each request. `put-pipeline` sends the puts that are issued together as one message: to raftstate
+over [`Pipeline.Write`](../../proto/raftstate/v1/README.md#the-pipeline), and to etcd as one transaction.
 """
 OVERLOAD = """
 In one run, {writers} programs write as fast as they can for {seconds:g} s (`overload`). For `rows`, each
@@ -101,27 +92,38 @@ Meanwhile another program makes {reads_per_s} plain gRPC reads a second at the l
 {read_timeout_s:g} s. It also holds a lock with `ttl={ttl_s:g}`, and lets new clients ask all nodes for their
 status.
 """
-CPU = """
-The next table has the CPU time for each of these requests, in microseconds, of the client and the three
-servers together. Processes that a server forks are not counted.
+IDLE = """
+Three idle nodes with 10,000 keys take {ours:.1f} % of one core, in one run (`idle`). The ratio to etcd is
+{over}.
 """
 JOBS = """
 {callers} callers in one process add {jobs:,} jobs that do nothing (`jobs`). Then {workers} worker processes
-work them off, each {tasks} at a time. A job is done when its end is recorded. CPU time is that of workers and
-servers together. "Begins after" is the median time from adding a single job to its start at an idle worker.
+work them off, each {tasks} at a time. CPU time is that of workers and servers together. procrastinate runs on
+one PostgreSQL, alone or with a synchronous standby. dramatiq runs on one Redis without a replica, and is the
+only one that deletes ended jobs.
 """
-DURABLE = """
-Typed async jobs run on each engine, and DBOS runs on the same PostgreSQL (`durable`). One process is both
-client and worker, and the steps do nothing. All settings are the defaults, except that a worker runs 32 jobs
-at once.
-"""
-DURABLE_SYSTEMS = {
-    "PostgreSQL": ("postgres", "raftstate"),
-    "DBOS": ("postgres", "dbos"),
-    "SQLite": ("sqlite", "raftstate"),
-    "folder": ("folder", "raftstate"),
-    "three nodes": ("nodes", "raftstate"),
+JOB_FIGURES = {
+    "jobs added a second": "added_per_s",
+    "jobs done a second": "done_per_s",
+    "CPU for a job, µs": "cpu_us_per_job",
+    "until an idle worker begins a job, ms": "begin_ms",
 }
+JOB_PEERS = {
+    "procrastinate": "procrastinate",
+    "procrastinate-standby": "procrastinate with a standby",
+    "dramatiq": "dramatiq",
+}
+DURABLE = """
+Typed async jobs run on each engine, and DBOS runs on the same PostgreSQL as raftstate (`durable`). One
+process is both client and worker, and the steps do nothing. The rates come from 32 callers that each wait for
+a result before they add the next job. An exchange runs from sending a message to a waiting job to the effect
+of its next step.
+
+The two systems don't do the same work, though both commit every step. A job of raftstate goes through its
+queue, holds no worker while it waits, and is replayed for each message. DBOS gets its fastest path: a
+workflow runs in the thread that calls it, without a queue, and stays in memory while it waits.
+"""
+DURABLE_ENGINES = {"sqlite": "SQLite", "folder": "a folder", "nodes": "three nodes"}
 DURABLE_CASES = {
     "a lone job of ten steps, ms": "lone_ms",
     "such jobs a second": "many_per_s",
@@ -129,56 +131,48 @@ DURABLE_CASES = {
     "the 10th exchange, ms": "exchange_10_ms",
     "the 300th exchange, ms": "exchange_300_ms",
 }
-DURABLE_NOTES = """
-A job's time runs from adding it to its result. The rates come from 32 callers that each wait for a result
-before they add the next job. An exchange runs from sending a message to a waiting job to the effect of its
-next step. The figure is the median of the nine around the 10th or the 300th; earlier messages are sent in
-advance.
-
-The two systems don't do the same work, though both commit every step. A job of raftstate goes through its
-queue, holds no worker while it waits, and is replayed for each message. DBOS gets its fastest path: a
-workflow runs in the thread that calls it, without a queue, and stays in memory while it waits.
-"""
 AGENTS = """
-These are the milliseconds of one synchronous call, without other load (`agents`).
+These are the times of one synchronous call, beside LangGraph's `PostgresSaver` and `SqliteSaver` (`agents`).
+A checkpoint is compared with a saver's `put`, and a step with its `put_writes`. A step does more: it first
+looks for a stored result. A turn is one `invoke` with `durability="sync"` of a graph with one node, which
+calls no model. It includes LangGraph's own work.
 """
 CALLS = {
-    "checkpoint": """a workflow's `checkpoint` with 256 bytes of new text, or a saver's `put` of the same
-        state.""",
-    "step": """a claimed workflow's `step` with a result of that size, or a saver's `put_writes`. A step does
-        more: it first looks for a stored result.""",
-    "turn": """one `invoke` with `durability="sync"` of a LangGraph graph with one node, which calls no model.
-        It adds two messages of 256 bytes, and a new thread begins after ten turns. The time includes
-        LangGraph's own work.""",
-    "checkpoint_1mb": "a checkpoint of 1,000 messages of 1 KB, of which one has changed since the last.",
-    "checkpoint_10mb": "the same with 10,000 messages. The first one is stored whole, and takes longer.",
+    "checkpoint": "a checkpoint with 256 new bytes",
+    "step": "a step",
+    "turn": "a turn of a chat",
+    "checkpoint_1mb": "a checkpoint of 1 MB, with 1 KB changed",
+    "checkpoint_10mb": "the same with 10 MB",
+}
+POSTGRES_SAVERS = {
+    "langgraph-postgres": "PostgreSQL",
+    "langgraph-postgres-standby": "PostgreSQL with a standby",
 }
 CHATS = """
-These are the turns a second of {chats} chats at once, each on a thread of one program. They share one
-`RaftSaver`. With PostgreSQL, each has its own `PostgresSaver`, and they share a pool of connections.
+Next, {chats} chats run at once, each on a thread of one program. They share one `RaftSaver`. With PostgreSQL,
+each has its own `PostgresSaver`, and they share a pool of connections.
 """
-DISKS = {"plain": "as the disk is", "slow_sync": "with 1 ms added to each sync"}
+DISKS = {"plain": "as it is", "slow_sync": "with 1 ms added to each sync"}
 MEMORY = """
-One owner has {memories:,} memories on three nodes, with embeddings of {numbers} numbers (`memory`). These are
-medians of {searches} searches with numpy, without the time of `embed`. `add_many` stored {added_per_s:,.0f}
-memories a second. See also [how much a search finds](#how-much-a-search-finds).
+One owner has {memories:,} memories, with embeddings of {numbers} numbers (`memory`). These are medians of
+{searches} searches with numpy, without the time of `embed`. The peer is LangGraph's `InMemoryStore`.
+`add_many` stored {added_per_s:,.0f} memories a second. See also
+[how much a search finds](#how-much-a-search-finds).
 """
 SEARCHES = {
     "vectors": "by meaning",
     "words": "by words",
     "RaftStore": "[`RaftStore`](../integrations/langgraph.md#long-term-memory-and-cache), which has no index",
-    "InMemoryStore": "LangGraph's `InMemoryStore`",
 }
 SESSIONS = """
-A single request changes a number, with one read and one write (`sessions`). Django's `cached_db` keeps one
-copy on one disk, and of two concurrent requests it loses the changes of one.
+A single request changes a number, with one read and one write (`sessions`). The peer is Django's `cached_db`
+on PostgreSQL, with its cache in the process. It keeps one copy on one disk, and of two concurrent requests it
+loses the changes of one.
 """
 SESSION_SYSTEMS = {
-    "get-and-put": "`get` and `put` of one key, three nodes",
     "session": "`store.session`, three nodes",
     "django": "Django's session, three nodes",
     "django-embedded": "Django's session, a folder",
-    "cached_db": "Django's `cached_db` on PostgreSQL, with its cache in the process",
 }
 KEYS = "A plain and an encrypted cluster take {turns} turns each (`keys`)."
 
@@ -200,7 +194,7 @@ def measurements(results: dict[str, Any]) -> str:
         ("Web sessions", "sessions", _sessions),
         ("Encryption", "keys", _keys),
     ]
-    blocks = [*_paragraphs(METHOD.format(**results)), _terms(TRANSPORTS)]
+    blocks = _paragraphs(METHOD.format(**results))
     blocks += ["## How far followers are behind", *_lag(results["lag"], results["lag_one_core"])]
     for heading, part, blocks_of in sections:
         blocks += [f"## {heading}", *blocks_of(results[part])]
@@ -217,100 +211,89 @@ def _paragraphs(text: str) -> list[str]:
     return [prose(paragraph) for paragraph in text.split("\n\n")]
 
 
-def _terms(meanings: dict[str, str]) -> str:
-    return "\n".join(f"- **{term}:** {prose(meaning)}" for term, meaning in meanings.items())
-
-
-def _settings(systems: dict[str, Any]) -> str:
-    return _terms({name: its["settings"] for name, its in systems.items()})
+def _over(peers: Iterable[str]) -> list[str]:
+    return [f"over {peer}" for peer in peers]
 
 
 def _lag(figures: dict[str, Any], on_one_core: dict[str, Any]) -> Iterator[str]:
+    pairs = []
+    for prefix, systems in (("", figures["systems"]), ("one core, ", on_one_core["systems"])):
+        for load, ours in systems["raftstate"].items():
+            title = load if load == "highest" else f"{int(load.removeprefix('rate')):,}"
+            pairs.append((prefix + title, ours, systems["etcd-batched"][load]))
     yield from _paragraphs(LAG.format(**figures))
-    yield _lag_table(figures["systems"])
-    yield _terms(LAG_NOTES)
-    yield prose(ONE_CORE)
-    yield _lag_table(on_one_core["systems"])
+    headings = ("load", "writes/s", "over etcd", "p99 of the lag, ms", "over etcd")
+    further = ("from the sending, ms", "over etcd", "by a watch, over etcd")
+    yield table((*headings, *further), [(title, *_lag_cells(ours, etcd)) for title, ours, etcd in pairs])
+    our_stolen = max(ours["stolen_percent"] for _, ours, _ in pairs)
+    etcds_stolen = max(etcd["stolen_percent"] for _, _, etcd in pairs)
+    yield prose(LAG_NOTES.format(ours=our_stolen, etcds=etcds_stolen))
 
 
-def _lag_table(systems: dict[str, Any]) -> str:
-    further = {
-        "by a watch, p99": "watch_ms",
-        "from the sending, p99": "propagation_ms",
-        "bound, p99": "bound_ms",
-    }
-    rows = []
-    for load in systems["raftstate"]:
-        rate = load if load == "highest" else f"{int(load.removeprefix('rate')):,}"
-        for name, loads in systems.items():
-            row = loads[load]
-            lag = row["after_acknowledgement_ms"]
-            lags = f"{lag['p50']:.1f}", lag_ms(row).text(), f"{lag['max']:.1f}"
-            others = (f"{row[kind]['p99']:.1f}" if kind in row else "" for kind in further.values())
-            rows.append((rate, name, lag_rate(row).text(), *lags, *others, f"{row['stolen_percent']:.1f}"))
-    return table(
-        ("writes/s", "system", "reached", "median", "p99", "longest", *further, "stolen CPU, %"), rows
-    )
+def _lag_cells(ours: dict[str, Any], etcd: dict[str, Any]) -> list[str]:
+    def p99_ratio(kind: str) -> str:
+        return ratio(exactly(ours[kind]["p99"]), exactly(etcd[kind]["p99"]))
+
+    return [
+        short(lag_rate(ours).value),
+        ratio(lag_rate(ours), lag_rate(etcd), is_rate=True),
+        lag_ms(ours).text(),
+        ratio(lag_ms(ours), lag_ms(etcd)),
+        short(ours["propagation_ms"]["p99"]),
+        p99_ratio("propagation_ms"),
+        p99_ratio("watch_ms"),
+    ]
 
 
 def _failover(figures: dict[str, Any]) -> Iterator[str]:
-    yield prose(SILENCE)
-    yield table(
-        ("system", "failovers", "ms"),
-        [
-            (name, str(len(its["all_ms"])), failover_ms(its).text())
-            for name, its in figures["systems"].items()
-        ],
+    ours, etcd = (failover_ms(figures["systems"][name]) for name in ("raftstate", "etcd"))
+    stalls = ", ".join(
+        f"{its['max_ms']:,.0f} ms ({name.replace('_', ' ')})" for name, its in figures["stalls"].items()
     )
-    yield prose(STALLS)
-    yield table(
-        ("during", "writes", "longest, ms"),
-        [
-            (name.replace("_", " "), f"{its['writes']:,}", f"{its['max_ms']:,.0f}")
-            for name, its in figures["stalls"].items()
-        ],
+    yield from _paragraphs(
+        SILENCE.format(times=figures["times"], ours=ours.text(" ms"), over=ratio(ours, etcd), stalls=stalls)
     )
 
 
 def _lone(figures: dict[str, Any]) -> Iterator[str]:
+    systems = figures["systems"]
+    rows = []
+    for call in ("put", "get"):
+        peers = [systems[peer][call] for peer in ("etcd", "redis")]
+        rows += [
+            (f"{call}, {caller}", *compared(systems[name][call], "p50_ms", *peers))
+            for name, caller in CALLERS.items()
+        ]
     yield prose(LONE)
-    yield table(
-        ("system", "reached by", "put", "get"),
-        [
-            (*CALLERS[name], *(of_runs(its[kind], "p50_ms").text() for kind in ("put", "get")))
-            for name, its in figures["systems"].items()
-        ],
-    )
+    yield table(("a call", "ms", "over etcd", "over Redis"), rows)
 
 
-def _workloads(rows: list[dict[str, Any]], figure: str = "ops_per_s") -> str:
-    """Return a table with a row for each workload, and a column for each system."""
-    names = list(rows[0]["systems"])
-    return table(
-        ("workload", "at a time", *names),
-        [
-            (
-                f"`{row['workload']}`",
-                str(row["concurrency"]),
-                *(of_runs(row["systems"][name], figure).text() for name in names),
-            )
-            for row in rows
-        ],
-    )
+def _workload(row: dict[str, Any]) -> str:
+    return f"`{row['workload']}`, {row['concurrency']} at a time"
 
 
-def _requests(rows: list[dict[str, Any]]) -> Iterator[str]:
+def _requests(workloads: list[dict[str, Any]]) -> Iterator[str]:
+    rows = []
+    for row in workloads:
+        ours, over_grpc, *peers = (
+            row["systems"][name] for name in ("raftstate", "raftstate_grpc", "etcd", "redis")
+        )
+        _, *cpu_ratios = compared(ours, "cpu_us_per_op", *peers)
+        grpc_rate = short(over_grpc["ops_per_s"])
+        rows.append((_workload(row), *compared(ours, "ops_per_s", *peers), *cpu_ratios, grpc_rate))
+    headings = ("requests/s", "over etcd", "over Redis", "CPU over etcd", "CPU over Redis")
     yield prose(REQUESTS)
-    yield _workloads(rows)
-    yield _settings(rows[0]["systems"])
+    yield table(("", *headings, "requests/s with gRPC"), rows)
     yield from _paragraphs(PLOT)
-    yield prose(CPU)
-    yield _workloads(rows, "cpu_us_per_op")
 
 
-def _grpc(rows: list[dict[str, Any]]) -> Iterator[str]:
+def _grpc(workloads: list[dict[str, Any]]) -> Iterator[str]:
+    rows = [
+        (_workload(row), *compared(row["systems"]["raftstate"], "ops_per_s", row["systems"]["etcd"]))
+        for row in workloads
+    ]
     yield prose(GRPC)
-    yield _workloads(rows)
+    yield table(("", "requests/s", "over etcd"), rows)
 
 
 def _native(figures: dict[str, Any]) -> Iterator[str]:
@@ -338,29 +321,20 @@ def _overload(figures: dict[str, Any]) -> Iterator[str]:
 
 
 def _idle(figures: dict[str, Any]) -> Iterator[str]:
-    shares = ", and ".join(
-        f"{its['cpu_percent']:.1f} % for {name}" for name, its in figures["systems"].items()
-    )
-    yield f"Three idle nodes with 10,000 keys take this share of one core, in one run (`idle`): {shares}."
+    ours, etcd = (figures["systems"][name]["cpu_percent"] for name in ("raftstate", "etcd"))
+    yield prose(IDLE.format(ours=ours, over=ratio(exactly(ours), exactly(etcd))))
 
 
 def _jobs(figures: dict[str, Any]) -> Iterator[str]:
-    systems, look = figures["systems"], figures["look_ms"]
-    columns = {
-        "added/s": "added_per_s",
-        "done/s": "done_per_s",
-        "CPU for each job done, us": "cpu_us_per_job",
-        "begins after, ms": "begin_ms",
-    }
+    systems = figures["systems"]
+    peers = [systems[name] for name in JOB_PEERS]
+    engines = [systems[name] for name in ("raftstate-embedded", "raftstate-sqlite")]
+    rows = [
+        (title, *compared(systems["raftstate"], name, *peers), *(short(its[name]) for its in engines))
+        for title, name in JOB_FIGURES.items()
+    ]
     yield prose(JOBS.format(**figures))
-    rows = [(name, *(of_runs(its, key).text() for key in columns.values())) for name, its in systems.items()]
-    yield table(("system", *columns), rows)
-    yield (
-        f"On three nodes, a worker's search for jobs takes {look['few']:.2f} ms if the queue holds"
-        f" {figures['few_delayed']} jobs that are not due, and {look['many']:.2f} ms if it holds"
-        f" {figures['delayed']:,}."
-    )
-    yield _settings(systems)
+    yield table(("", "three nodes", *_over(JOB_PEERS.values()), "a folder", "SQLite"), rows)
 
 
 def _own_run(figures: dict[str, Any]) -> Iterator[str]:
@@ -371,54 +345,61 @@ def _own_run(figures: dict[str, Any]) -> Iterator[str]:
 
 
 def _durable(figures: dict[str, Any]) -> Iterator[str]:
-    systems = [figures["figures"][engine]["systems"][name] for engine, name in DURABLE_SYSTEMS.values()]
-    yield prose(DURABLE)
-    yield table(
-        ("", *DURABLE_SYSTEMS),
-        [(case, *(of_runs(its, key).text() for its in systems)) for case, key in DURABLE_CASES.items()],
-    )
-    yield from _paragraphs(DURABLE_NOTES)
+    postgres = figures["figures"]["postgres"]["systems"]
+    engines = [figures["figures"][engine]["systems"]["raftstate"] for engine in DURABLE_ENGINES]
+    rows = [
+        (
+            case,
+            *compared(postgres["raftstate"], name, postgres["dbos"]),
+            *(short(its[name]) for its in engines),
+        )
+        for case, name in DURABLE_CASES.items()
+    ]
+    yield from _paragraphs(DURABLE)
+    yield table(("", "PostgreSQL", "over DBOS", *DURABLE_ENGINES.values()), rows)
 
 
 def _agents(figures: dict[str, Any]) -> Iterator[str]:
     systems = figures["systems"]
+    rows = []
+    for call, title in CALLS.items():
+        peers = [systems[name][call] for name in POSTGRES_SAVERS]
+        on_nodes = compared(systems["raftstate"][call], "p50_ms", *peers)
+        on_sqlite = compared(systems["raftstate-sqlite"][call], "p50_ms", systems["langgraph-sqlite"][call])
+        rows.append((title, *on_nodes, *on_sqlite, short(systems["raftstate-embedded"][call]["p50_ms"])))
+    over_postgres = _over(POSTGRES_SAVERS.values())
     yield prose(AGENTS)
-    yield table(
-        ("system", *CALLS),
-        [(name, *(of_runs(its[call], "p50_ms").text() for call in CALLS)) for name, its in systems.items()],
-    )
-    yield _terms(CALLS)
-    yield "The systems are set up like this:"
-    yield _settings(systems)
+    yield table(("ms", "three nodes", *over_postgres, "SQLite", "over `SqliteSaver`", "a folder"), rows)
     if "many_chats" in figures:
-        disks = figures["many_chats"]
+        rows = []
+        for disk, its in figures["many_chats"].items():
+            peers = [its.get(name, {}) for name in POSTGRES_SAVERS]
+            rows.append((DISKS[disk], *compared(its["raftstate"], "turns_per_s", *peers)))
         yield prose(CHATS.format(**figures))
-        yield table(
-            ("system", *(DISKS[disk] for disk in disks)),
-            [
-                (name, *(of_runs(its[name], "turns_per_s").text() for its in disks.values()))
-                for name in disks["plain"]
-            ],
-        )
+        yield table(("the disk", "turns/s on three nodes", *over_postgres), rows)
 
 
 def _memory(figures: dict[str, Any]) -> Iterator[str]:
+    peer = exactly(figures["systems"]["InMemoryStore"]["p50_ms"])
     rows = []
     for name, title in SEARCHES.items():
         its = figures["systems"][name]
         wrong = " **(wrong results)**" if its["same_as_plain_loop"] is False else ""
-        first = "" if its["first_ms"] is None else f"{its['first_ms']:,.0f}"
-        rows.append((title + wrong, f"{its['p50_ms']:,.1f}", first))
+        over = "" if name == "words" else ratio(exactly(its["p50_ms"]), peer)  # it can't search by words
+        first = "" if its["first_ms"] is None else short(its["first_ms"])
+        rows.append((title + wrong, short(its["p50_ms"]), over, first))
     yield prose(MEMORY.format(**figures))
-    yield table(("a search", "ms", "the first of a process, ms"), rows)
+    yield table(("a search", "ms", "over `InMemoryStore`", "the first of a process, ms"), rows)
 
 
 def _sessions(figures: dict[str, Any]) -> Iterator[str]:
+    times = {name: exactly(its["p50_ms"]) for name, its in figures["systems"].items()}
+    rows = [
+        (title, short(times[name].value), ratio(times[name], times["cached_db"]))
+        for name, title in SESSION_SYSTEMS.items()
+    ]
     yield prose(SESSIONS)
-    yield table(
-        ("a request", "median, ms"),
-        [(title, f"{figures['systems'][name]['p50_ms']:.1f}") for name, title in SESSION_SYSTEMS.items()],
-    )
+    yield table(("a request", "ms", "over `cached_db`"), rows)
 
 
 def _keys(figures: dict[str, Any]) -> Iterator[str]:

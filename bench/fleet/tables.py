@@ -111,7 +111,7 @@ def ratios(systems: dict[str, Any]) -> dict[str, dict[str, float]]:
                 theirs = _counterpart(systems, other, part, name)
                 # The figures of `unit` are differences, and etcd's are smaller than their noise.
                 is_cost = name.partition(".")[2] not in _FAILURES and (other, part) != (ETCD, "unit")
-                if is_cost and _is_whole(ours, name) and _is_whole(theirs, name) and theirs[name] > 0:
+                if is_cost and is_whole(ours, name) and is_whole(theirs, name) and theirs[name] > 0:
                     its[f"{part}.{name}"] = round(ours[name] / theirs[name], 3)
     return found
 
@@ -126,7 +126,7 @@ def _worst(its: dict[str, Any], name: str) -> float:
     return float(its["spread"][name][1]) if name in its["spread"] else 0
 
 
-def _is_whole(its: dict[str, Any], name: str) -> bool:
+def is_whole(its: dict[str, Any], name: str) -> bool:
     """Return whether each run has measured a figure with all programs."""
     row = name.partition(".")[0]
     return name in its and not any(
@@ -157,7 +157,7 @@ def _cell(its: dict[str, Any], name: str) -> str:
         return ""
     lowest, highest = map(short, its["spread"][name])
     spread = "" if lowest == highest else f" ({lowest} to {highest})"
-    return short(its[name]) + spread + ("" if _is_whole(its, name) else " (incomplete)")
+    return short(its[name]) + spread + ("" if is_whole(its, name) else " (incomplete)")
 
 
 def caveats(figures: dict[str, Any]) -> Iterator[str]:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from bench.against import short
-from bench.systems import OURS
 
 COSTS = {
     "fill_s": "fill, s",
@@ -83,23 +82,6 @@ def lags(figures: Mapping[str, Any]) -> Rows:
         if f"{load}_lag_samples" in its
     ]
     return Rows(("system", "during", *LAGS.values()), rows)
-
-
-def trials(recorded: Sequence[Mapping[str, Any]]) -> Rows:
-    """Return raftstate's figures in several trials, with a column for each."""
-    ours = [trial["systems"][OURS] for trial in recorded]
-    titles = COSTS | {figure: f"peak memory of {title}, MB" for figure, title in PEAKS.items()}
-    titles["steady_lag_p99_ms"] = "p99 of the lag, steady, ms"
-    for load, title in list(LOADS.items())[1:]:
-        titles[f"{load}_lag_p99_ms"] = f"p99 of the lag during the {title}, ms"
-        titles[f"{load}_elections"] = f"elections during the {title}"
-    rows = [("the load, writes/s", *(f"{trial['load_per_s']:,}" for trial in recorded))]
-    rows += [
-        (title, *(cell(its, figure) for its in ours))
-        for figure, title in titles.items()
-        if any(figure in its for its in ours)
-    ]
-    return Rows(("", *map(describe_size, recorded)), rows)
 
 
 def caveats(figures: Mapping[str, Any]) -> list[str]:

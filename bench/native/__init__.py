@@ -219,7 +219,7 @@ def print_figures(console: Console, args: argparse.Namespace, figures: dict[str,
     caption = f"{args.callers} callers, unless the case says otherwise. Medians, ± the farthest run"
     headings = [heading.replace(", ", ",\n") for heading in tables.headings(figures)]
     table = Table(*headings, box=SIMPLE_HEAD, pad_edge=False, collapse_padding=True, caption=caption)
-    for title, rows in tables.sections(figures, tables.with_deviation):
+    for title, rows in tables.sections(figures):
         table.add_row(title, style="bold")
         for row in rows:
             table.add_row(*row)

@@ -1,8 +1,8 @@
-"""The cases of `bench native`, and its figures as tables for the terminal and the docs."""
+"""The cases of `bench native`, and its figures as tables for the terminal."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any, Literal, NamedTuple
 
 from bench.against import short
@@ -74,25 +74,18 @@ def headings(figures: dict[str, Any]) -> list[str]:
     return ["", *(HEADINGS.get(name, name) for name in figures["systems"])]
 
 
-def with_range(median: float, lowest: float, highest: float) -> str:
-    """Return a cell for several runs."""
-    return f"{short(median)} ({short(lowest)} to {short(highest)})"
-
-
 def with_deviation(median: float, lowest: float, highest: float) -> str:
     """Return a narrow cell for several runs, with the distance of the farthest one."""
     deviation = max(highest - median, median - lowest)
     return f"{short(median)} ±{deviation / abs(median):.0%}" if median else f"0 ±{short(deviation)}"
 
 
-def sections(
-    figures: dict[str, Any], of_runs: Callable[[float, float, float], str] = with_range
-) -> Iterator[tuple[str, list[list[str]]]]:
+def sections(figures: dict[str, Any]) -> Iterator[tuple[str, list[list[str]]]]:
     """Yield the title and the rows of each section that has any."""
 
     def cell(summary: dict[str, Any], figure: str) -> str:
         median = summary[figure]
-        return short(median) if summary["runs"] == 1 else of_runs(median, *summary["spread"][figure])
+        return short(median) if summary["runs"] == 1 else with_deviation(median, *summary["spread"][figure])
 
     systems = figures["systems"]
     cases = {name: case for name, case in CASES.items() if name in systems[OURS]}

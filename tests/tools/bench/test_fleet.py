@@ -93,7 +93,7 @@ def test_a_recorded_run_gets_on_the_page_and_leaves_other_figures_alone(
     record.record("fleet")
     recorded = json.loads(results.read_text())
     assert recorded == stored() | {"fleet": run}
-    assert "| idle, % of a core | 40 (30 to 50) | 20 | 2.00 |" in measurements(recorded)
+    assert "| idle, % of a core | 40.0 | **2.00** |" in measurements(recorded)
 
 
 @pytest.mark.slow

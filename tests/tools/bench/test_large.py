@@ -117,9 +117,17 @@ def test_the_page_has_the_sections_only_once_they_are_recorded() -> None:
     lines = measurements(results).splitlines()
     assert "## A large store" in lines
     assert "This part had 3 runs at commit `abc`: a machine." in lines
-    assert "| fill, s | 2 (1 to 6) | 4 | 0.50 |" in lines
+    assert "| fill, s | 2.00 | ≈0.50 |" in lines
     assert "## Sizes that were tried" in lines
     assert "|  | 1,000 values of 256 bytes | 3,000,000 values of 256 bytes, 1 GiB of memory |" in lines
+
+
+def test_the_page_shows_an_election_of_a_single_run() -> None:
+    run = a_run(join_elections=[0, 1, 0], steady_elections=[0, 0, 0])
+    lines = measurements(without_large() | {"large": run}).splitlines()
+    assert [line for line in lines if line.startswith("| elections")] == [
+        "| elections, join | 0 (0 to 1) |  |"
+    ]
 
 
 def test_the_output_of_another_benchmark_is_not_recorded() -> None:
@@ -166,7 +174,8 @@ def test_a_tiny_store_goes_through_all_parts(name: str) -> None:
     assert (its["join_verified_values"], its["restore_verified_values"]) == (1_000, 1_000)
     loads = [load for load in tables.LOADS if its.get(f"{load}_lag_samples", 0) > 0]
     assert loads == (["steady", "join", "replace"] if name == "etcd" else list(tables.LOADS))
-    assert "| full scan, s | " in measurements(without_large() | {"large": figures})
+    alone = figures | {"systems": {"raftstate": its}}  # the page shows no run without raftstate
+    assert "| full scan, s | " in measurements(without_large() | {"large": alone})
 
 
 @pytest.mark.slow

@@ -27,7 +27,7 @@ def test_medians_are_compared_by_the_time_of_a_lone_call_and_else_by_the_rate():
     figures = native.figures_of({"raftstate": runs(9, 1, 2), "etcd": runs(4, 4, 4)})
     ratios, rates, _ = (rows for _, rows in tables.sections(figures))
     assert ratios == [["one put alone", "2.00", "1.00"], ["put", "0.50", "1.00"]]
-    assert rates[1] == ["put", "200 (100 to 900)", "400 (400 to 400)"]
+    assert rates[1] == ["put", "200 ±350%", "400 ±0%"]
 
 
 def test_against_a_commit_adds_the_ratios_over_that_commit():

@@ -9,6 +9,7 @@ import pytest
 
 from bench import agents, compare, durable, jobs, lag, overload, plots, savers, suite
 from bench.__main__ import parse_arguments
+from bench.fleet import tables as fleet_tables
 from bench.output import ROOT
 from bench.systems import UnavailableError
 from chaos.live.overload import Overload
@@ -71,11 +72,34 @@ def test_the_readme_shows_dbos() -> None:
 
 def test_the_page_shows_each_engine_beside_dbos() -> None:
     lines = measurements(with_durable()).splitlines()
-    assert "|  | PostgreSQL | DBOS | SQLite | folder | three nodes |" in lines
-    assert (
-        "| a lone job of ten steps, ms | 10.0 (5.00 to 20.0) | 5.00 (2.50 to 10.0) | 20.0 (10.0 to 40.0)"
-        " | 30.0 (15.0 to 60.0) | 40.0 (20.0 to 80.0) |"
-    ) in lines
+    assert "|  | PostgreSQL | over DBOS | SQLite | a folder | three nodes |" in lines
+    assert "| a lone job of ten steps, ms | 10.0 | **≈2.00** | 20.0 | 30.0 | 40.0 |" in lines
+
+
+@pytest.mark.parametrize(
+    ("case", "figure", "etcds", "cells"),
+    [
+        ("put", "ops_per_s", [4], "| put | 2.00/s | **0.50** |"),
+        ("put", "ops_per_s", [1], "| put | 2.00/s | 2.00 |"),
+        ("put", "ops_per_s", [1, 1, 3], "| put | 2.00/s | ≈2.00 |"),
+        ("lone-put", "p50_ms", [4], "| one put alone | 2.00 ms | 0.50 |"),
+        ("lone-put", "p50_ms", [1], "| one put alone | 2.00 ms | **2.00** |"),
+    ],
+)
+def test_the_page_marks_losses_and_overlapping_runs(case, figure, etcds, cells) -> None:
+    results = stored()
+    for name, values in (("raftstate", [2]), ("etcd", etcds)):
+        results["native"]["systems"][name][case] = compare.summary([{figure: value} for value in values])
+    assert cells in measurements(results)
+
+
+def test_the_page_shows_the_worst_ratio_of_a_fleets_case() -> None:
+    results = stored()
+    small = results["fleet"]["systems"]["raftstate"]["small"]
+    small["change.ms"] = 500 * results["fleet"]["systems"]["etcd"]["small"]["change.ms"]
+    small["spread"]["change.ms"] = [small["change.ms"]] * 2
+    results["fleet"]["ratios"] = fleet_tables.ratios(results["fleet"]["systems"])
+    assert "| **500.00** (until all see a change, ms) |" in measurements(results)
 
 
 def test_the_python_figures_of_the_readme_come_from_one_run() -> None:
@@ -95,9 +119,12 @@ def test_the_page_shows_reads_beside_bulk_writers() -> None:
 
 def test_the_page_shows_many_chats_on_the_disks_that_were_measured() -> None:
     results = stored()
-    measured = {"plain": {"raftstate": compare.summary([{"turns_per_s": 120.0}])}}
-    results["agents"] |= {"chats": 40, "many_chats": measured}
-    assert "| system | as the disk is |\n| --- | --- |\n| raftstate | 120 (" in measurements(results)
+    rates = {"raftstate": 120.0, savers.POSTGRES: 240.0, savers.STANDBY: 60.0}
+    plain = {name: compare.summary([{"turns_per_s": rate}]) for name, rate in rates.items()}
+    results["agents"] |= {"chats": 40, "many_chats": {"plain": plain}}
+    assert "| as it is | 120 | **0.50** | 2.00 |\n\n" in measurements(results)
+    results["agents"]["many_chats"] = dict.fromkeys(agents.DISKS, plain)
+    assert "| with 1 ms added to each sync | 120 | **0.50** | 2.00 |" in measurements(results)
 
 
 def test_the_image_is_stale_if_the_plain_calls_have_changed(tmp_path: Path) -> None:
