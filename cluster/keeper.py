@@ -76,8 +76,17 @@ class _Remote:
     def close(self) -> None:
         """Stop all nodes."""
         pid = self._kept.end()
-        while Path(f"/proc/{pid}").exists():
+        while _is_running(pid):
             time.sleep(0.02)
+
+
+def _is_running(pid: int) -> bool:
+    """Return whether a process has yet to end. In a container, nobody may ever collect an ended one."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_bytes()
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    return fields.rpartition(b")")[2].split()[0] != b"Z"
 
 
 def find(folder: Path) -> Cluster | None:
