@@ -17,6 +17,7 @@ from cluster.image import DOCKER, IMAGE, docker, run
 from cluster.interface import DiskReads, Link, around
 from raftstate._connect import connect
 from raftstate.admin.local_directory import ETCD_MODES, EtcdMode
+from raftstate.config.settings import METRICS_PORT_OFFSET, STREAMS_PORT_OFFSET
 from raftstate.errors import FailedPreconditionError, NoLeaderError
 from raftstate.supervisor import free_ports
 
@@ -29,6 +30,12 @@ STOP_TIMEOUT_S = 30
 LOOK_S = 2.0
 LOG_TAIL_LINES = 15
 TABLE = "inet raftstate_cuts"
+_KINDS = {
+    "container": (["ls", "--all"], ["rm", "--force"]),
+    "network": (["ls"], ["rm"]),
+    "volume": (["ls"], ["rm"]),
+}
+"""What a project consists of, with docker's commands to list and to remove it. Containers must go first."""
 
 
 class _Cuts(NamedTuple):
@@ -37,6 +44,39 @@ class _Cuts(NamedTuple):
 
     is_alone: bool
     undialled: frozenset[str]
+
+
+class NodePorts(NamedTuple):
+    """The ports of a node on this machine."""
+
+    client: int
+    metrics: int
+    stream: int
+
+
+def choose_ports(first: int = 0, *, json_offset: int = 0) -> dict[str, NodePorts]:
+    """Return the ports of each node.
+
+    Args:
+        first: n1's client port. The other ports follow from it, as for local nodes. 0: use free ports.
+        json_offset: with free ports, the port this far above each client port is free, too.
+    """
+    if not first:
+        return {name: NodePorts(*free_ports(1, offset=json_offset), *free_ports(2)) for name in PEER_PORTS}
+    return {
+        name: NodePorts(port, port + METRICS_PORT_OFFSET, port + STREAMS_PORT_OFFSET)
+        for port, name in enumerate(PEER_PORTS, first)
+    }
+
+
+def port_variables(nodes: Mapping[str, NodePorts]) -> dict[str, str]:
+    """Return the variables that give these ports to compose.yml and compose.host.yml."""
+    variables = {}
+    for name, ports in nodes.items():
+        variables[f"{name.upper()}_PORT"] = str(ports.client)
+        variables[f"{name.upper()}_METRICS_PORT"] = str(ports.metrics)
+        variables[f"{name.upper()}_STREAM_PORT"] = str(ports.stream)
+    return variables
 
 
 class DockerNodes:
@@ -54,10 +94,8 @@ class DockerNodes:
     def __init__(self, project: str, *, port: int = 0, image: str = IMAGE, etcd: EtcdMode = "off") -> None:
         self._etcd = etcd
         self._json_offset = ETCD_MODES[etcd].etcd_json_offset
-        names = list(PEER_PORTS)
-        ports = range(port, port + len(names)) if port else free_ports(len(names), offset=self._json_offset)
         self._project = project
-        self._ports = dict(zip(names, ports, strict=True))
+        self._ports = choose_ports(port, json_offset=self._json_offset)
         self._image = image
         self._cuts: set[Link] = set()
         self._paused: set[str] = set()
@@ -67,7 +105,7 @@ class DockerNodes:
     @property
     def endpoints(self) -> Mapping[str, str]:
         """Name -> host:port for clients on this machine."""
-        return {name: f"{HOST}:{port}" for name, port in self._ports.items()}
+        return {name: f"{HOST}:{ports.client}" for name, ports in self._ports.items()}
 
     @property
     def faults_by(self) -> str:
@@ -240,23 +278,22 @@ class DockerNodes:
     # -- containers
 
     def _compose(self, image: str, *arguments: str) -> None:
-        settings = {f"{name.upper()}_PORT": str(port) for name, port in self._ports.items()}
+        settings = port_variables(self._ports)
         files = ["--project-name", self._project, "--file", str(DOCKER / "compose.yml")]
+        files += ["--file", str(DOCKER / "compose.host.yml")]
         if self._etcd != "off":
             files += ["--file", str(DOCKER / f"compose.etcd-{self._etcd}.yml")]
         if self._json_offset:
-            for name, port in self._ports.items():
-                settings[f"{name.upper()}_JSON_PORT"] = str(port + self._json_offset)
-        run([*_compose_command(), *files, *arguments], settings={**settings, "RAFTSTATE_IMAGE": image})
+            for name, ports in self._ports.items():
+                settings[f"{name.upper()}_JSON_PORT"] = str(ports.client + self._json_offset)
+        run([*compose_command(), *files, *arguments], settings={**settings, "RAFTSTATE_IMAGE": image})
 
     def _make(self, name: str, image: str) -> None:
         """Create the container of a node again, and its volume if that is missing."""
         self._compose(image, "up", "--no-start", "--no-deps", "--force-recreate", name)
 
     def _container(self, name: str) -> str:
-        labels = {"project": self._project, "service": name}
-        filters = [f"--filter=label=com.docker.compose.{key}={value}" for key, value in labels.items()]
-        found = docker("ps", "--all", "--quiet", *filters).split()
+        found = containers(self._project, name)
         if not found:
             raise FailedPreconditionError(f"there is no container of {name}")
         return found[0]
@@ -291,7 +328,32 @@ class DockerNodes:
         raise FailedPreconditionError(f"{name} does not serve. It logged:\n{tail}")
 
 
-def _compose_command() -> Sequence[str]:
+def containers(project: str, service: str) -> list[str]:
+    """Return the ids of a service's containers, whether they run or not."""
+    labels = {"project": project, "service": service}
+    filters = [f"--filter=label=com.docker.compose.{key}={value}" for key, value in labels.items()]
+    return docker("ps", "--all", "--quiet", *filters).split()
+
+
+def left_behind(project: str) -> list[str]:
+    """Return what still exists of a docker compose project."""
+    return [each for kind in _KINDS for each in _listed(project, kind)]
+
+
+def remove_project(project: str) -> None:
+    """Remove a project's containers, networks and volumes, whichever compose files have made them."""
+    for kind, (_, removing) in _KINDS.items():
+        found = _listed(project, kind)
+        if found:
+            docker(kind, *removing, *found)
+
+
+def _listed(project: str, kind: str) -> list[str]:
+    label = f"--filter=label=com.docker.compose.project={project}"
+    return docker(kind, *_KINDS[kind][0], "--quiet", label).split()
+
+
+def compose_command() -> Sequence[str]:
     """Return the command of docker compose: docker's plugin, or the older program."""
     try:
         docker("compose", "version")

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
 import tomllib
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 import msgspec
@@ -71,6 +73,7 @@ def run(
     told: str = "",
     settings: dict[str, str] | None = None,
     with_errors: bool = False,
+    folder: Path | None = None,
 ) -> str:
     """Run a command and return its output. Only this process handles a Ctrl-C at the terminal.
 
@@ -79,6 +82,7 @@ def run(
         told: the standard input.
         settings: additional environment variables.
         with_errors: return the output on stderr, too.
+        folder: where it runs; None: in the current folder.
 
     Raises FailedPreconditionError with the command's message if it fails or is not installed.
     """
@@ -91,6 +95,7 @@ def run(
             stderr=subprocess.STDOUT if with_errors else subprocess.PIPE,
             text=True,
             env=environment,
+            cwd=folder,
             start_new_session=True,
             check=False,
         )
@@ -100,6 +105,23 @@ def run(
         shown = " ".join(map(str, command[:3]))
         raise FailedPreconditionError(f"`{shown} ...` failed: {(ended.stderr or ended.stdout).strip()}")
     return ended.stdout
+
+
+@contextmanager
+def uninterrupted() -> Generator[None]:
+    """Let a cleanup finish: a Ctrl-C or SIGTERM raises KeyboardInterrupt only after the block."""
+    received: list[int] = []
+    handlers = {
+        each: signal.signal(each, lambda number, _: received.append(number))
+        for each in (signal.SIGINT, signal.SIGTERM)
+    }
+    try:
+        yield
+    finally:
+        for each, handler in handlers.items():
+            signal.signal(each, handler)
+    if received:
+        raise KeyboardInterrupt
 
 
 def _default_base() -> str:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
+import signal
 import subprocess
 
 import pytest
 
 from cluster import docker, image
-from cluster.docker import PEER_PORTS, DockerNodes
+from cluster.docker import PEER_PORTS, DockerNodes, choose_ports, port_variables
 from cluster.image import DOCKER
 from cluster.interface import around, between
 from raftstate.errors import FailedPreconditionError
@@ -69,6 +70,32 @@ def test_the_peer_ports_are_those_of_the_compose_file() -> None:
     listeners = re.findall(r"RAFTSTATE_NAME: (n\d)\n.*\n.*\n +RAFTSTATE_LISTEN_PEER: 0.0.0.0:(\d+)", compose)
     assert {name: int(port) for name, port in members} == PEER_PORTS
     assert listeners == members
+
+
+def test_the_compose_files_default_to_the_ports_of_local_nodes() -> None:
+    text = (DOCKER / "compose.yml").read_text() + (DOCKER / "compose.host.yml").read_text()
+    defaults = set(re.findall(r"\$\{(N\d\w*_PORT):-(\d+)\}", text))
+    assert defaults == set(port_variables(choose_ports(7001)).items())
+    assert choose_ports(7001)["n2"] == (7002, 7202, 7302)
+
+
+def test_three_variables_move_all_ports_of_the_main_compose_file() -> None:
+    """Otherwise a second project that sets only these would clash with the first."""
+    published = re.findall(r"^ +ports:(.*)$", (DOCKER / "compose.yml").read_text(), re.MULTILINE)
+    assert published == [f' ["127.0.0.1:${{N{n}_PORT:-700{n}}}:700{n}"]' for n in (1, 2, 3)]
+
+
+def test_an_interrupt_waits_for_the_end_of_a_cleanup() -> None:
+    done = []
+
+    def clean_up() -> None:
+        with image.uninterrupted():
+            signal.raise_signal(signal.SIGINT)
+            done.append("the rest")
+
+    with pytest.raises(KeyboardInterrupt):
+        clean_up()
+    assert done == ["the rest"]
 
 
 def test_the_requirements_of_an_image_depend_on_its_python_version() -> None:
