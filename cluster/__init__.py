@@ -9,6 +9,8 @@
     docker          nodes in containers, by docker compose
     image           makes the image that they run
     exercise        what `make docker` does: faults under load, and a look at what was acknowledged
+    day_two         its second part: runs the manual's commands for backup, replacement and restore
+    load, reach     the writes for both parts, and the check of the ports for metrics and streams
     keeper          holds a cluster in the background for `python -m cluster up`
 
 People use `python -m cluster`; the chaos suite uses the classes.
