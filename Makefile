@@ -59,7 +59,7 @@ setup: $(VENV)/.dev  ## [Start] Make .venv with everything that development need
 demo: $(VENV)/.run  ## [Start] Read from a follower and measure its lag; then kill the leader and the worker of a workflow, and lose nothing.
 	@$(BIN)/raftstate demo
 
-docker: $(VENV)/.dev  ## [Start] Kill, cut off and upgrade three nodes in containers under load; leaves no container behind.
+docker: $(VENV)/.dev  ## [Start] Kill, cut off, upgrade, back up and restore three nodes in containers under load, and follow the tour; leaves no container behind.
 	@$(PY) -m cluster.exercise
 	@echo "following docs/tour.md"
 	@$(PY) -m pytest -q -rs -m prove tests/system/docs/test_tour.py

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from cluster.__main__ import FOLDER
-from cluster.exercise import left_behind
+from cluster.docker import left_behind
 from tests.system.docs.hosts import hosts
 from tests.system.docs.pages import ROOT, blocks_of, typed
 
