@@ -125,10 +125,8 @@ class KeyCache:
             raise _forged_error(key) from None
         numbers = row.create_revision, row.mod_revision, row.version, row.lease
         if owner:
-            return OwnedKeyValue(
-                key, value, *numbers, owner, staleness_ms=row.staleness_ms, node_id=row.node_id
-            )
-        return KeyValue(key, value, *numbers, staleness_ms=row.staleness_ms, node_id=row.node_id)
+            return OwnedKeyValue(key, value, *numbers, owner, staleness_ms=row.staleness_ms)
+        return KeyValue(key, value, *numbers, staleness_ms=row.staleness_ms)
 
 
 def is_unsealed(key: bytes) -> bool:

@@ -29,20 +29,13 @@ def key_value(kv: common_pb2.KeyValue) -> KeyValue:
 
 
 def pair_read(reply: kv_pb2.GetResponse) -> KeyValue | None:
-    """Return the pair from a get, with its age and its node; None: the key does not exist."""
+    """Return the pair from a get, with its age; None: the key does not exist."""
     if not reply.HasField("kv"):
         return None
     kv = reply.kv
-    header = reply.header
+    age_ms = _staleness_ms(reply.header)
     return KeyValue(
-        kv.key,
-        kv.value,
-        kv.create_revision,
-        kv.mod_revision,
-        kv.version,
-        kv.lease,
-        staleness_ms=_staleness_ms(header),
-        node_id=header.node_id or None,
+        kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease, staleness_ms=age_ms
     )
 
 
@@ -53,16 +46,8 @@ def _staleness_ms(header: common_pb2.ResponseHeader) -> float | None:
 def range_result(reply: kv_pb2.RangeResponse, *, by_key: bool = True) -> RangeResult:
     """Return the pairs of a range. `by_key`: they are in ascending key order."""
     kvs = tuple(map(key_value, reply.kvs[:]))  # a loop over the field itself takes longer
-    header = reply.header
-    return RangeResult(
-        kvs,
-        reply.more,
-        reply.count,
-        header.revision,
-        by_key,
-        staleness_ms=_staleness_ms(header),
-        node_id=header.node_id or None,
-    )
+    age_ms = _staleness_ms(reply.header)
+    return RangeResult(kvs, reply.more, reply.count, reply.header.revision, by_key, staleness_ms=age_ms)
 
 
 def lease_status(

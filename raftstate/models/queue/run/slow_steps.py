@@ -88,12 +88,13 @@ class SlowSteps:
         """Wrap the commit of an attempt's outcome. Yield the deletes that the commit must include.
 
         The outcome also ends the step's earlier interruptions. Otherwise no cancel could land in it any more.
-        A failure doesn't while other interrupted steps have yet to run, because they may be its inner steps.
+        A failure doesn't while interrupted steps have yet to run that may be its inner steps.
         """
         attempt = self._running.pop(name, None)
         self._not_rerun.discard(name)
         earlier = []
-        if not (has_failed and self._not_rerun):
+        order = self._claim.call_order
+        if not (has_failed and any(order.may_run_in(each, name) for each in self._not_rerun)):
             keys = [key for key, step in self.interrupted.items() if step.name == name]
             earlier = [Delete(key) for key in keys[:RUNNING_MAX]]
         if attempt is None or not attempt.key:

@@ -40,6 +40,15 @@ class CallOrder:
         if outer is not None:
             self._outer[name] = outer
 
+    def may_run_in(self, name: str, step: str) -> bool:
+        """Return whether a call is within a step, or has not been made yet."""
+        if name not in self.began:
+            return True
+        outer = self._outer.get(name)
+        while outer not in (None, step):
+            outer = self._outer.get(outer)
+        return outer == step
+
     def note_new_step(self, name: str) -> None:
         """Note that a step has no stored result."""
         self._new_steps[name] = self.began[name]

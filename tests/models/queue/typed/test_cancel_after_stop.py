@@ -96,6 +96,41 @@ async def test_a_step_that_has_failed_since_the_stop_is_not_interrupted_any_more
     assert (job.status, effects) == ("cancelled", ["ship", "ship", "refund"])
 
 
+@pytest.mark.parametrize("scope", ["call", "job"])
+async def test_that_also_holds_while_an_interrupted_sibling_still_runs(store, scope):
+    effects = []
+    ship_has_failed = asyncio.Event()
+
+    async def ship() -> None:
+        effects.append("ship")
+        if effects.count("ship") == 1:
+            await asyncio.sleep(HANG_S)
+        await until_async(lambda: effects.count("mail") > 1)
+        await job.cancel(tidy=True)
+        raise ConnectionError
+
+    async def mail() -> None:
+        effects.append("mail")
+        await ship_has_failed.wait()
+
+    async def ship_and_tell(context: AsyncJobContext) -> None:
+        try:
+            await context.step("ship", ship)
+        except ConnectionError:
+            ship_has_failed.set()
+            raise
+
+    @raftstate.job(wait=0, cancel_scope=scope)
+    async def order(context: AsyncJobContext) -> None:
+        await asyncio.gather(ship_and_tell(context), context.step("mail", mail))
+
+    job = await store.queue(order).add()
+    async with store.worker(order, grace=0):
+        await until_async(lambda: len(effects) == 2)
+    job, _ = await ended(store, job, order)
+    assert (job.status, effects.count("ship")) == ("cancelled", 2)
+
+
 async def test_a_step_between_two_attempts_is_not_interrupted(store):
     attempts = []
 
