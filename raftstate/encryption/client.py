@@ -29,7 +29,15 @@ from raftstate.protocol import limits
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
 from raftstate.protocol.operations import Delete, Erase, Operation, Put
 from raftstate.protocol.sealed import Owner, bound, checked_owner
-from raftstate.protocol.types import ForgetResult, IfStale, KeyValue, PutResult, RangeResult, Timeout
+from raftstate.protocol.types import (
+    ForgetResult,
+    IfStale,
+    KeyValue,
+    PutResult,
+    RangeResult,
+    Timeout,
+    answered_by,
+)
 
 T = TypeVar("T")
 
@@ -126,7 +134,10 @@ class EncryptingClient(AsyncClient):
     async def _opened(self, key: bytes, pair: KeyValue | None, timeout: Timeout) -> KeyValue | None:
         check_rows((pair,), key)
         cache = await self.encryption.for_rows(() if pair is None else (pair,), timeout)
-        return None if pair is None else cache.open(pair)
+        if pair is None:
+            return None
+        opened = cache.open(pair)
+        return None if opened is None else answered_by(pair.node_id, opened)
 
     async def _page(
         self, request: kv_pb2.RangeRequest, timeout: Timeout, if_stale: IfStale = "forward"

@@ -14,7 +14,7 @@ from raftstate.encryption.keys import Keys
 from raftstate.errors import InvalidArgumentError, OutOfRangeError, ResourceExhaustedError
 from raftstate.pb.v1 import common_pb2, kv_pb2, txn_pb2
 from raftstate.protocol import limits
-from raftstate.protocol.types import IfStale, KeyValue, RangeResult, Timeout
+from raftstate.protocol.types import IfStale, KeyValue, RangeResult, Timeout, answered_by
 
 
 def refuse_sorting_by_value(target: txn_pb2.SortTarget) -> None:
@@ -118,7 +118,8 @@ async def fill_page(
                     " it in the order of its keys, or choose a narrower range"
                 )
     kvs = tuple(rows[: limit or None])
-    return replace(first, kvs=kvs, more=page.more or len(kvs) < len(rows), count=max(0, count - forgotten))
+    filled = replace(first, kvs=kvs, more=page.more or len(kvs) < len(rows), count=max(0, count - forgotten))
+    return answered_by(first.node_id, filled)
 
 
 def _count_forgotten(page: RangeResult, rows: list[KeyValue]) -> int:

@@ -20,6 +20,7 @@ from raftstate.protocol.types import (
     PeerProgress,
     RangeResult,
     RightStatus,
+    answered_by,
 )
 
 
@@ -29,14 +30,15 @@ def key_value(kv: common_pb2.KeyValue) -> KeyValue:
 
 
 def pair_read(reply: kv_pb2.GetResponse) -> KeyValue | None:
-    """Return the pair from a get, with its age; None: the key does not exist."""
+    """Return the pair from a get, with its age and its node; None: the key does not exist."""
     if not reply.HasField("kv"):
         return None
     kv = reply.kv
     age_ms = _staleness_ms(reply.header)
-    return KeyValue(
+    pair = KeyValue(
         kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease, staleness_ms=age_ms
     )
+    return answered_by(reply.header.node_id or None, pair)
 
 
 def _staleness_ms(header: common_pb2.ResponseHeader) -> float | None:
@@ -47,7 +49,8 @@ def range_result(reply: kv_pb2.RangeResponse, *, by_key: bool = True) -> RangeRe
     """Return the pairs of a range. `by_key`: they are in ascending key order."""
     kvs = tuple(map(key_value, reply.kvs[:]))  # a loop over the field itself takes longer
     age_ms = _staleness_ms(reply.header)
-    return RangeResult(kvs, reply.more, reply.count, reply.header.revision, by_key, staleness_ms=age_ms)
+    page = RangeResult(kvs, reply.more, reply.count, reply.header.revision, by_key, staleness_ms=age_ms)
+    return answered_by(reply.header.node_id or None, page)
 
 
 def lease_status(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import timedelta
-from typing import Literal
+from typing import Literal, TypeVar
 
 import msgspec
 
@@ -39,11 +39,18 @@ revision, by the revision of the last change, or by value (as bytes). Ties are i
 """
 
 
-class _Aged(msgspec.Struct, frozen=True, kw_only=True):
+class _Aged(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """A read result with its maximum age, and the node that has answered. Comparison ignores both."""
 
     staleness_ms: float | None = None
-    node_id: int | None = None
+
+    @property
+    def node_id(self) -> int | None:
+        """The id of the node that has answered from its copy, as in `status`.
+
+        None: this is not the result of a `get` or a `range`, or it is a stored copy of one.
+        """
+        return self.__dict__.get("node_id")
 
     def __eq__(self, other: object) -> bool:
         return type(other) is type(self) and self._compared() == other._compared()
@@ -52,7 +59,19 @@ class _Aged(msgspec.Struct, frozen=True, kw_only=True):
         return hash(self._compared())
 
     def _compared(self) -> tuple[object, ...]:
-        return msgspec.structs.astuple(self)[:-2]  # keyword-only fields come last
+        return msgspec.structs.astuple(self)[:-1]  # keyword-only fields come last
+
+
+_Read = TypeVar("_Read", bound=_Aged)
+
+
+def answered_by(node_id: int | None, result: _Read) -> _Read:
+    """Set `node_id` of a new result, and return the result.
+
+    It is no field, because programs store results, and 0.7.0 can't read one with an unknown field.
+    """
+    result.__dict__["node_id"] = node_id
+    return result
 
 
 class KeyValue(_Aged, frozen=True):
@@ -60,9 +79,6 @@ class KeyValue(_Aged, frozen=True):
 
     `staleness_ms`: set on a pair that `get` returned. It is the maximum age when the node read it: every
     write acknowledged earlier than that is included. None: unknown, or the read named a revision.
-
-    `node_id`: set on a pair that `get` returned. It is the id of the node that has answered from its copy, as
-    in `status`.
     """
 
     key: bytes
@@ -195,8 +211,8 @@ class RangeResult(_Aged, frozen=True):
 
     `more`: whether the range has pairs beyond this page; `next_start` is where the next page begins. `count`:
     the number of keys in the whole range. `revision`: the store's revision at the time of the read. `by_key`:
-    whether the pairs are in ascending key order, which paging needs. `staleness_ms` and `node_id`: the page's
-    maximum age and the node that has answered, as in `KeyValue`.
+    whether the pairs are in ascending key order, which paging needs. `staleness_ms`: the maximum age of the
+    page, as in `KeyValue`.
     """
 
     kvs: tuple[KeyValue, ...]

@@ -1,4 +1,4 @@
-"""What programs of earlier releases have pickled, in a cache or a queue, can be loaded."""
+"""What programs of earlier releases have pickled, in a cache or a queue, can be loaded, and the other way."""
 
 from __future__ import annotations
 
@@ -10,6 +10,9 @@ from pathlib import Path
 
 import pytest
 
+import raftstate
+from chaos.live.released import released_command
+from raftstate.errors import FailedPreconditionError
 from tests.compat import values
 from tests.compat.lost import check_kept
 from tests.compat.releases import FOLDER, NEWEST, OLDEST, with_file
@@ -45,3 +48,28 @@ def test_pickled_values_of_an_earlier_release_can_be_loaded(release: Path) -> No
 def test_a_program_that_has_not_imported_raftstate_can_load_them(release: str, name: str) -> None:
     value = json.loads((FOLDER / release / "values.json").read_text())[name]
     subprocess.run([sys.executable, "-c", LOAD], input=b64decode(value["pickle"]), check=True)
+
+
+LOAD_ALL = """
+import base64, json, pickle, sys
+for name, value in json.load(sys.stdin).items():
+    try:
+        pickle.loads(base64.b64decode(value["pickle"]))
+    except TypeError as error:
+        print(name, error)
+"""
+
+
+@pytest.mark.gate
+@pytest.mark.processes
+def test_the_last_release_can_load_the_values_of_this_code(tmp_path: Path) -> None:
+    """A new field would also end the release's jobs, because their steps refuse to lose a stored field."""
+    try:
+        env, path, python, *_ = released_command(tmp_path / "released", NEWEST)
+    except FailedPreconditionError as error:
+        pytest.skip(error.message)  # a copy without the git history
+    with raftstate.connect(f"embedded:{tmp_path}/store", timeout=60) as store:
+        pickles = json.dumps(values.pickled(store))
+    command = [env, path, python, "-P", "-c", LOAD_ALL]
+    refused = subprocess.run(command, input=pickles, check=True, stdout=subprocess.PIPE, text=True).stdout
+    assert refused == ""
