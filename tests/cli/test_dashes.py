@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import string
 
 import pytest
 
@@ -18,6 +19,13 @@ def test_negative_numbers_are_keys_and_values(run: Run, client: FakeClient) -> N
     assert run("range", "-1").out == b"-5\t-.5\nnumber\t-100\n"
     assert run("delete", "-5").code == 0
     assert list(client.rows) == [b"number"]
+
+
+def test_no_letter_in_such_a_word_is_taken_for_an_option(run: Run, client: FakeClient) -> None:
+    key = f"-1{string.ascii_letters}"
+    assert run("put", key, key).code == 0
+    assert run("get", key) == (0, key.encode(), "")
+    assert run("range", key, "--keys-only") == (0, f"{key}\n".encode(), "")
 
 
 def test_a_negative_number_after_an_option_is_the_option_s_value(run: Run, client: FakeClient) -> None:

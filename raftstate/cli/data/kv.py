@@ -53,7 +53,7 @@ IfStaleOption = Annotated[
 VerboseOption = Annotated[
     bool,
     typer.Option(
-        "--verbose", "-v", help="Also print to stderr which node has answered, and how old its data may be."
+        "--verbose", help="Also print to stderr which node has answered, and how old its data may be."
     ),
 ]
 
