@@ -33,6 +33,9 @@ class NodeCalls(BaseClient):
             InvalidArgumentError: this client does not know that node.
             ClosedError: the client is closed.
         """
+        with_scheme = f"{engine_of(self.endpoints).scheme}{endpoint}"  # as the endpoints of an etcd are
+        if with_scheme in self.endpoints:
+            endpoint = with_scheme
         if not self._connected().tracker.set_home(endpoint):
             raise InvalidArgumentError(
                 f"this client knows no node at {endpoint!r}; `status` shows the nodes",

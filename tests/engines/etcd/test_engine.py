@@ -195,3 +195,11 @@ def test_the_etcd_modules_are_not_imported_for_another_store() -> None:
     )
     told = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert told.stdout == "[]\n"
+
+
+@needs_etcd
+@pytest.mark.processes
+def test_read_from_takes_an_address_of_the_url(url: str) -> None:
+    with raftstate.connect(url, timeout=60) as store:
+        store.read_from(store.endpoints[0].removeprefix("etcd://"))
+        assert store.range(prefix="app/", consistency="local").node_id
