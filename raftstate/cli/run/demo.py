@@ -40,7 +40,7 @@ from raftstate.client import Client
 from raftstate.client.connection.url import ENVIRONMENT_VARIABLE, parse_url
 from raftstate.config.platforms import require_node_platform
 from raftstate.encryption.keyring import KEYS_FILE_VARIABLE, KEYS_VARIABLE
-from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError, RaftstateError
 from raftstate.models import Checkpoint
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
 from raftstate.supervisor import LocalCluster
@@ -54,7 +54,7 @@ _SHOWN_FAULTS = 10
 class Outcome(msgspec.Struct, kw_only=True):
     """The result of the demo, as in --json. Sizes are in bytes and cover all checkpoints.
 
-    `failover_ms` and `replication`: None with --url.
+    `failover_ms`: None with --url. `replication`: None with --url, or if a node did not answer in time.
     """
 
     path: str
@@ -178,7 +178,11 @@ class _Demo:
         leader = cluster.wait_for_leader()
         pids = ", ".join(f"{node.name} pid {node.pid}" for node in cluster.nodes)
         self._print(f"three nodes serve ({pids}); {leader} leads")
-        replication = show_replication(cluster, leader, self._print)
+        try:
+            replication = show_replication(cluster, leader, self._print)
+        except RaftstateError as error:  # as at an election on a busy machine; the workflow survives those
+            self._print(f"could not show the followers: {error}")
+            replication = None
         with self._progress:
             leader, failover_ms = self._work_without_leader(cluster)
             killed_at = self._report_worker_kill()

@@ -44,8 +44,7 @@ def show_replication(cluster: LocalCluster, leader: str, tell: Callable[[str], N
     """Write through one follower, read at the other one, and measure the lag. Raises a `RaftstateError`."""
     writer, reader = (node for node in cluster.nodes if node.name != leader)
     with connect(cluster.url, timeout=TIMEOUT_S, keys=False) as store:
-        names = {node.node_id: node.name for node in store.status()}
-        store.get(KEY)  # after this, the client knows its cluster
+        names = {member.id: member.name for member in store.members()}
         revision = store._run(_put_at(store._async, writer.endpoint))
         tell(f"wrote a key at the follower {writer.name}, which forwarded it to {leader}")
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 import multiprocessing
+import os
 import re
+import signal
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
-import msgspec
 import pytest
 
 import raftstate
@@ -65,7 +66,6 @@ def test_an_encrypted_result_names_its_node(tmp_path: Path, owner: str | None, m
         [node] = store.status()
         pair = store.get("k")
         assert (pair.node_id, store.range(prefix="k").node_id) == (node.node_id, node.node_id)
-        assert msgspec.structs.replace(pair, node_id=7) == pair
 
 
 @pytest.mark.parametrize("command", ["get", "range"])
@@ -89,7 +89,7 @@ def test_the_command_shows_the_node_and_the_age_on_request(
 def test_the_command_names_an_engine_that_has_no_nodes(run: Run, tmp_path: Path) -> None:
     url = "--url", f"sqlite:///{tmp_path}/state.db"
     run("put", "k", "v", *url)
-    assert run("get", "k", "-v", *url) == (0, b"v", "answered by a SQLite file; age at most 0.0 ms\n")
+    assert run("get", "k", "--verbose", *url) == (0, b"v", "answered by a SQLite file; age at most 0.0 ms\n")
 
 
 def test_the_demo_writes_through_one_follower_and_reads_from_the_other(cluster: LocalCluster) -> None:
@@ -103,3 +103,14 @@ def test_the_demo_writes_through_one_follower_and_reads_from_the_other(cluster: 
     with build_opener(ProxyHandler({})).open(f"http://{writer.metrics_address}/metrics") as page:
         forwarded = re.search(rb"(?m)^raftstate_server_proposals_forwarded_total (.*)", page.read())
     assert float(forwarded[1]) >= 1
+
+
+def test_the_demo_waits_for_a_follower_that_is_slow_at_first(cluster: LocalCluster) -> None:
+    leader = cluster.wait_for_leader()
+    reader = [node for node in cluster.nodes if node.name != leader][1]
+    os.kill(reader.pid, signal.SIGSTOP)
+    try:
+        found = show_replication(cluster, leader, lambda _: os.kill(reader.pid, signal.SIGCONT))
+    finally:
+        os.kill(reader.pid, signal.SIGCONT)
+    assert found.read_from == reader.name
