@@ -164,8 +164,9 @@ def _keep(folder: Path, kind: str, etcd: EtcdMode) -> None:
         manager = _manager(folder, key)
         _Manager.register("kept", callable=lambda: kept)
         threading.Thread(target=manager.get_server().serve_forever, daemon=True).start()
-        with open(folder / "key", "wb", opener=opener) as file:
+        with open(folder / "key.new", "wb", opener=opener) as file:
             file.write(key)
+        (folder / "key.new").replace(folder / "key")  # `start` polls for it, and must not read half a key
         kept.ended.wait()
     finally:
         (folder / "key").unlink(missing_ok=True)
