@@ -97,7 +97,7 @@ def test_plain_jobs_have_the_defaults_of_typed_jobs(client: Any, argument: str) 
 
 
 def test_together_adds_about_as_many_jobs_as_the_page_says(tmp_path: Path) -> None:
-    stated = int(re.findall(r"^about (\d+);", cells_after("jobs that one `together` adds"))[0])
+    stated = int(re.findall(r"^about (\d+);", cells_after("jobs that one commit of `together` adds"))[0])
     with raftstate.connect(f"sqlite:///{tmp_path}/state.db") as store:
         with pytest.raises(raftstate.InvalidArgumentError, match="compares and operations"):
             store.together(lambda t: [t.queue("mail").add(each) for each in range(stated * 5 // 4)])

@@ -36,31 +36,51 @@ Shell = Callable[[str], tuple[int, str]]
 
 
 def steady(text: str) -> str:
-    """Return an output without what may differ: figures, spaces, and who has won the second election."""
+    """Return an output without what may differ: spaces, measured figures, and who has won an election."""
     text = re.sub(r"(?m)^\d+ of \d+ s\n", "", text)  # progress
+    text = re.sub(r"(?m)^(ok|high)(: the slowest .* which is) (within|over)", r"\2", text)  # a busy machine
+    text = re.sub(r"n[23](?= leads|, lags)|n\d(?= cut off)", "a node", text)
     # A node forgets its proof of age if the machine's clock is set.
-    text = text.replace("age unknown", "age at most 1 ms").replace("of unknown age", "up to 1 ms old")
-    text = re.sub(r"(?m)^(ok|high)(: the slowest .* which is) (within|over)", r"\2", text)
-    text = re.sub(
-        r"(n[23]) \((follower|leader)\)|(n[23])(?= leads|, lags)|n\d(?= cut off)", "another node", text
-    )
-    text = re.sub(r"\b[0-9a-f]{16}\b|(?<![\w:.])(?!0 [a-z])\d[\d,.]*", "N", text)
+    text = re.sub(r"age (?:unknown|at most (\S+) ms)", _describe_age, text)
+    text = text.replace("of unknown age", "up to 1 ms old")
+    text = re.sub(r"\b[0-9a-f]{16}\b|(?<![\w:.])(?!0 [a-z]|\d of 3 |3 voters|50 ms)\d[\d,.]*", "N", text)
     return "\n".join(" ".join(line.split()) for line in text.strip().splitlines())
+
+
+def _describe_age(age: re.Match[str]) -> str:
+    return "fresh" if age[1] and float(age[1].replace(",", "")) <= 50 else "old"
 
 
 def shows(output: str, page: str) -> bool:
     """Return whether an output agrees with the page. `...` stands for any text."""
-    pattern = ".*".join(re.escape(part.strip()) for part in steady(page).split("..."))
+    pattern = ".*".join(re.escape(part) for part in steady(page).split("..."))
+    if "by n2" in page:  # either node of the majority may answer, and either may lead it
+        pattern = pattern.replace(re.escape("n2 (follower)"), r"n[23] \((follower|leader)\)")
     return not page or re.fullmatch(pattern, steady(output), re.DOTALL) is not None
 
 
-def test_an_output_may_differ_in_its_figures_but_not_in_what_it_shows() -> None:
-    page = "answered by n1 (follower); age at most 2.5 ms\nbonjour\n"
-    assert shows("answered by n1 (follower); age at most 31.0 ms\nbonjour", page)
-    assert not shows("answered by n2 (follower); age at most 2.5 ms\nbonjour", page)
-    assert not shows("answered by n1 (follower); age at most 2.5 ms\nhello", page)
-    assert shows("begun\n12 writes, 0 lost, late", "...\n7 writes, 0 lost, ...\n")
-    assert not shows("begun\n12 writes, 1 lost, late", "...\n7 writes, 0 lost, ...\n")
+@pytest.mark.parametrize(
+    ("page", "right", "wrong"),
+    [
+        ("by n3 (follower)", "by n3 (follower)", "by n2 (follower)"),
+        ("by n3 (follower)", "by n3 (follower)", "by n3 (leader)"),
+        ("by n2 (follower)", "by n3 (leader)", "by n1 (follower)"),
+        ("age at most 2.5 ms", "age at most 50.0 ms", "age at most 1,002.5 ms"),
+        ("age at most 2.5 ms", "age at most 31.0 ms", "age unknown"),
+        ("n3 leads, with 2 of 3 voters", "n2 leads, with 2 of 3 voters", "n3 leads, with 3 of 3 voters"),
+        (
+            "...\nVALID: 7 writes, 0 lost, ...",
+            "a\nVALID: 12 writes, 0 lost, b",
+            "INVALID: 7 writes, 0 lost, b",
+        ),
+        ("...\n7 writes, 0 lost, ...", "a\n12 writes, 0 lost, b", "a\n7 writes, 1 lost, b"),
+    ],
+)
+def test_an_output_may_differ_in_its_figures_but_not_in_what_it_shows(
+    page: str, right: str, wrong: str
+) -> None:
+    assert shows(right, page)
+    assert not shows(wrong, page)
 
 
 def follow(shell: Shell, steps: list[tuple[str, str]]) -> None:
