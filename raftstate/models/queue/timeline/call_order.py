@@ -44,10 +44,12 @@ class CallOrder:
         """Return whether a call is within a step, or has not been made yet."""
         if name not in self.began:
             return True
+        around: set[str] = set()
         outer = self._outer.get(name)
-        while outer not in (None, step):
+        while outer is not None and outer not in around:  # failed steps may be called again within each other
+            around.add(outer)
             outer = self._outer.get(outer)
-        return outer == step
+        return step in around
 
     def note_new_step(self, name: str) -> None:
         """Note that a step has no stored result."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 import raftstate
 from raftstate import AsyncJobContext, JobCancelled, JobContext
 from raftstate.models.queue.run import slow_steps
+from raftstate.models.queue.timeline.call_order import CallOrder
 from tests.models.queue.typed.cancelling import ended
 from tests.support.waiting import HANG_S, until_async
 
@@ -129,6 +131,14 @@ async def test_that_also_holds_while_an_interrupted_sibling_still_runs(store, sc
         await until_async(lambda: len(effects) == 2)
     job, _ = await ended(store, job, order)
     assert (job.status, effects.count("ship")) == ("cancelled", 2)
+
+
+@pytest.mark.timeout(10)
+def test_steps_that_have_each_run_within_the_other_do_not_hang_the_search_for_inner_steps():
+    order = CallOrder(count())
+    for name, outer in [("a", None), ("b", "a"), ("b", None), ("a", "b"), ("charge", "a"), ("mail", "a")]:
+        order.begin(name, outer)
+    assert [order.may_run_in("charge", each) for each in ("a", "b", "mail")] == [True, True, False]
 
 
 async def test_a_step_between_two_attempts_is_not_interrupted(store):
