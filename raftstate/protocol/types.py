@@ -39,7 +39,20 @@ revision, by the revision of the last change, or by value (as bytes). Ties are i
 """
 
 
-class _Aged(msgspec.Struct, frozen=True, kw_only=True, dict=True):
+class _Answered:
+    """Holds a result's node outside its fields.
+
+    Programs store results, and 0.7.0 can't read one with an unknown field. A `__dict__` won't do either,
+    because serializers would take it for the whole result.
+    """
+
+    __slots__ = ("_node_id",)
+
+
+_set_node_id = vars(_Answered)["_node_id"].__set__  # a frozen struct refuses `setattr`
+
+
+class _Aged(msgspec.Struct, _Answered, frozen=True, kw_only=True):
     """A read result with its maximum age, and the node that has answered. Comparison ignores both."""
 
     staleness_ms: float | None = None
@@ -50,7 +63,7 @@ class _Aged(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
         None: this is not the result of a `get` or a `range`, or it is a stored copy of one.
         """
-        return self.__dict__.get("node_id")
+        return getattr(self, "_node_id", None)
 
     def __eq__(self, other: object) -> bool:
         return type(other) is type(self) and self._compared() == other._compared()
@@ -66,11 +79,8 @@ _Read = TypeVar("_Read", bound=_Aged)
 
 
 def answered_by(node_id: int | None, result: _Read) -> _Read:
-    """Set `node_id` of a new result, and return the result.
-
-    It is no field, because programs store results, and 0.7.0 can't read one with an unknown field.
-    """
-    result.__dict__["node_id"] = node_id
+    """Set `node_id` of a new result, and return the result."""
+    _set_node_id(result, node_id)
     return result
 
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 import grpc
+import msgspec
 import pytest
 
 import raftstate
@@ -64,6 +65,18 @@ async def test_results_have_the_age_of_the_state_which_does_not_count_in_compari
     assert len({young, pair}) == len({young_page, page}) == 1
     await store.put("k", b"v")
     assert await store.get("k") != young
+
+
+async def test_a_result_s_node_is_not_among_the_data_that_serializers_see(
+    store: raftstate.AsyncClient,
+) -> None:
+    await store.put("k", b"v")
+    for result in (await store.get("k"), await store.range()):
+        assert result.node_id in (1, 2, 3)
+        assert "node_id" not in msgspec.structs.asdict(result)
+        assert not hasattr(result, "__dict__")  # FastAPI would send that in place of the fields
+        with pytest.raises(AttributeError):
+            result.node_id = 4
 
 
 @pytest.mark.parametrize("now", [0.0, 4e9])
