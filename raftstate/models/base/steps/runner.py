@@ -191,7 +191,7 @@ class StepRunner:
     async def _begin_attempt(self, name: str) -> None:
         if name in self._inner_names:
             await self._free_inner_names(name)
-        if not self._running.is_in_step(other_than=name):
+        if not self._running.is_in_step(other_than=name) or self._running.is_left_behind(name):
             await self._before_attempt(name)
         self._require_claim()  # don't start work whose result can't be stored
         self._running.attempts[name] = self.options.timeout_s is not None

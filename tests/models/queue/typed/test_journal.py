@@ -392,3 +392,38 @@ async def test_the_driver_finds_an_effect_outside_a_step(store, replay):
     await JobDriver(replay=replay).run_async(store, order)
     assert (await job.result(0), len(await job.logs())) == (None, 2)
     assert flaky.calls == {"mail": 4 if replay else 1, "thanks": 1 + replay, **dict.fromkeys("abcd", 1)}
+
+
+async def test_a_task_of_a_cancelled_step_begins_no_step_after_the_function_has_ended(store):
+    effects, left_behind = [], []
+    has_ended = asyncio.Event()
+
+    @raftstate.job(retries=0)
+    async def order(job: AsyncJobContext) -> None:
+        async def slow() -> None:
+            effects.append("slow")
+            await has_ended.wait()
+            await asyncio.sleep(0.2)  # the run waits for this step, so the other task has time
+
+        async def late() -> None:
+            await has_ended.wait()
+            await job.step("late", effects.append, "late")
+
+        async def outer() -> None:
+            left_behind.extend(map(asyncio.create_task, (job.step("slow", slow), late())))
+            await asyncio.wait(left_behind)
+
+        task = asyncio.create_task(job.step("outer", outer))
+        await until_async(lambda: effects)
+        task.cancel()
+        await asyncio.wait([task])
+        has_ended.set()
+        raise ConnectionError
+
+    added = await store.queue(order).add()
+    await run(store, order)
+    await added.refresh()
+    for task in left_behind:
+        task.cancel()
+    await asyncio.gather(*left_behind, return_exceptions=True)
+    assert (added.status, effects) == ("dead", ["slow"])
