@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 import subprocess
 import sys
 import tarfile
@@ -30,6 +31,18 @@ def unpack(archive: Path, folder: Path) -> Path:
     return folder / archive.name.removesuffix(".tar.xz")
 
 
+def with_history(folder: Path) -> str:
+    """Return the URL of a stored folder, and let it keep its history, as the manual says.
+
+    Otherwise the folder drops it a moment after it is opened, because it is older than an hour.
+    """
+    settings = folder / "node.toml"
+    text, found = re.subn(r"(?m)^(history_retention_s =) \d+$", r"\1 0", settings.read_text())
+    assert found == 1, text
+    settings.write_text(text)
+    return f"embedded:{folder}"
+
+
 def as_owner(endpoint: str, node: Path, **options: Any) -> Client:
     """Connect to a node as its owner, who may see the users of an open cluster."""
     token = (node / "data" / "owner-token").read_text().strip()
@@ -37,7 +50,10 @@ def as_owner(endpoint: str, node: Path, **options: Any) -> Client:
 
 
 def read(client: Client, revision: int | None = None) -> dict[str, Any]:
-    """Return everything that a client can read as of a revision, or as of now."""
+    """Return everything that a client can read as of a revision, or as of now.
+
+    That includes the history, so open a stored folder through `with_history`.
+    """
     compacted = client.status()[0].compacted_revision
     revision = revision or client.range(limit=1).revision
     return {

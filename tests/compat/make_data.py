@@ -94,7 +94,7 @@ def describe(target: Path, scratch: Path) -> None:
     contents: dict[str, Any] = {}
     for name in ("embedded", "killed"):
         folder = held.unpack(target / f"{name}.tar.xz", scratch)
-        with raftstate.connect(f"embedded:{folder}") as client:
+        with raftstate.connect(held.with_history(folder)) as client:
             contents[name] = held.read(client)
     folder = held.unpack(target / "embedded.tar.xz", scratch / "values")
     with raftstate.connect(f"embedded:{folder}") as client:

@@ -7,7 +7,6 @@ import json
 import os
 import subprocess
 import sys
-import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,7 +16,6 @@ import grpc
 import pytest
 
 import raftstate
-from raftstate.config.tomlfile import dump_toml
 from raftstate.pb.v1 import kv_pb2
 from tests.compat import held, runs, with_keys
 from tests.compat.lost import check_kept
@@ -53,11 +51,7 @@ def goes_on(client: raftstate.Client, revision: int) -> None:
 def test_an_embedded_store_opens_with_all_its_contents(release: Path, name: str, tmp_path: Path) -> None:
     folder = held.unpack(release / f"{name}.tar.xz", tmp_path)
     before = contents(release, name)
-    # As the manual says. Otherwise the folder soon drops its history, because that is older than an hour.
-    settings = tomllib.loads((folder / "node.toml").read_text())
-    settings["cluster"]["history_retention_s"] = 0
-    (folder / "node.toml").write_text(dump_toml(settings))
-    with raftstate.connect(f"embedded:{folder}", timeout=TIMEOUT_S) as client:
+    with raftstate.connect(held.with_history(folder), timeout=TIMEOUT_S) as client:
         assert topics(held.read(client), before) == before
         goes_on(client, before["revision"])
     # 591387e created folders that only root can enter. Now their owner must be able to enter them.

@@ -68,7 +68,7 @@ def fill(client: raftstate.Client, round: bytes) -> None:
 def read(release: Path, scratch: Path) -> dict[str, Any]:
     """Return the contents of the stored store, and of a restore of its backup."""
     folder = held.unpack(release / "keys.tar.xz", scratch)
-    with raftstate.connect(f"embedded:{folder / 'store'}", keys=False, timeout=30) as client:
+    with raftstate.connect(held.with_history(folder / "store"), keys=False, timeout=30) as client:
         store = held.read(client)
     restore = [*runs.COMMAND, "restore", folder / "backup", folder / "restored", "--port", "0"]
     subprocess.run(restore, stdout=subprocess.DEVNULL, check=True)
