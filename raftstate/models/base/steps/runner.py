@@ -191,7 +191,7 @@ class StepRunner:
     async def _begin_attempt(self, name: str) -> None:
         if name in self._inner_names:
             await self._free_inner_names(name)
-        if not self._running.is_in_step(other_than=name) or self._running.is_left_behind(name):
+        if not self._running.is_in_step(other_than=name):
             await self._before_attempt(name)
         self._require_claim()  # don't start work whose result can't be stored
         self._running.attempts[name] = self.options.timeout_s is not None
@@ -200,7 +200,9 @@ class StepRunner:
     async def _free_inner_names(self, name: str) -> None:
         """Let a step's next attempt use the names of its inner steps again, once those have ended."""
         end_s = time.monotonic() + FINISH_S
-        while self._active.intersection(self._inner_names[name]) and time.monotonic() < end_s:  # noqa: ASYNC110
+        # A former inner step may be around this one now, and can't end before it.
+        around = {each.name for each in open_steps.get() if each.run is self._running}
+        while (self._active - around).intersection(self._inner_names[name]) and time.monotonic() < end_s:  # noqa: ASYNC110
             await asyncio.sleep(0.01)  # they may end on threads, which can't set an event of this loop
         for inner in set(self._inner_names.pop(name)) - self._active:
             self.forget_step(inner)

@@ -88,7 +88,7 @@ class RunningSteps:
         self.dropped_by: dict[str, int] = {}
         """For each step that a retry has dropped, the number of that retry."""
         self.is_closed = False
-        """Whether the run's own code has ended. Then only steps within running ones may begin."""
+        """Whether the run's own code has ended. Then only steps within others may begin."""
         self.attempts: dict[str, bool] = {}
         """The steps whose functions run, and whether each has a timeout. Threads remove their own."""
         self.overdue: list[ThreadCall] = []
@@ -99,11 +99,6 @@ class RunningSteps:
     def is_in_step(self, other_than: str | None = None) -> bool:
         """Return whether the current code runs within one of these steps."""
         return any(each.run is self and each.name != other_than for each in open_steps.get())
-
-    def is_left_behind(self, name: str) -> bool:
-        """Return whether the run's own code has ended, and so have all steps around this one."""
-        around = (each.name for each in open_steps.get() if each.run is self and each.name != name)
-        return self.is_closed and not any(each in self.attempts for each in around)
 
     def innermost(self) -> str | None:
         """Return the name of the step that the current code runs in; None: it runs in none."""

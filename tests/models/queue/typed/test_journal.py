@@ -423,7 +423,57 @@ async def test_a_task_of_a_cancelled_step_begins_no_step_after_the_function_has_
     added = await store.queue(order).add()
     await run(store, order)
     await added.refresh()
-    for task in left_behind:
-        task.cancel()
-    await asyncio.gather(*left_behind, return_exceptions=True)
     assert (added.status, effects) == ("dead", ["slow"])
+    assert left_behind[1].cancelled(), "a task that never ends would keep its locks"
+
+
+@pytest.mark.parametrize("ends", ["returns", "cancels the task"])
+async def test_a_task_of_a_finished_step_goes_on_while_the_run_waits_for_another_step(store, ends):
+    effects, left_behind = [], []
+    has_ended = asyncio.Event()
+
+    @raftstate.job(retries=0)
+    async def order(job: AsyncJobContext) -> None:
+        async def late() -> None:
+            try:
+                await has_ended.wait()
+            finally:
+                await has_ended.wait()
+                await asyncio.sleep(0.05)  # the run ends meanwhile
+                await job.step("late", effects.append, "late")
+
+        async def prepare() -> None:
+            left_behind.append(asyncio.create_task(late()))
+            await asyncio.sleep(0)
+            if ends == "cancels the task":
+                left_behind[0].cancel()
+
+        async def ship() -> None:
+            effects.append("ship")
+            await asyncio.wait(left_behind, timeout=5)
+
+        await job.step("prepare", prepare)
+        shipping = asyncio.create_task(job.step("ship", ship))
+        await until_async(lambda: effects or shipping.done())
+        has_ended.set()
+        raise ConnectionError
+
+    await store.queue(order).add()
+    await run(store, order)
+    assert effects == ["ship", "late"]
+
+
+@pytest.mark.timeout(30)
+async def test_a_step_does_not_wait_for_a_former_inner_step_that_it_now_runs_in(store):
+    @raftstate.job(retries=0)
+    async def order(job: AsyncJobContext) -> str:
+        async def fail() -> None:
+            raise ConnectionError
+
+        with pytest.raises(ConnectionError):
+            await job.step("a", job.step, "b", fail)
+        return await job.step("b", job.step, "a", lambda: "done")
+
+    added = await store.queue(order).add()
+    await run(store, order)
+    assert await added.result(0) == "done"
