@@ -155,7 +155,7 @@ def test_a_watch_that_misses_a_change_is_found(monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.slow
 def test_a_bounded_read_that_is_older_than_its_bound_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     async def believe(self: Freshness, *_limits: int) -> Confirmed:
-        return Confirmed(self.clock.boot_ns(), self._wall_ahead_ns(), self.applied_index())
+        return Confirmed(self._clock.boot_ns(), self._wall_ahead_ns(), self._applied_index())
 
     monkeypatch.setattr(Freshness, "within", believe)
     assert found("pause", seeds=30).startswith("views: ")
