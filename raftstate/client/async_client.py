@@ -182,7 +182,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         Args:
             key: the key, or the first key of an interval; None: the lowest.
             range_end: watch all keys of [key, range_end). None: watch only `key`, or every key if `key` is
-                None too.
+                None too. One zero byte means that there is no end.
             prefix: watch all keys with this prefix ("": every key). Can't be combined with the others.
             start_revision: begin with the changes of this revision. It may lie in the future. None: begin
                 with the first change after the watch is created.

@@ -272,6 +272,19 @@ def test_an_open_chat_shows_each_part_of_an_answer_once_and_an_edit(server, stor
         assert "<p>aé😀b</p>" in event_with("edited")
 
 
+@pytest.mark.parametrize("prefix", ["", "news/"])
+def test_the_open_page_of_keys_shows_a_change(server, store, prefix):
+    with server.events("/live/keys", prefix=prefix) as events:
+        for event in events:
+            assert "event" not in event, event
+            if "just changed" in event["data"]:
+                break
+            store.put("news/today", b"just changed")  # each time, because the watch may begin after the page
+        else:
+            pytest.fail("the stream has ended")
+    store.delete("news/today")
+
+
 def test_an_open_page_hears_that_its_thing_is_gone(server, store):
     store.put("fleeting", b"1")
     with server.events("/live/key", key="fleeting") as events:

@@ -69,7 +69,7 @@ def _interval(key: Key | None, range_end: Key | None, prefix: Key | None) -> tup
     if prefix is not None or (key is not None and range_end is None):
         return interval_to_compare(key, range_end, prefix)
     first, end = interval_to_read(key, range_end, None)
-    if range_end is not None and end <= first:
+    if end != limits.ALL_KEYS and end <= first:
         raise InvalidArgumentError(
             f"range_end must lie above key, or nothing can happen between them: got key {key!r}, range_end"
             f" {range_end!r}",

@@ -82,6 +82,7 @@ async def test_the_request_has_the_arguments_of_the_watch(nodes: FakeWatches) ->
         nodes.watch("a", range_end="c", start_revision=9, kinds="put"),
         nodes.watch(prefix="p/"),
         nodes.watch(),
+        nodes.watch("a", range_end=b"\0"),
     ):
         creates = nodes.nodes[0].streams[0].creates()
     assert [(each.key, each.range_end, each.start_revision) for each in creates] == [
@@ -89,6 +90,7 @@ async def test_the_request_has_the_arguments_of_the_watch(nodes: FakeWatches) ->
         (b"a", b"c", 9),
         (b"p/", b"p0", 0),
         (b"\0", b"\0", 0),
+        (b"a", b"\0", 0),
     ]
     assert [(each.prev_kv, each.no_put, each.no_delete) for each in creates[:3]] == [
         (True, True, False),
