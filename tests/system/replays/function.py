@@ -159,6 +159,8 @@ class _Scope:
         name = f"{self._name}{' > ' if self._name else ''}{statement.name}/{known % 3}"
         if self._trial.is_over:
             raise asyncio.CancelledError
+        if self._is_closed and self._name != FUNCTION:
+            self._history.left_behind.add(name)
         try:
             await self._code.pause()
             if statement.before == "log":

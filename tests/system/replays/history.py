@@ -46,6 +46,8 @@ class History:
         """The steps whose results the store has confirmed."""
         self.undone: set[str] = set()
         """The calls whose errors' handlers have had an effect."""
+        self.left_behind: set[str] = set()
+        """The calls that tasks of an ended step have made. Their names rest on results in no stored order."""
         self.attempts: Counter[str] = Counter()
         self.readers: dict[int, str] = {}
         """For each message, the wait that has returned it."""
@@ -104,6 +106,10 @@ class History:
         self.undone.update(handled)
         self.attempts[statement] += 1
         return self.attempts[statement]
+
+    def is_true_warning(self, text: str) -> bool:
+        """Return whether a warning says that no replay has come to a step in `left_behind`."""
+        return any(f"has not come to its finished {name!r}" in text for name in self.left_behind)
 
     def read(self, name: str, message: int) -> None:
         first = self.readers.setdefault(message, name)

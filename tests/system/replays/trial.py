@@ -205,7 +205,7 @@ class Trial:
                 history.fail("changed", f"the timeline says that the code has changed, at {event.name}")
             if event.kind == "warning" and not history.figures["kills"]:
                 is_of_cancel = self._is_cancelled and not re.search("not come to|interrupted", event.error)
-                if not is_of_cancel:
+                if not (is_of_cancel or history.is_true_warning(event.error)):
                     history.fail("warning", f"unchanged code without a kill is told that {event.error}")
         unread = {event.result for event in events if event.kind == "message"}
         for message in self._sent:

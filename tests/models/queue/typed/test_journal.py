@@ -394,41 +394,9 @@ async def test_the_driver_finds_an_effect_outside_a_step(store, replay):
     assert flaky.calls == {"mail": 4 if replay else 1, "thanks": 1 + replay, **dict.fromkeys("abcd", 1)}
 
 
-async def test_a_task_of_a_cancelled_step_begins_no_step_after_the_function_has_ended(store):
-    effects, left_behind = [], []
-    has_ended = asyncio.Event()
-
-    @raftstate.job(retries=0)
-    async def order(job: AsyncJobContext) -> None:
-        async def slow() -> None:
-            effects.append("slow")
-            await has_ended.wait()
-            await asyncio.sleep(0.2)  # the run waits for this step, so the other task has time
-
-        async def late() -> None:
-            await has_ended.wait()
-            await job.step("late", effects.append, "late")
-
-        async def outer() -> None:
-            left_behind.extend(map(asyncio.create_task, (job.step("slow", slow), late())))
-            await asyncio.wait(left_behind)
-
-        task = asyncio.create_task(job.step("outer", outer))
-        await until_async(lambda: effects)
-        task.cancel()
-        await asyncio.wait([task])
-        has_ended.set()
-        raise ConnectionError
-
-    added = await store.queue(order).add()
-    await run(store, order)
-    await added.refresh()
-    assert (added.status, effects) == ("dead", ["slow"])
-    assert left_behind[1].cancelled(), "a task that never ends would keep its locks"
-
-
-@pytest.mark.parametrize("ends", ["returns", "cancels the task"])
-async def test_a_task_of_a_finished_step_goes_on_while_the_run_waits_for_another_step(store, ends):
+@pytest.mark.parametrize("ends", ["returns", "cancels the task", "is cancelled"])
+async def test_a_task_of_an_ended_step_goes_on_while_the_run_waits_for_another_step(store, ends):
+    """Such a task may make a refund, or a running step may wait for it."""
     effects, left_behind = [], []
     has_ended = asyncio.Event()
 
@@ -447,12 +415,16 @@ async def test_a_task_of_a_finished_step_goes_on_while_the_run_waits_for_another
             await asyncio.sleep(0)
             if ends == "cancels the task":
                 left_behind[0].cancel()
+            elif ends == "is cancelled":
+                preparing.cancel()
+                await asyncio.wait(left_behind)
 
         async def ship() -> None:
             effects.append("ship")
             await asyncio.wait(left_behind, timeout=5)
 
-        await job.step("prepare", prepare)
+        preparing = asyncio.create_task(job.step("prepare", prepare))
+        await asyncio.wait([preparing])
         shipping = asyncio.create_task(job.step("ship", ship))
         await until_async(lambda: effects or shipping.done())
         has_ended.set()

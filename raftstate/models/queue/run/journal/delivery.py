@@ -54,8 +54,6 @@ class Journal:
     is_loaded = False
     is_closed = False
     has_failed = False
-    is_cut = False
-    """Whether the task of its step was cancelled."""
     _has_changed = False
     has_new_outcome = False
     """Whether it has delivered an outcome that this run has produced. The journal of a step also counts those
