@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import gc
 import random
+import sys
+import time
 import tracemalloc
 import weakref
 from pathlib import Path
@@ -139,6 +141,7 @@ async def test_the_cache_keeps_its_limit_in_real_bytes(
     monkeypatch.setattr(reading, "_RECENT_BYTES_MAX", 100_000)
     draw, saver = random.Random(1), AsyncRaftSaver(async_store)
     threads = [f"{shape}, {source}, {number}" for number in range(100 if shape == "tiny states" else 30)]
+    interval_s = sys.getswitchinterval()
     tracemalloc.start()
     try:
         for thread in threads:
@@ -148,15 +151,17 @@ async def test_the_cache_keeps_its_limit_in_real_bytes(
             for thread in threads:
                 await saver.aget_tuple({"configurable": {"thread_id": thread}})
         assert threads[-1] in kept_threads(saver)
+        # The store's threads allocate and free, too, so they must not run during the measurement.
+        sys.setswitchinterval(100)
+        time.sleep(0.01)  # noqa: ASYNC251  # a thread that already waits would use the former interval
         gc.collect()
-        before = tracemalloc.take_snapshot()
+        before_bytes = tracemalloc.get_traced_memory()[0]
         saver._threads.recent = reading.RecentPlaces()
         gc.collect()
-        after = tracemalloc.take_snapshot()
+        freed_bytes = before_bytes - tracemalloc.get_traced_memory()[0]
     finally:
+        sys.setswitchinterval(interval_s)
         tracemalloc.stop()
-    # Only what has shrunk counts, because the store's own threads may allocate meanwhile.
-    freed_bytes = -sum(min(each.size_diff, 0) for each in after.compare_to(before, "lineno"))
     assert reading._RECENT_BYTES_MAX / 3 < freed_bytes <= reading._RECENT_BYTES_MAX
 
 
