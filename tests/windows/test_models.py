@@ -28,14 +28,15 @@ _PROGRAMS = [
 ]
 
 
+def _stores_for(program: Block) -> list[str]:
+    if 'role == "follower"' in program.text:  # a file has no followers
+        return ["cluster"]
+    return ["sqlite"] if program.page.startswith(_NOT_ON_THE_CLUSTER) else ["sqlite", "cluster"]
+
+
 @pytest.mark.parametrize(
     ("program", "url"),
-    [
-        pytest.param(each, url, id=f"{each.id}-{url}")
-        for each in _PROGRAMS
-        for url in ("sqlite", "cluster")
-        if url == "sqlite" or not each.page.startswith(_NOT_ON_THE_CLUSTER)
-    ],
+    [pytest.param(each, url, id=f"{each.id}-{url}") for each in _PROGRAMS for url in _stores_for(each)],
     indirect=["url"],
 )
 def test_a_program_gives_the_values_in_its_comments(
