@@ -365,7 +365,7 @@ def _describe_phase(phase: Phase) -> str:
 def _describe_takeover(cut: Cut) -> str:
     led, others = "it was not seen to lead during the cut", "others acknowledged no write begun in the cut"
     if cut.stepped_down_ms is not None:
-        led = f"it led for {cut.stepped_down_ms:.0f} ms more"
+        led = f"it led for {cut.stepped_down_ms:.0f} ms of the cut"
     if cut.resumed_ms is not None:
         others = f"others went on after {cut.resumed_ms:.0f} ms"
     return f"{led}, {others}"

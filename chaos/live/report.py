@@ -198,7 +198,9 @@ def facts(verdict: Verdict) -> list[Fact]:
             f"{sum(cut.others_acknowledged for cut in cuts):,}",
             f"of {sum(cut.others_invoked for cut in cuts):,} writes to the other nodes were, meanwhile",
         ),
-        _longest((cut.stepped_down_ms for cut in cuts), "until a cut-off leader no longer claimed to lead"),
+        _longest(
+            (cut.stepped_down_ms for cut in cuts), "until a cut-off leader stepped down or its cut ended"
+        ),
         _longest((cut.resumed_ms for cut in cuts), "until the others acknowledged writes again"),
     ]
 

@@ -125,7 +125,7 @@ class Cut(msgspec.Struct):
     refused_ms: float
     """The longest time that a client there waited for an answer."""
     stepped_down_ms: float | None
-    """Time until the cut-off node no longer claimed to lead; None: it made no such claim during the cut."""
+    """For how much of the cut the node still claimed to lead; None: it made no such claim during the cut."""
     resumed_ms: float | None
     """Time until another node acknowledged a write that began after the cut."""
     others_invoked: int
@@ -228,8 +228,9 @@ def judge_cut(fault: Fault, run: Run) -> Cut:
         if each.f == "write" and each.node == fault.node and each.outcome == "ok"
     )
     unknown = [each for each in inside if each.outcome == "info"]
+    # A leader rightly outlasts a short cut, so its claim counts only until the heal.
     claims = [
-        spell.to_ns
+        min(spell.to_ns, end_ns)
         for spell in run.spells
         if (spell.node, spell.role) == (fault.node, "leader")
         and spell.from_ns < end_ns

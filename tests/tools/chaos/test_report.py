@@ -27,7 +27,7 @@ def test_the_page_begins_with_the_faults_and_the_results() -> None:
         " 0 of 5 acknowledged writes were lost"
         " 0 of 3 writes to a cut-off leader were acknowledged"
         " 2 of 2 writes to the other nodes were, meanwhile"
-        " 600 ms at most until a cut-off leader no longer claimed to lead"
+        " 600 ms at most until a cut-off leader stepped down or its cut ended"
         " 800 ms at most until the others acknowledged writes again"
     )
 
@@ -88,7 +88,7 @@ def test_a_write_that_is_acknowledged_in_a_cut_is_marked_only_if_it_began_before
 
 def test_times_that_were_not_observed_are_explained_in_words() -> None:
     run = one_cut()
-    assert summary(judge(run)).endswith("; it led for 600 ms more, others went on after 800 ms")
+    assert summary(judge(run)).endswith("; it led for 600 ms of the cut, others went on after 800 ms")
     run.spells[0].to_ns = 1_990 * MS
     run.operations = [each for each in run.operations if each.node == "n1"]
     assert summary(judge(run)).endswith(
@@ -103,7 +103,15 @@ def test_a_claim_to_lead_counts_if_the_node_was_silent_when_it_was_cut_off() -> 
         Spell("n1", "leader", 1, 0, 1_500 * MS),
         Spell("n1", "leader", 1, 2_300 * MS, 2_600 * MS),
     ]
-    assert "it led for 600 ms more" in summary(judge(run))
+    assert "it led for 600 ms of the cut" in summary(judge(run))
+
+
+def test_the_time_that_a_leader_goes_on_after_the_heal_is_not_counted() -> None:
+    run = one_cut()
+    run.spells[0].to_ns = run.length_ns
+    [cut] = judge(run).cuts
+    assert cut.to_ms < run.length_ns / MS
+    assert cut.stepped_down_ms == cut.to_ms - cut.from_ms
 
 
 def test_a_lost_write_comes_first() -> None:
