@@ -39,6 +39,7 @@ CACHES = {
     "raftstate.models.queue.worker.held": {"_TRIED_KEPT": 8},
     "raftstate.models.workflow.recording": {"RUNS_KEPT": 4},
     "raftstate.server.machine.leases": {"DUE_AT_ONCE_MAX": 16},
+    "raftstate.server.node.consensus.writes.entries": {"_POSITIONS_KEPT": 8},
     "raftstate.server.node.repair.digests": {"POINTS_MAX": 2, "RECENT_INDEXES": 32},
     "raftstate.server.rpc.budgets.files": {"ENDED_MAX": 4},
     "raftstate.ui.logins": {"_IDLE_S": KEEP_S, "_LOGINS_MAX": 8},
