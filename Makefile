@@ -145,7 +145,7 @@ chaos: $(VENV)/.dev  ## [Prove] Cut off, kill and pause real nodes under load, a
 
 # ARGS="--only models-sqlite" runs one part.
 .PHONY: years
-years: $(VENV)/.all  ## [Prove] Pack years into repetitions on every engine, and find what keeps growing (a quarter of an hour); the report is in out/years.
+years: $(VENV)/.all  ## [Prove] Pack years into repetitions on every engine, and find what keeps growing (20 minutes); the report is in out/years.
 	@$(PY) -m chaos run years --out out/years $(ARGS)
 
 .PHONY: replays
