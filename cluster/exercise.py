@@ -31,6 +31,7 @@ def exercise(cluster: Cluster, client: Client) -> None:
             tell(f"{(harm.__doc__ or '').strip('.')}: {name}")
             harm(cluster, name, load)
             load.go_on()
+            wait_for("a vote for every node", lambda: _all_vote(client))
             wait_for("all nodes at the same point", lambda: _agree(client))
     finally:
         load.stop()
@@ -89,6 +90,11 @@ def _leader(client: Client) -> str:
 
 def _role(client: Client, name: str) -> str:
     return next((node.role for node in client.status() if node.name == name), "leader")
+
+
+def _all_vote(client: Client) -> bool:
+    """Return whether the cluster can lose a node. One that lost its disk catches up before it gets a vote."""
+    return all(node.role in ("leader", "follower") and not node.alarms for node in client.status())
 
 
 def _agree(client: Client) -> bool:
