@@ -61,7 +61,8 @@ from tests.support.etcd_server import EtcdServer
 
 CLUSTER_PORT = 32_101
 DAY_S = 86_400.0
-LONGEST_KEY_BYTES = 480
+LONGEST_KEY_BYTES = 2_048
+YEAR_S = 365 * DAY_S
 
 
 def main() -> None:
@@ -153,14 +154,15 @@ def fill(client: raftstate.Client) -> None:
 
 
 def fill_to_the_limits(client: raftstate.Client) -> None:
-    """Write the longest keys, which differ only in their last byte. One has the longest lease."""
+    """Write the longest keys, which differ only in their last byte. One has a lease of a year."""
     stem = b"longest/".ljust(LONGEST_KEY_BYTES - 1, b"k")
     client.put(stem, b"one byte shorter")
     for last in (b"\x00", b"a", b"b", b"\xff"):
         client.put(stem + last, b"first")
     client.put(stem + b"a", b"second")
     client.delete(stem + b"b")
-    client.put(stem + b"c", b"for a day", lease=client.lease(DAY_S).grant())
+    client.put(stem + b"c", b"for a year", lease=client.lease(YEAR_S).grant())
+    client.put(stem[:480], b"the longest key that a table holds as it is")
     client.put(b"\xff" * LONGEST_KEY_BYTES, b"the last of all keys")
 
 
