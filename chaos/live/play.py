@@ -23,7 +23,6 @@ async def play(
     seed: int,
     seconds: float,
     tell: Callable[[str], None],
-    rate: float = 1.0,
     balancer: str = "",
 ) -> Run:
     """Run a scenario on a running cluster.
@@ -34,7 +33,6 @@ async def play(
         seed: the seed for the load and the scenario's random choices.
         seconds: approximate length.
         tell: called with a text for each step.
-        rate: share of the scenario's load.
         balancer: see `Stage`.
     """
     draw = random.Random(f"{seed}/{scenario}")
@@ -43,7 +41,7 @@ async def play(
         cluster,
         seed,
         tell,
-        rate=rate * SCENARIOS[scenario].rate,
+        rate=SCENARIOS[scenario].rate,
         balancer=balancer,
         etcd="etcd" in needs,
         long_keys="old" not in needs,
