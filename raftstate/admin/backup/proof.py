@@ -74,7 +74,7 @@ class Marks:
         """
         mark = chain.mark
         if mark is None:
-            return "is of an earlier release, which did not record whether it is of this store's past"
+            return "does not record whether it is of this store's past"
         if mark.value.startswith(self._run):
             return ""  # each later mark has proven it
         if mark.revision < self._revision:

@@ -167,7 +167,7 @@ def test_any_backup_removes_the_notes_that_no_longer_count(
         id = store.status()[0].cluster_id
         for name, age_h, of in (("recent", 25, id), ("old", 27, id), ("restored", 0, id + 1)):
             store.put(failed_key(name), encode(FailedBackup(now_ms - age_h * hour_ms, "full", of)))
-        assert doctor._check_backup(store).found == "the last one failed: full"  # as 0.7.0 notes it
+        assert doctor._check_backup(store).found == "the last one failed: full"  # a note without a location
         run("backup", place, "--url", url)
         left = {pair.key for pair in store.range(prefix=FAILED_PREFIX)}
     assert left == {failed_key("recent"), *([failed_key(place)] if "://" in place else [])}

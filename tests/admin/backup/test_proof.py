@@ -217,7 +217,7 @@ async def test_a_chain_of_an_earlier_release_is_replaced_and_stays_readable(
 ) -> None:
     old = replace(await take(client, files), mark=None, base_keys=0)
     Catalog(files).save(old)
-    assert "is of an earlier release" in await warnings_of_backup(client, files)
+    assert "does not record whether" in await warnings_of_backup(client, files)
     assert await warnings_of_backup(client, files) == ""
     chains, problems = verify(Catalog(files))
     assert (chains[0].base, len(chains), problems) == (old.base, 2, [])
