@@ -27,14 +27,9 @@ WIDTH = 84
 """Longer signatures get a line for each parameter."""
 CONSTRUCTED = {"Delete", "Get", "Keyring", "LocalCluster", "Put", "Range", "Schedule", "Topic"}
 """Programs call these classes. They get all others from a call, so the constructors are left out."""
-INTERNAL = {"done", "fill", "holds_for", "response", "result", "size_bytes", "query", "weight"}
-"""Members of operations and compares that only the library uses, although they have no underscore."""
-HIDDEN = dict.fromkeys(("Compare", "Delete", "Get", "Put", "Range"), INTERNAL) | {
-    "AsyncFileWriter": {"fill", "spill"},
-    "Keyring": {"has_fetched", "master"},
-    "WorkflowRun": {"claim"},
-    **{name: {"noted"} for name in ("Event", "Message", "Transition")},
-}
+INTERNAL = {"size_bytes", "query", "weight"}
+"""Fields of operations and compares that only the library uses. Pickles hold their names."""
+HIDDEN = dict.fromkeys(("Compare", "Delete", "Get", "Put", "Range"), INTERNAL) | {"WorkflowRun": {"claim"}}
 FIRST = ("job", "JobContext", "Queue", "Job", "Workflow", "Conversation")
 """These names come first on their models' pages. The others follow in the order of the alphabet."""
 SHARES_CALLS_WITH = {"Together": "Client", "WorkflowRun": "Workflow"}

@@ -352,7 +352,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             attempt = AsyncTogether(self, timeout, guard_lists)
             try:
                 with nullcontext() if transaction is None else loan.in_context():
-                    await attempt.begin(next(attempts), transaction)
+                    await attempt._begin(next(attempts), transaction)
                     with AwaitCheck("together() leaves it out of its commit") as check:
                         running = function(check.watch(attempt))
                         if not inspect.isawaitable(running):
@@ -361,13 +361,13 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
                                 field="function",
                             )
                         result = await running
-                    if await attempt.commit():
+                    if await attempt._commit():
                         return result
             except Exception:
                 if not attempt.is_outdated:
                     raise
             finally:
-                attempt.end()
+                attempt._end()
                 if transaction is not None:
                     loan.end()
                     await transaction.wait_idle()

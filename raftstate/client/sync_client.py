@@ -212,15 +212,15 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
             while True:
                 attempt = AsyncTogether(self._async, timeout, guard_lists)
                 try:
-                    run(attempt.begin(next(attempts), transaction))
+                    run(attempt._begin(next(attempts), transaction))
                     result = function(Together(attempt, run))
-                    if run(attempt.commit()):
+                    if run(attempt._commit()):
                         return result
                 except Exception:
                     if not attempt.is_outdated:
                         raise
                 finally:
-                    attempt.end()
+                    attempt._end()
 
     def _run(self, coroutine: Coroutine[Any, Any, T], /) -> T:
         return self._finish(Call(coroutine), None)

@@ -368,7 +368,7 @@ class AsyncTogether(ModelCalls):
 
     async def _holds(self, compare: Compare) -> bool:
         rows = await self._read_covered(compare.key, compare.range_end)
-        return all(map(compare.holds_for, rows)) if rows else compare.holds_for(None)
+        return all(map(compare._holds_for, rows)) if rows else compare._holds_for(None)
 
     async def _read_covered(self, key: bytes, range_end: bytes) -> list[KeyValue]:
         """Return the pairs of a key or an interval. The commit compares each of them."""
@@ -415,7 +415,7 @@ class AsyncTogether(ModelCalls):
 
     # ---- for the client
 
-    async def begin(self, attempt: int, transaction: Transaction | None = None) -> None:
+    async def _begin(self, attempt: int, transaction: Transaction | None = None) -> None:
         """Choose the revision to read at. Raises `ConflictError` if there were too many attempts before."""
         if attempt >= ATTEMPTS_MAX:
             raise ConflictError(
@@ -434,17 +434,17 @@ class AsyncTogether(ModelCalls):
             return
         client._connected()  # raises if it is closed
         self._revision, earlier = await transaction.begin(client, client._timeout_s(self._timeout))
-        self.continue_after(earlier)
+        self._continue_after(earlier)
         if self.encryption is not None:
             await self.encryption.phase(self._timeout)  # loads the keys, as the range above does
 
-    def continue_after(self, earlier: Written) -> None:
+    def _continue_after(self, earlier: Written) -> None:
         """Let the function see what earlier calls have added to the application's transaction."""
         self._written = ChainMap({}, earlier)
         self._steps = _next_step()
         self._is_joined = True
 
-    async def as_command(self) -> tuple[TxnCommand, Written] | None:
+    async def _as_command(self) -> tuple[TxnCommand, Written] | None:
         """End the function's part. Return the arguments for `Transaction.add`; None: it has written nothing.
 
         Raises `OutdatedError` if it has to run again.
@@ -458,12 +458,12 @@ class AsyncTogether(ModelCalls):
             return None
         return await self._as_sent(self._compares(), *self._writes()), written
 
-    def end(self) -> None:
+    def _end(self) -> None:
         """End the attempt."""
         self._is_open = False
         self._transaction = None
 
-    async def commit(self) -> bool:
+    async def _commit(self) -> bool:
         """Write everything in one step, or add it to the application's transaction. Return False if something
         that was read has changed.
         """
@@ -482,7 +482,7 @@ class AsyncTogether(ModelCalls):
             _, earlier = self._written.maps
             with self._reading():
                 guards = await self._listed.guards(self._revision, {*self._reads, *earlier}) or []
-        addition = await self.as_command()
+        addition = await self._as_command()
         if addition is None:
             guards += self._compares()
         # Guards go first, and in commands of their own. So they take no room from the writes.
@@ -501,17 +501,17 @@ class AsyncTogether(ModelCalls):
         with self._reading():
             guards = await self._listed.guards(self._revision, self._reads, limits.TXN_OPERATIONS_MAX)
         if guards == []:
-            return await self._commit()
+            return await self._commit_with()
         if guards is not None:
             # Only trying shows what fits: an etcd's limits are its own settings, and encryption adds bytes.
             # A refusal for another reason comes again below.
             with suppress(InvalidArgumentError):
-                return await self._commit(*guards)
+                return await self._commit_with(*guards)
         with self._reading():
             has_shrunk = await self._listed.has_shrunk(self._spans(), self._revision)
-        return not has_shrunk and await self._commit()
+        return not has_shrunk and await self._commit_with()
 
-    async def _commit(self, *guards: Compare) -> bool:
+    async def _commit_with(self, *guards: Compare) -> bool:
         # Deleting a mark that is in use could make its commit run twice, so both clocks must agree to that.
         today, oldest = (ms(self._client) // _DAY_MS for ms in (records.later_ms, records.earlier_ms))
         free = _free_marks.setdefault(self._client, [])
@@ -534,7 +534,7 @@ class AsyncTogether(ModelCalls):
         except ResourceExhaustedError:
             # Each short program leaves a mark, and a day's marks may be too many for one commit.
             if not mark.revision and await delete_in_batches(self._client, *past_days, self._timeout):
-                return await self._commit(*guards)
+                return await self._commit_with(*guards)
             raise
         except IndefiniteError as error:
             done = await self._find_outcome(mark.key, unchanged, error)

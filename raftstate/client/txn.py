@@ -58,25 +58,25 @@ class TxnCommand:
                 field="operations",
             )
 
-    def fill(self, command: pipeline_pb2.Command) -> None:
-        """See `Operation.fill`."""
+    def _fill(self, command: pipeline_pb2.Command) -> None:
+        """See `Operation._fill`."""
         txn = command.txn
         txn.SetInParent()  # marks the command as a transaction, even if it is empty
         add_compare = txn.compares.add
         add_operation = txn.success.add
         for compare in self.compares:
-            compare.fill(add_compare())
+            compare._fill(add_compare())
         for operation in self.success:
-            operation.fill(add_operation())
+            operation._fill(add_operation())
         for operation in self.failure:
-            operation.fill(txn.failure.add())
+            operation._fill(txn.failure.add())
 
-    def done(self, revision: int) -> TxnResult:
-        """See `Operation.done`."""
+    def _done(self, revision: int) -> TxnResult:
+        """See `Operation._done`."""
         raise IndefiniteError("the node answered a transaction without its result")
 
-    def result(self, answer: pipeline_pb2.Answer) -> TxnResult:
-        """See `Operation.result`."""
+    def _result(self, answer: pipeline_pb2.Answer) -> TxnResult:
+        """See `Operation._result`."""
         txn = answer.txn
         revision = answer.revision
         succeeded = txn.succeeded
@@ -87,7 +87,7 @@ class TxnCommand:
                 f"the node answered {len(branch)} operations of a transaction with {len(answered)} responses"
             )
         responses = [
-            each.response(response, revision) for each, response in zip(branch, answered, strict=True)
+            each._response(response, revision) for each, response in zip(branch, answered, strict=True)
         ]
         return TxnResult(revision, succeeded, tuple(responses))
 

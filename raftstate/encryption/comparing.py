@@ -102,7 +102,7 @@ async def _get(keys: Keys, key: bytes, timeout: Timeout) -> KeyValue | None:
 
 
 def _all_hold(compares: Sequence[Compare], rows: _Rows) -> bool:
-    return all(each.holds_for(rows[each.key]) for each in compares)
+    return all(each._holds_for(rows[each.key]) for each in compares)
 
 
 def _revision(row: KeyValue | None) -> int:

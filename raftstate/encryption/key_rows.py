@@ -130,7 +130,7 @@ def decode(row: KeyValue, kind: type[T]) -> T:
 
 
 async def _master(keyring: Keyring, name: str) -> bytes:
-    return keyring.master(name) if keyring.has_fetched(name) else await to_thread(keyring.master, name)
+    return keyring._master(name) if keyring._has_fetched(name) else await to_thread(keyring._master, name)
 
 
 def _fingerprint(secret: bytes) -> bytes:

@@ -35,42 +35,42 @@ class OpeningWatch(AsyncWatch):
         self._keys = keys
         self._interval = request.key, request.range_end
         self._prepared: KeyCache | None = None
-        """For the next `take`. So a watch goes on even if reading keys takes longer than they are trusted."""
+        """For the next `_take`. So a watch goes on even if keys take longer to read than they are trusted."""
 
-    def take(self) -> WatchEvent | None:
-        """See `AsyncWatch.take`. It also returns None if the next event's key must be read first."""
+    def _take(self) -> WatchEvent | None:
+        """See `AsyncWatch._take`. It also returns None if the next event's key must be read first."""
         prepared, self._prepared = self._prepared, None
         events = self._inbox.events
         while True:
             try:
                 event = events[0]
             except IndexError:
-                # An event may come between any two lines, and `super().take` would return it sealed.
+                # An event may come between any two lines, and `super()._take` would return it sealed.
                 if self._inbox.error is not None and not events:
-                    return super().take()
+                    return super()._take()
                 self._refill()
                 return None
             rows = _sealed_rows(event)
             cache = prepared or self._keys.trusted_for(rows)
             if cache is None or not all(map(cache.can_open, rows)):
                 return None
-            super().take()
+            super()._take()
             check_rows((event.kv,), *self._interval)
             check_rows((event.prev_kv,), event.kv.key)
             opened = _open_event(cache, event)
             if opened is not None:
                 return opened
 
-    async def arrival(
+    async def _arrival(
         self, timeout: float | timedelta | None, waited_s: float = 0.0, confirms: bool = True
     ) -> None:
-        """See `AsyncWatch.arrival`."""
-        await super().arrival(timeout, waited_s, confirms)
+        """See `AsyncWatch._arrival`."""
+        await super()._arrival(timeout, waited_s, confirms)
         await self._prepare(waits_for_leader=timeout is None)
 
-    async def news(self, cache: int) -> list[WatchEvent]:
-        """See `AsyncWatch.news`."""
-        while not (events := await super().news(cache)) and self._inbox.events:
+    async def _news(self, cache: int) -> list[WatchEvent]:
+        """See `AsyncWatch._news`."""
+        while not (events := await super()._news(cache)) and self._inbox.events:
             await self._prepare(waits_for_leader=True)
         return events
 

@@ -54,7 +54,7 @@ class Compare:
         operand_bytes = len(self.operand) if isinstance(self.operand, bytes) else 0
         return len(self.key) + len(self.range_end) + operand_bytes + _COMPARE_BYTES
 
-    def fill(self, compare: txn_pb2.Compare) -> None:
+    def _fill(self, compare: txn_pb2.Compare) -> None:
         """Write it into a wire message."""
         compare.key = self.key
         if self.result:
@@ -63,7 +63,7 @@ class Compare:
             compare.range_end = self.range_end
         setattr(compare, self.target, self.operand)
 
-    def holds_for(self, pair: KeyValue | None) -> bool:
+    def _holds_for(self, pair: KeyValue | None) -> bool:
         """Return whether it holds for a pair, as a node would. None: the key is missing."""
         if pair is None:
             return self.target != "value" and _HOLDS[self.result](0, self.operand)

@@ -39,13 +39,13 @@ class Operation(Protocol[T]):
     def weight(self) -> int:
         """How much it counts towards `BatchReply.batch_operations`."""
 
-    def fill(self, command: pipeline_pb2.Command) -> None:
+    def _fill(self, command: pipeline_pb2.Command) -> None:
         """Write the operation into a command that so far holds only its serial."""
 
-    def done(self, revision: int) -> T:
+    def _done(self, revision: int) -> T:
         """Return the result for an answer that holds only a revision."""
 
-    def result(self, answer: pipeline_pb2.Answer) -> T:
+    def _result(self, answer: pipeline_pb2.Answer) -> T:
         """Return the result from an answer without an error."""
 
 
@@ -55,9 +55,9 @@ class _Command:
     __slots__ = ()
     weight: ClassVar[int] = 1
 
-    def done(self: Operation[T], revision: int) -> T:
-        """See `Operation.done`."""
-        return self.result(pipeline_pb2.Answer(revision=revision))
+    def _done(self: Operation[T], revision: int) -> T:
+        """See `Operation._done`."""
+        return self._result(pipeline_pb2.Answer(revision=revision))
 
 
 # ---- operations that transactions have, too
@@ -111,8 +111,8 @@ class Put:
         self.owner = None if owner is None else checked_owner(owner)
         self.size_bytes = len(key) + len(value) + len(needs) + _COMMAND_BYTES
 
-    def fill(self, command: pipeline_pb2.Command | txn_pb2.RequestOp) -> None:
-        """See `Operation.fill`."""
+    def _fill(self, command: pipeline_pb2.Command | txn_pb2.RequestOp) -> None:
+        """See `Operation._fill`."""
         put = command.put
         put.key = self.key
         put.value = self.value
@@ -123,14 +123,14 @@ class Put:
         if self.needs:
             put.needs = self.needs
 
-    done = staticmethod(PutResult)
-    """See `Operation.done`."""
+    _done = staticmethod(PutResult)
+    """See `Operation._done`."""
 
-    def result(self, answer: pipeline_pb2.Answer) -> PutResult:
-        """See `Operation.result`."""
+    def _result(self, answer: pipeline_pb2.Answer) -> PutResult:
+        """See `Operation._result`."""
         return PutResult(answer.revision, key_value(answer.prev_kvs[0]) if answer.prev_kvs else None)
 
-    def response(self, response: txn_pb2.ResponseOp, revision: int) -> PutResult:
+    def _response(self, response: txn_pb2.ResponseOp, revision: int) -> PutResult:
         """Return its result in a transaction."""
         if self.prev_kv and (put := response.put).HasField("prev_kv"):
             return PutResult(revision, key_value(put.prev_kv))
@@ -167,8 +167,8 @@ class Delete(_Command):
         self.prev_kv = prev_kv if prev_kv is False else limits.check_flag(prev_kv, "prev_kv")
         self.size_bytes = len(self.key) + len(self.range_end) + _COMMAND_BYTES
 
-    def fill(self, command: pipeline_pb2.Command | txn_pb2.RequestOp) -> None:
-        """See `Operation.fill`."""
+    def _fill(self, command: pipeline_pb2.Command | txn_pb2.RequestOp) -> None:
+        """See `Operation._fill`."""
         delete = command.delete
         delete.key = self.key
         if self.range_end:
@@ -176,11 +176,11 @@ class Delete(_Command):
         if self.prev_kv:
             delete.prev_kv = True
 
-    def result(self, answer: pipeline_pb2.Answer) -> DeleteResult:
-        """See `Operation.result`."""
+    def _result(self, answer: pipeline_pb2.Answer) -> DeleteResult:
+        """See `Operation._result`."""
         return DeleteResult(answer.revision, answer.deleted, tuple(map(key_value, answer.prev_kvs)))
 
-    def response(self, response: txn_pb2.ResponseOp, revision: int) -> DeleteResult:
+    def _response(self, response: txn_pb2.ResponseOp, revision: int) -> DeleteResult:
         """Return its result in a transaction."""
         delete = response.delete
         previous = tuple(map(key_value, delete.prev_kvs)) if self.prev_kv else ()
@@ -208,12 +208,12 @@ class Get:
         self.revision = requests.revision_number(revision)
         self.size_bytes = len(self.key) + _COMMAND_BYTES
 
-    def fill(self, operation: txn_pb2.RequestOp) -> None:
+    def _fill(self, operation: txn_pb2.RequestOp) -> None:
         """Write it into the operation of a transaction."""
         operation.range.key = self.key
         operation.range.revision = self.revision
 
-    def response(self, response: txn_pb2.ResponseOp, revision: int) -> KeyValue | None:
+    def _response(self, response: txn_pb2.ResponseOp, revision: int) -> KeyValue | None:
         """Return its result in a transaction."""
         kvs = response.range.kvs
         return key_value(kvs[0]) if kvs else None
@@ -257,11 +257,11 @@ class Range:
         )
         self.size_bytes = len(interval[0]) + len(interval[1]) + _COMMAND_BYTES + _NUMBERS_BYTES
 
-    def fill(self, operation: txn_pb2.RequestOp) -> None:
+    def _fill(self, operation: txn_pb2.RequestOp) -> None:
         """Write it into the operation of a transaction."""
         self.query.fill(operation.range)
 
-    def response(self, response: txn_pb2.ResponseOp, revision: int) -> RangeResult:
+    def _response(self, response: txn_pb2.ResponseOp, revision: int) -> RangeResult:
         """Return its result in a transaction."""
         found = response.range
         kvs = tuple(map(key_value, found.kvs))
@@ -279,12 +279,12 @@ class Compact(_Command):
 
     size_bytes: ClassVar[int] = _COMMAND_BYTES
 
-    def fill(self, command: pipeline_pb2.Command) -> None:
-        """See `Operation.fill`."""
+    def _fill(self, command: pipeline_pb2.Command) -> None:
+        """See `Operation._fill`."""
         command.compact.revision = self.revision
 
-    def result(self, answer: pipeline_pb2.Answer) -> None:
-        """See `Operation.result`."""
+    def _result(self, answer: pipeline_pb2.Answer) -> None:
+        """See `Operation._result`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -295,12 +295,12 @@ class RaiseRevision(_Command):
 
     size_bytes: ClassVar[int] = _COMMAND_BYTES
 
-    def fill(self, command: pipeline_pb2.Command) -> None:
-        """See `Operation.fill`."""
+    def _fill(self, command: pipeline_pb2.Command) -> None:
+        """See `Operation._fill`."""
         command.raise_revision.revision = self.revision
 
-    def result(self, answer: pipeline_pb2.Answer) -> None:
-        """See `Operation.result`."""
+    def _result(self, answer: pipeline_pb2.Answer) -> None:
+        """See `Operation._result`."""
 
 
 class Erased(NamedTuple):
@@ -326,13 +326,13 @@ class Erase(_Command):
         self.keep_other_history = limits.check_flag(keep_other_history, "keep_other_history")
         self.size_bytes = len(self.key) + _COMMAND_BYTES
 
-    def fill(self, command: pipeline_pb2.Command) -> None:
-        """See `Operation.fill`."""
+    def _fill(self, command: pipeline_pb2.Command) -> None:
+        """See `Operation._fill`."""
         command.erase.key = self.key
         command.erase.keep_other_history = self.keep_other_history
 
-    def result(self, answer: pipeline_pb2.Answer) -> Erased:
-        """See `Operation.result`."""
+    def _result(self, answer: pipeline_pb2.Answer) -> Erased:
+        """See `Operation._result`."""
         return Erased(answer.revision, bool(answer.deleted))
 
 
@@ -350,8 +350,8 @@ class _Lease(_Command):
 
     size_bytes: ClassVar[int] = _COMMAND_BYTES
 
-    def result(self, answer: pipeline_pb2.Answer) -> Granted:
-        """See `Operation.result`."""
+    def _result(self, answer: pipeline_pb2.Answer) -> Granted:
+        """See `Operation._result`."""
         if not answer.HasField("lease"):
             raise IndefiniteError("the node answered a grant or renewal of a lease without the lease's id")
         return Granted(answer.lease.id, answer.lease.ttl_ms)
@@ -364,8 +364,8 @@ class GrantLease(_Lease):
     id: int
     ttl_ms: int
 
-    def fill(self, command: pipeline_pb2.Command) -> None:
-        """See `Operation.fill`."""
+    def _fill(self, command: pipeline_pb2.Command) -> None:
+        """See `Operation._fill`."""
         command.lease_grant.id = self.id
         command.lease_grant.ttl_ms = self.ttl_ms
 
@@ -379,8 +379,8 @@ class RenewLease(_Lease):
     is_hedged: bool = field(default=False, compare=False)
     """Whether the client may send copies if the answer is late."""
 
-    def fill(self, command: pipeline_pb2.Command) -> None:
-        """See `Operation.fill`."""
+    def _fill(self, command: pipeline_pb2.Command) -> None:
+        """See `Operation._fill`."""
         command.lease_renew.id = self.id
 
 
@@ -392,10 +392,10 @@ class RevokeLease(_Command):
 
     size_bytes: ClassVar[int] = _COMMAND_BYTES
 
-    def fill(self, command: pipeline_pb2.Command) -> None:
-        """See `Operation.fill`."""
+    def _fill(self, command: pipeline_pb2.Command) -> None:
+        """See `Operation._fill`."""
         command.lease_revoke.id = self.id
 
-    def result(self, answer: pipeline_pb2.Answer) -> int:
-        """See `Operation.result`."""
+    def _result(self, answer: pipeline_pb2.Answer) -> int:
+        """See `Operation._result`."""
         return answer.deleted

@@ -221,7 +221,7 @@ def test_a_transaction_with_the_largest_put_and_a_condition_fits_a_batch() -> No
     key = "k" * 2048
     txn = TxnCommand((where(key).version == 0,), (Put(key, bytes(8 << 20)),), (Get(key),))
     batch = pipeline_pb2.CommandBatch()
-    txn.fill(batch.commands.add(serial=1))
+    txn._fill(batch.commands.add(serial=1))
     assert parse_batch(batch.SerializeToString()) == batch
 
 
@@ -260,7 +260,7 @@ def sizes() -> list[Any]:
 def test_no_command_is_larger_than_the_estimate_of_its_operation(operation: Any) -> None:
     batch = pipeline_pb2.CommandBatch()
     command = batch.commands.add(serial=(1 << 64) - 1)
-    operation.fill(command)
+    operation._fill(command)
     assert batch.ByteSize() <= operation.size_bytes
 
 

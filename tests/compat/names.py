@@ -7,8 +7,9 @@ import importlib
 from collections.abc import Iterator
 from pathlib import Path
 
-import raftstate
 from raftstate._moved import MOVED
+
+import raftstate
 
 OUTER = "raftstate", "raftstate.errors", "raftstate.state", "raftstate.supervisor", "raftstate.testing"
 """The modules outside of `raftstate.integrations` that are checked."""

@@ -24,7 +24,7 @@ def test_keys_come_from_the_environment_a_file_or_a_function(url, tmp_path, monk
     monkeypatch.setenv("RAFTSTATE_KEYS", f'"{old}, {new}"')  # Docker keeps the quotes of an env file
     with raftstate.connect(url, timeout=30) as store:
         store.put("a", b"1")
-        master = Keyring.from_env().master("old")
+        master = Keyring.from_env()._master("old")
         monkeypatch.delenv("RAFTSTATE_KEYS")
         monkeypatch.setenv("RAFTSTATE_KEYS_FILE", str(file))
         file.write_text(f"# a comment\n{new}\n")

@@ -28,7 +28,7 @@ async def die_with_clients(url: str, n: int) -> None:
         client = raftstate.connect_async(url, timeout=TIMEOUT_S)
         lock, watch = client.lock(name, ttl=5), client.watch(name)
         await lock.acquire()
-        await watch.begin()
+        await watch._begin()
         return client, lock, watch
 
     if await asyncio.gather(*(hold(f"killed/{n}/{each}") for each in range(_KILLED_AT_ONCE))):

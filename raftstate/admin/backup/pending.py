@@ -51,7 +51,7 @@ class PendingChanges:
         old = self._watch
         new = self._client.watch(prefix="", start_revision=revision + 1)
         try:
-            await new.begin(self._client.timeout_s)
+            await new._begin(self._client.timeout_s)
         except OutOfRangeError:
             if old is None or old._was_resumed():
                 raise
@@ -72,7 +72,7 @@ class PendingChanges:
         assert self._watch is not None
         with suppress(TimeoutError):
             async with asyncio.timeout_at(until):
-                self._add(await self._watch.news(self.revision), self._watch.revision)
+                self._add(await self._watch._news(self.revision), self._watch.revision)
 
     async def settle(self) -> None:
         """Ask the node whether the last revision is complete, and `wait` for a moment.
@@ -80,7 +80,7 @@ class PendingChanges:
         Without the question, that only shows when changes of the next revision arrive.
         """
         assert self._watch is not None
-        self._watch.ask_for_progress()
+        self._watch._ask_for_progress()
         await self.wait(asyncio.get_running_loop().time() + _SETTLE_S)
 
     def has_news(self, revision: int) -> bool:

@@ -29,7 +29,7 @@ from raftstate.models.base.names import names
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Store
 from raftstate.models.codec import codec
-from raftstate.models.interface.workflow_events import append_new_events, events_with_revisions
+from raftstate.models.interface.workflow_events import append_new_events, encode_event, events_with_revisions
 from raftstate.models.workflow import lists, runs, steps
 from raftstate.models.workflow.checkpoints import (
     CheckpointRecord,
@@ -336,7 +336,7 @@ class _Writer:
     async def _event(self, line: EventLine) -> None:
         event: NewEvent = {"type": line.event, "data": codec.decode(line.data.raw)}
         event.update(same_fields(line, *_EVENT_FIELDS))  # type: ignore[typeddict-item]
-        id, raw = AsyncEvents(self.rows, lambda: line.at, self._expiry).encode(event)
+        id, raw = encode_event(AsyncEvents(self.rows, lambda: line.at, self._expiry), event)
         if len(self._waiting_events) == APPEND_MAX or self._waiting_bytes + len(raw) > BATCH_BYTES:
             await self.flush()
         self._waiting_events.append((id, raw))

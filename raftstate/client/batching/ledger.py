@@ -308,7 +308,7 @@ class Ledger:
             queue.popleft()
             command = add()
             command.serial = serial
-            operation.fill(command)
+            operation._fill(command)
             write.batch = batch
             free_bytes -= size_bytes
             free_operations -= operation.weight
@@ -357,7 +357,7 @@ class Ledger:
             future = write.future
             if not future.done():
                 try:
-                    future.set_result(write.operation.done(revision))
+                    future.set_result(write.operation._done(revision))
                 except IndefiniteError as error:
                     future.set_exception(error)
         advice = None
@@ -376,7 +376,7 @@ class Ledger:
             return self._refused(write, answer.error)
         del self._open[write.serial]
         try:
-            write.resolve(write.operation.result(answer))
+            write.resolve(write.operation._result(answer))
         except IndefiniteError as error:
             write.fail(error)
         return None

@@ -310,12 +310,12 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
 
     async def _news(self, watch: AsyncWatch, *, holds_events: bool) -> list[WatchEvent]:
         if not holds_events:
-            return await watch.news(self.revision)
-        watch.ask_for_progress()
+            return await watch._news(self.revision)
+        watch._ask_for_progress()
         # A busy stream drops that request. A check repeats it, but the next one may be far off.
         timer = asyncio.get_running_loop().call_later(PERIOD_S, self._request_check, now_ns())
         try:
-            return await watch.news(self.revision)
+            return await watch._news(self.revision)
         finally:
             timer.cancel()
 
@@ -364,7 +364,7 @@ class AsyncMirror(AsyncClosing, Mapping[Key, bytes]):
             if now >= ask_at:
                 ask_at = now + progress_pause_s(now - began_at)
                 if self._watch is not None:
-                    self._watch.ask_for_progress()
+                    self._watch._ask_for_progress()
             self._changed.clear()
             await wait_for_event(self._changed, ask_at - now)
 

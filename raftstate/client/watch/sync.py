@@ -57,9 +57,9 @@ class Watch(UntilClosed[AsyncWatch]):
             # Taken on this thread, so that an interrupted call (Ctrl-C) loses no event, and few calls need
             # the loop.
             with self._taking:
-                event = self._async.take()
+                event = self._async._take()
             if event is not None:
                 return event
             now_s = monotonic()
             begun_s = now_s if begun_s is None else begun_s
-            self._run(self._async.arrival(timeout, now_s - begun_s, confirms))
+            self._run(self._async._arrival(timeout, now_s - begun_s, confirms))

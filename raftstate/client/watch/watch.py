@@ -131,7 +131,7 @@ class AsyncWatch(HoldsClient, AsyncClosing):
         return self._closed
 
     async def __aenter__(self) -> Self:
-        await self.begin(self._timeout_s)
+        await self._begin(self._timeout_s)
         return self
 
     def __aiter__(self) -> Self:
@@ -145,7 +145,7 @@ class AsyncWatch(HoldsClient, AsyncClosing):
                 raise StopAsyncIteration from None
             raise
 
-    async def begin(self, timeout: Timeout = None) -> None:
+    async def _begin(self, timeout: Timeout = None) -> None:
         """Wait until a node has created the watch. If one ever has, this returns at once.
 
         Args:
@@ -185,10 +185,10 @@ class AsyncWatch(HoldsClient, AsyncClosing):
             OutOfRangeError: the revision to continue from is compacted. Iterating raises this, too.
             RaftstateError: the watch has ended for another reason.
         """
-        event = self.take()
+        event = self._take()
         while event is None:
-            await self.arrival(timeout)
-            event = self.take()
+            await self._arrival(timeout)
+            event = self._take()
         return event
 
     async def close(self) -> None:
@@ -206,7 +206,7 @@ class AsyncWatch(HoldsClient, AsyncClosing):
 
     # ---- for mirrors
 
-    async def news(self, known: int) -> list[WatchEvent]:
+    async def _news(self, known: int) -> list[WatchEvent]:
         """Wait until there are events or `revision` is above `known`, then return the events. Raises as the
         iteration.
         """
@@ -218,12 +218,12 @@ class AsyncWatch(HoldsClient, AsyncClosing):
                 raise _copy_error(inbox.error)
             await self._wait_for_news()
         events = []
-        while inbox.events and (event := self.take()) is not None:
+        while inbox.events and (event := self._take()) is not None:
             events.append(event)
         return events
 
-    def ask_for_progress(self) -> None:
-        """Ask the node for its progress. `news` returns when the answer arrives."""
+    def _ask_for_progress(self) -> None:
+        """Ask the node for its progress. `_news` returns when the answer arrives."""
         if self._watcher is not None:
             self._watcher.ask_for_progress()
 
@@ -238,7 +238,7 @@ class AsyncWatch(HoldsClient, AsyncClosing):
 
     # ---- also for `sync`
 
-    def take(self) -> WatchEvent | None:
+    def _take(self) -> WatchEvent | None:
         """Return the next event if it has already arrived, else None. Only one thread may call it.
 
         Raises as `next`.
@@ -252,7 +252,7 @@ class AsyncWatch(HoldsClient, AsyncClosing):
             refuse_sealed((event.kv, event.prev_kv))
         return event
 
-    async def arrival(
+    async def _arrival(
         self, timeout: float | timedelta | None, waited_s: float = 0.0, confirms: bool = True
     ) -> None:
         """Wait until an event has arrived or the watch has ended. Arguments and errors are those of `next`.
@@ -292,7 +292,7 @@ class AsyncWatch(HoldsClient, AsyncClosing):
         loop = asyncio.get_running_loop()
         began_at = loop.time()
         while not inbox.events and inbox.error is None and not (inbox.created and inbox.revision > latest):
-            self.ask_for_progress()
+            self._ask_for_progress()
             await asyncio.sleep(progress_pause_s(loop.time() - began_at))
 
     async def _wait_for_news(self) -> None:

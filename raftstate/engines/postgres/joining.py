@@ -419,7 +419,7 @@ class Joined:
 
 def _as_json(command: TxnCommand) -> Json:
     message = pipeline_pb2.Command()
-    command.fill(message)
+    command._fill(message)
     return command_json(message)
 
 

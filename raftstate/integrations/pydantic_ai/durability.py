@@ -44,7 +44,7 @@ from raftstate.integrations.pydantic_ai.waiters import JobWaiter, Waiter, deferr
 from raftstate.models import AsyncJob, AsyncWorkflowRun
 from raftstate.models.base.steps.runner import StepRunner, last_step
 from raftstate.models.base.steps.running import FINISH_S, open_steps
-from raftstate.models.interface.steps import now_s, steps_of, untyped, without_strict
+from raftstate.models.interface.steps import free_name, now_s, steps_of, untyped, without_strict
 from raftstate.models.queue.run.raised import note_task
 from raftstate.models.queue.typed.context import AsyncJobContext
 from raftstate.models.workflow.run import with_store
@@ -146,7 +146,7 @@ class _Journal:
                 run.step(name, attempt) if run_id is None else self._call_tool(run, name, attempt, run_id)
             )
             if prompt is not None and self._compare_prompts and result.get(_PROMPT, prompt) != prompt:
-                run.forget_step(name)  # so that another attempt gets the same error
+                free_name(run, name)  # so that another attempt gets the same error
                 raise FailedPreconditionError(
                     f"{self._what} has stored the answer to another prompt for this run of an agent."
                     " Use a new workflow for each question, or give each run a run_id. If you have only"

@@ -202,7 +202,7 @@ def transition_of(entry: LogEntry) -> Transition:
         at=moment_of(noted.at_ms * 1000),
         seconds=noted.spent_ms / 1000,
         **{name: getattr(noted, name) for name in copied_fields},
-    ).noted(entry.is_new)
+    )._noted(entry.is_new)
 
 
 def list_of(store: Store | None, owner: str | None, state: str | None) -> tuple[Element, ...]:

@@ -18,7 +18,7 @@ class AppendResult(msgspec.Struct, frozen=True, dict=True):
         """
         return bool(self.__dict__.get("new", False))
 
-    def noted(self, is_new: bool) -> Self:
+    def _noted(self, is_new: bool) -> Self:
         """Set `new`, and return this object."""
         self.__dict__["new"] = is_new
         return self

@@ -152,9 +152,9 @@ class ConversationDetails:
 
         Raises `NotFoundError` if the conversation has no message yet.
         """
-        await commit(self._store, lambda: self.prepare_assign(to, timeout=timeout), timeout=timeout)
+        await commit(self._store, lambda: self._prepare_assign(to, timeout=timeout), timeout=timeout)
 
-    async def prepare_assign(self, to: str | None, *, timeout: Timeout = None) -> Change:
+    async def _prepare_assign(self, to: str | None, *, timeout: Timeout = None) -> Change:
         """Return the change of `assign`, to be combined with others in one transaction. It is refused if
         anything in the conversation changes after this call began.
         """

@@ -314,8 +314,8 @@ class AsyncFileWriter(_OpenFile):
         else:
             wanted = "bytes" if self._encoder is None else "a str"
             raise TypeError(f"a file in mode {self.mode!r} takes {wanted}, not {type(data).__name__}")
-        for _ in self.fill(data):
-            await self.spill()
+        for _ in self._fill(data):
+            await self._spill()
         return count
 
     async def writelines(self, lines: Iterable[ReadableBuffer | str]) -> None:
@@ -323,8 +323,8 @@ class AsyncFileWriter(_OpenFile):
         for line in lines:
             await self.write(line)
 
-    def fill(self, data: ReadableBuffer) -> Iterator[None]:
-        """Put bytes into the buffer. Yield whenever it is full and needs a `spill`. Any thread may call this:
+    def _fill(self, data: ReadableBuffer) -> Iterator[None]:
+        """Put bytes into the buffer. Yield when it is full and needs a `_spill`. Any thread may call this:
         it only adds to the end of the buffer, and the event loop only takes from the start.
         """
         self._check_usable()
@@ -335,7 +335,7 @@ class AsyncFileWriter(_OpenFile):
             if len(self._buffer) > CHUNK_BYTES:
                 yield
 
-    async def spill(self) -> None:
+    async def _spill(self) -> None:
         """Send the buffer until at most one chunk is left."""
         async with self._lock:
             await self._send(CHUNK_BYTES)

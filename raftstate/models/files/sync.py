@@ -81,8 +81,8 @@ class _Writer(io.BufferedIOBase):
         return True
 
     def write(self, data: ReadableBuffer, /) -> int:
-        for _ in self._async.fill(data):
-            self._run(self._async.spill())
+        for _ in self._async._fill(data):
+            self._run(self._async._spill())
         return memoryview(data).nbytes
 
     def tell(self) -> int:

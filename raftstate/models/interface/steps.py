@@ -56,6 +56,11 @@ def without_strict(runner: StepRunner) -> StepRunner:
     return runner
 
 
+def free_name(runner: StepRunner, name: str) -> None:
+    """Let this run call a step of this name again."""
+    runner._forget_step(name)
+
+
 async def stored_names(run: Run) -> list[str]:
     """Return the names of the calls that are stored, in their order."""
     if isinstance(run, AsyncWorkflowRun):

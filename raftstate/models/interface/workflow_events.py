@@ -5,17 +5,22 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from raftstate.models.base.change import Change
-from raftstate.models.workflow.events import PAGE, AsyncEvents, Event
+from raftstate.models.workflow.events import PAGE, AsyncEvents, Event, NewEvent
 
 
 async def events_with_revisions(events: AsyncEvents) -> AsyncIterator[tuple[Event, int]]:
     """Yield all events, each with the revision that has stored it."""
     position = 0
-    has_events = await events.exist(None)
+    has_events = await events._exist(None)
     while has_events and (page := await events._log.page(after=position, limit=PAGE)):
         for entry in page:
             yield events._event(entry), entry.created
         position = page[-1].position
+
+
+def encode_event(events: AsyncEvents, event: NewEvent) -> tuple[str | None, bytes]:
+    """Return an event's id and bytes, for `append_new_events`. Raises `InvalidArgumentError`."""
+    return events._encode(event)
 
 
 async def append_new_events(

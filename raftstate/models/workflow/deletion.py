@@ -33,16 +33,16 @@ async def delete_workflow(rows: CheckpointRows, events: AsyncEvents, timeout: Ti
     async def prepare() -> Change:
         nonlocal is_done
         # Without events, nobody needs the right to delete them.
-        has_events = await events.exist(timeout)
+        has_events = await events._exist(timeout)
         is_done = not has_events and not await has_many(rows.store, *_steps_and_attempts(rows), timeout)
         if is_done:
-            return Change((events.missing(),), (everything,))
+            return Change((events._missing(),), (everything,))
         ended = Put(ended_key(rows.prefix), encode_row([1, rows.workflow]))
         spans = (prefix_range((*rows.prefix, kind)) for kind in ("checkpoint", "tag"))
         change = Change((), (ended, *(Delete(start, range_end=end) for start, end in spans)))
         if has_events:
-            return change + await events.prepare_delete(timeout)
-        return change + Change((events.missing(),))
+            return change + await events._prepare_delete(timeout)
+        return change + Change((events._missing(),))
 
     await commit(rows.store, prepare, timeout=timeout)
     if not is_done:
@@ -62,8 +62,8 @@ async def finish_delete(rows: CheckpointRows, events: AsyncEvents) -> None:
 
 
 async def _delete_rest(rows: CheckpointRows, events: AsyncEvents, timeout: Timeout) -> None:
-    if await events.exist(timeout):
-        await events.clean(timeout)
+    if await events._exist(timeout):
+        await events._clean(timeout)
     await delete_in_batches(rows.store, *_steps_and_attempts(rows), timeout)
     await rows.chunks.collect_garbage(timeout)
 

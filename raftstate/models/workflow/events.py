@@ -146,15 +146,15 @@ class AsyncEvents:
             "causation_id": causation_id,
             "correlation_id": correlation_id,
         }
-        items = [self.encode(event)]
+        items = [self._encode(event)]
         await self._expiry.before_write(timeout)
         [entry] = await self._log.append(items, extra=self._mark_if_first, timeout=timeout)
         if not entry.is_new:  # no commit has compared the owner
             await self._expiry.owner.check(timeout)
-        return self._event(entry).noted(entry.is_new)
+        return self._event(entry)._noted(entry.is_new)
 
-    def encode(self, event: NewEvent) -> tuple[str | None, bytes]:
-        """Encode an event for `prepare_append`. Raises InvalidArgumentError."""
+    def _encode(self, event: NewEvent) -> tuple[str | None, bytes]:
+        """Encode an event for `_prepare_append`. Raises InvalidArgumentError."""
         if unknown := [name for name in event if name not in NewEvent.__annotations__]:
             raise InvalidArgumentError(
                 f"an event has no {unknown[0]!r:.80}; it has {', '.join(NewEvent.__annotations__)}",
@@ -173,7 +173,7 @@ class AsyncEvents:
         )
         return event.get("id"), encode_row(row)
 
-    async def prepare_append(self, items: Sequence[tuple[str | None, bytes]], timeout: Timeout) -> Change:
+    async def _prepare_append(self, items: Sequence[tuple[str | None, bytes]], timeout: Timeout) -> Change:
         """Return the change that adds events at the end, to be combined with others in one transaction."""
         append = await self._log.prepare_append(items, timeout=timeout)
         return append.change + await self._mark_if_first(append)
@@ -272,9 +272,9 @@ class AsyncEvents:
             found += filter(matches, map(self._event, page[:: part.step]))
         return found[:limit][:: positions.step]
 
-    async def last_at(self) -> datetime | None:
+    async def _last_at(self) -> datetime | None:
         """Return the time of the last event; None: there is none."""
-        page = await self._log.page(before=OPEN, limit=1) if await self.exist(None) else []
+        page = await self._log.page(before=OPEN, limit=1) if await self._exist(None) else []
         return self._event(page[0]).at if page else None
 
     async def replay(
@@ -302,7 +302,7 @@ class AsyncEvents:
             position = page[-1].position
         return state
 
-    async def share(self, fork: AsyncEvents, revision: int, timeout: Timeout) -> None:
+    async def _share(self, fork: AsyncEvents, revision: int, timeout: Timeout) -> None:
         """Let a new workflow begin with the events up to this revision of the store."""
         async with aclosing(self._log.backwards(timeout=timeout)) as entries:
             async for entry in entries:
@@ -316,31 +316,31 @@ class AsyncEvents:
 
         await commit(fork._rows.store, prepare, timeout=timeout)
 
-    async def delete(self, timeout: Timeout, only_of: WorkflowOwner | None = None) -> None:
+    async def _delete(self, timeout: Timeout, only_of: WorkflowOwner | None = None) -> None:
         """Delete all events, except those that a fork shares. `only_of`: leave those of another owner."""
 
         async def prepare() -> Change:
-            change = await self.prepare_delete(timeout)  # first, so that it guards the read below
+            change = await self._prepare_delete(timeout)  # first, so that it guards the read below
             if change.operations and only_of is not None and await only_of.is_anothers(timeout):
                 return Change()
             return change
 
         await commit(self._rows.store, prepare, timeout=timeout)
-        await self.clean(timeout)
+        await self._clean(timeout)
 
-    async def prepare_delete(self, timeout: Timeout) -> Change:
-        """Return the change that ends the log. After it is done, call `clean` to delete the events."""
+    async def _prepare_delete(self, timeout: Timeout) -> Change:
+        """Return the change that ends the log. After it is done, call `_clean` to delete the events."""
         return await self._log.prepare_delete(timeout=timeout)
 
-    async def clean(self, timeout: Timeout) -> None:
+    async def _clean(self, timeout: Timeout) -> None:
         """Delete the events of a log that has ended. Newer events stay."""
         await self._log.clean(timeout=timeout)
 
-    async def exist(self, timeout: Timeout) -> bool:
+    async def _exist(self, timeout: Timeout) -> bool:
         """Return whether the workflow is marked as having events."""
         return await self._rows.store.get(self._mark_key, timeout=timeout) is not None
 
-    def missing(self) -> Any:
+    def _missing(self) -> Any:
         """Return a compare that holds while there are no events."""
         return where(self._mark_key).missing()
 

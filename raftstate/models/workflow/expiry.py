@@ -263,7 +263,7 @@ class WorkflowExpiry(Indexed):
     async def _all_rows(self, timeout: Timeout) -> list[Interval] | None:
         """Return where the workflow's rows are; None: this client may not read all of them."""
         events = _events(self._store, self._name)
-        if not await events.exist(timeout):
+        if not await events._exist(timeout):
             return [prefix_range(self._prefix)]
         try:
             await has_keys(self._store, *events.interval, timeout)
@@ -304,7 +304,7 @@ async def active_at(rows: CheckpointRows, run: Run | None) -> datetime | None:
         row = None if newest is None else await rows.store.get(rows.key(newest))
         return None if row is None else rows.read(row)[0].created_at
 
-    reads = saved_at(), last_done_at(rows), _events(rows.store, rows.workflow).last_at()
+    reads = saved_at(), last_done_at(rows), _events(rows.store, rows.workflow)._last_at()
     times = [at for at in await asyncio.gather(*map(_unless_damaged, reads)) if at is not None]
     if run is not None and run.outcome is not None and (run.outcome != "done" or not times):
         times.append(run.at)

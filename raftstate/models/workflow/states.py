@@ -156,10 +156,10 @@ class StateCalls:
             raw_metadata = codec.encode(metadata, "metadata")
             if tag is not None:
                 name_component(tag, "tag")
-            items = [self.events.encode(event) for event in events]
+            items = [self.events._encode(event) for event in events]
 
             async def extra() -> Change:
-                return await self.events.prepare_append(items, timeout) if items else Change()
+                return await self.events._prepare_append(items, timeout) if items else Change()
 
             return await self._save(encoded, raw_metadata, tag, timeout, extra)
 

@@ -201,7 +201,7 @@ class AsyncWorkflow(StateCalls):
         fork = self._open(name, owner=await self._expiry.owner.stored(timeout))
         # The checkpoint is written last, so a fork that has it is complete.
         await copy_steps(self._rows, fork._rows, source.checkpoint.revision, timeout)
-        await self.events.share(fork.events, source.checkpoint.revision, timeout)
+        await self.events._share(fork.events, source.checkpoint.revision, timeout)
         metadata = source.record.metadata
         await fork._reporter.watch("save", fork._saver.save(source.state, metadata, None, timeout, source))
         fork._expiry.leave_as_stored()
@@ -331,11 +331,13 @@ class AsyncWorkflow(StateCalls):
         """
         async with self._lock.here():
             await self._expiry.owner.check(timeout)
-            has_events, _ = await asyncio.gather(self.events.exist(timeout), self._expiry.read_entry(timeout))
+            has_events, _ = await asyncio.gather(
+                self.events._exist(timeout), self._expiry.read_entry(timeout)
+            )
             await delete_workflow(self._rows, self.events, timeout)
             if has_events:
                 # Delete what others have added meanwhile. This workflow's own claim, if any, is gone by now.
-                await self._open(self.name).events.delete(timeout, self._expiry.owner)
+                await self._open(self.name).events._delete(timeout, self._expiry.owner)
             self._saver.last = None
             self._saver.sequence = None
 

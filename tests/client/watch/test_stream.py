@@ -66,7 +66,7 @@ async def test_a_watch_that_was_not_created_yet_begins_at_the_present_of_the_nex
 ) -> None:
     nodes.nodes[0].silent = True
     watch = nodes.watch("k")
-    entering = asyncio.create_task(watch.begin(5))
+    entering = asyncio.create_task(watch._begin(5))
     await until_async(lambda: nodes.nodes[0].stream is not None and nodes.nodes[0].stream.requests)
     nodes.nodes[0].stream.break_off()
     await entering
@@ -248,7 +248,7 @@ async def test_a_stream_that_is_refused_for_good_ends_new_watches_only(nodes: Fa
         failure = unavailable("n1:1", "refused")
         failure.error = refused(common_pb2.ERROR_CODE_RESOURCE_EXHAUSTED, "too many streams")
         nodes.nodes[0].silent = True
-        other = asyncio.create_task(nodes.watch("k").begin(5))
+        other = asyncio.create_task(nodes.watch("k")._begin(5))
         await until_async(lambda: len(nodes.nodes[0].streams[0].creates()) == 2)
         nodes.nodes[0].stream.end(failure)
         with pytest.raises(ResourceExhaustedError, match="too many streams"):
@@ -304,7 +304,7 @@ async def test_every_watch_gets_the_true_history_over_many_breaks(
         past = rng.random() < 0.5 and nodes.revision > 1
         start = rng.randrange(1, nodes.revision + 3) if past else None
         watch = nodes.watch(prefix=f"k{rng.randrange(3)}" if rng.random() < 0.7 else "", start_revision=start)
-        await watch.begin()
+        await watch._begin()
         starts[number] = start or watch._inbox.request.start_revision or watch.revision + 1
         got[number] = []
         watches[number] = watch

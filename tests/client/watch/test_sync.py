@@ -77,10 +77,10 @@ class Contended:
         self.clock = clock
         self.waited_s: list[float] = []
 
-    def take(self) -> None:
+    def _take(self) -> None:
         return None
 
-    async def arrival(self, timeout: float, waited_s: float, confirms: bool = True) -> None:
+    async def _arrival(self, timeout: float, waited_s: float, confirms: bool = True) -> None:
         self.waited_s.append(waited_s)
         if waited_s + 4 > timeout:
             raise DeadlineError("no event came")
@@ -101,7 +101,7 @@ def test_a_thread_whose_events_others_take_waits_no_longer_than_its_timeout(
 async def test_a_watch_waits_only_for_the_rest_of_its_time(node):
     async with node.connect() as store, store.watch("k") as watch:
         with pytest.raises(DeadlineError, match="no event came within 1000 s"):
-            await watch.arrival(1_000, 1_000)
+            await watch._arrival(1_000, 1_000)
 
 
 async def test_closing_from_another_thread_ends_a_blocked_iteration(node):

@@ -64,7 +64,7 @@ async def test_a_watch_of_the_past_begins_there_even_if_it_is_not_entered(node, 
 async def test_many_watches_share_a_stream_and_each_event_is_decoded_once(nodes: FakeWatches) -> None:
     watches = [nodes.watch(prefix="k") for _ in range(50)]
     for watch in watches:
-        await watch.begin(5)
+        await watch._begin(5)
     stream = nodes.nodes[0].stream
     assert sum(len(node.streams) for node in nodes.nodes) == 1
     assert stream is not None
@@ -184,7 +184,7 @@ async def test_next_has_a_deadline_and_loses_no_event_by_it_or_by_a_cancellation
 
 async def test_closing_a_watch_ends_its_iteration_and_the_watch_at_the_node(node, store):
     watch = store.watch("k")
-    await watch.begin()
+    await watch._begin()
 
     got = []
 
@@ -209,9 +209,9 @@ async def test_a_new_watch_does_not_wait_for_the_cancellation_of_many_closed_one
     nodes: FakeWatches,
 ) -> None:
     kept = nodes.watch("k")
-    await kept.begin(5)
+    await kept._begin(5)
     closed = [nodes.watch(f"k{number}") for number in range(1_000)]
-    await asyncio.gather(*(watch.begin() for watch in closed))
+    await asyncio.gather(*(watch._begin() for watch in closed))
     nodes.write((b"k", b""))
     assert await take(kept, 1) == [(2, "k")]
     node = nodes.nodes[0]
@@ -259,7 +259,7 @@ async def test_several_tasks_share_the_events_of_a_watch(store):
 
 async def test_a_watch_ends_when_the_task_of_its_client_is_cancelled_from_outside(nodes: FakeWatches) -> None:
     watch = nodes.watch("k")
-    await watch.begin(5)
+    await watch._begin(5)
     assert nodes.watcher._task is not None
     nodes.watcher._task.cancel()
     with pytest.raises(ClosedError, match="cancelled from outside"):

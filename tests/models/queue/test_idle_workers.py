@@ -248,7 +248,7 @@ async def test_a_worker_off_duty_reads_timeouts_only_when_one_is_set(store, monk
 
     monkeypatch.setattr(timeouts, "LOOK_S", 0.005)
     if is_refused:
-        monkeypatch.setattr("raftstate.AsyncWatch.begin", refuse)
+        monkeypatch.setattr("raftstate.AsyncWatch._begin", refuse)
     counting, key = Counting(store), AgentRows(store).key(TIMEOUT, now_ms(), "gone")
     context = copy_context()
     context.run(duty.set, lambda: False)

@@ -168,7 +168,7 @@ async def test_a_client_beyond_the_budget_gets_a_definite_error_that_names_it(se
     served.server.gate.memory.limit_bytes = 2 * STREAM_BYTES
     async with raftstate.connect_async(address, timeout=30) as late:
         async with raftstate.connect_async(address) as first, first.watch("k"):
-            for call in (late.put("k", b"refused"), late.get("k"), late.watch("k").begin(30)):
+            for call in (late.put("k", b"refused"), late.get("k"), late.watch("k")._begin(30)):
                 with pytest.raises(raftstate.ResourceExhaustedError, match="client_memory_bytes") as caught:
                     await call
                 assert caught.value.definite

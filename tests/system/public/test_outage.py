@@ -31,7 +31,7 @@ KEYS = raftstate.Keyring(lambda name: bytes(32), "k")
 
 def attempt(store: Client, name: str) -> raftstate.Together:
     made = raftstate.AsyncTogether(store._async, None)
-    store._run(made.begin(0))
+    store._run(made._begin(0))
     return raftstate.Together(made, store._run)
 
 
@@ -40,7 +40,6 @@ MAKERS: dict[str, Callable[[Client, str], Any]] = {
     **OBJECTS_FOR_ONE_CALL,
     "Together": attempt,
     "Watch": lambda store, name: store.watch(name).__enter__(),
-    "Watch.begin": lambda store, name: store.watch(name),
     "Job.cancel": lambda store, name: store.queue(name).add(),
     "names": lambda store, name: SimpleNamespace(
         _async=SimpleNamespace(names=partial(names, store._async, "workflow"))
@@ -66,12 +65,10 @@ NOT_CALLED = {
         f"{kind}.__init__"
         for kind in ("Answer", "Leadership", "Lock", "Memory", "Scan", "Together", "WorkflowRun")
     ),
-    *(f"Events.{call}" for call in ("prepare_append", "prepare_delete", "share")),
-    "Conversation.prepare_assign",
 }
 OUTCOMES = {
     **dict.fromkeys(
-        ("Follower.next", "Mirror.sync", "Mirror.wait_changed", "Watch.arrival", "Watch.next"),
+        ("Follower.next", "Mirror.sync", "Mirror.wait_changed", "Watch.next"),
         "DeadlineError",
     ),
     **dict.fromkeys(("Leadership.wait_lost", "Lease.wait_ended", "Lock.wait_lost"), "WaitTimeoutError"),
@@ -85,7 +82,7 @@ OUTCOMES = {
 """How calls end, unless they raise `NoLeaderError`."""
 WITH_A_TIMER = {
     *("Client.lock", "Election.campaign", "Follower.next", "Lock.acquire", "Mirror.wait_changed"),
-    *("Watch.arrival", "Watch.next"),
+    "Watch.next",
 }
 """These waits cancel their reads when the time is over."""
 

@@ -117,7 +117,7 @@ class StepRunner:
 
     def _result_of(self, stored: StepResult) -> Any:
         if stored.error == UNSTORABLE:
-            self.forget_step(stored.name)  # free the name, as the run that stored the error did
+            self._forget_step(stored.name)  # free the name, as the run that stored the error did
         return stored.result()
 
     # ---- a step
@@ -160,7 +160,7 @@ class StepRunner:
                     try:
                         with telemetry.trace_step(name, function):
                             result = await self._attempt(name, found, function, args, kwargs)
-                            found = await self.end_step(name, result)
+                            found = await self._end_step(name, result)
                     except Exception as error:
                         await self._end_with_error(name, error)
                         raise
@@ -170,7 +170,7 @@ class StepRunner:
 
     async def _begin(self, name: str, function: object) -> StepResult | int:
         """Return the stored result. Otherwise begin an attempt, and return how many came before it."""
-        stored = await self.begin_step(name, function)
+        stored = await self._begin_step(name, function)
         if stored is not None and stored.error != UNSTORABLE:
             return stored
         # A program that has caught the error of an unstorable result may try another function under the name.
@@ -184,7 +184,7 @@ class StepRunner:
             attempts_made = await self._resume_attempts(name)
             await self._begin_attempt(name)
         except BaseException:
-            self.forget_step(name)
+            self._forget_step(name)
             raise
         return attempts_made
 
@@ -205,7 +205,7 @@ class StepRunner:
         while (self._active - around).intersection(self._inner_names[name]) and time.monotonic() < end_s:  # noqa: ASYNC110
             await asyncio.sleep(0.01)  # they may end on threads, which can't set an event of this loop
         for inner in set(self._inner_names.pop(name)) - self._active:
-            self.forget_step(inner)
+            self._forget_step(inner)
 
     @block
     def _attempting(self, name: str, arguments: Arguments) -> Generator[None]:
@@ -215,7 +215,7 @@ class StepRunner:
         try:
             yield
         except BaseException:
-            self.forget_step(name)
+            self._forget_step(name)
             raise
         finally:
             self._active.discard(name)
@@ -262,7 +262,7 @@ class StepRunner:
         thread.is_wanted = False
         self._running.overdue.append(thread)
         overdue = self.options.overdue(name)
-        await (self.next_attempt if self.options.keeps_timeouts else self._note_attempt)(
+        await (self._next_attempt if self.options.keeps_timeouts else self._note_attempt)(
             name, attempt, overdue
         )
         raise overdue
@@ -274,12 +274,12 @@ class StepRunner:
 
     async def _retry(self, name: str, attempt: int, error: Exception) -> None:
         """Wait, and begin the next attempt of a failed step. Raise the error if there is no retry."""
-        pause_s = await self.next_attempt(name, attempt, error)
+        pause_s = await self._next_attempt(name, attempt, error)
         self._running.attempts.pop(name, None)
         await self._pause(name, attempt, pause_s)
         await self._begin_attempt(name)
 
-    async def next_attempt(self, name: str, attempt: int, error: Exception) -> float:
+    async def _next_attempt(self, name: str, attempt: int, error: Exception) -> float:
         """Return how long to wait before retrying a failed step. Raise the error if there is no retry."""
         if (cancel := _cancel_in(error)) is not None:  # from a step within this one
             raise cancel
@@ -311,7 +311,7 @@ class StepRunner:
         except RaftstateError as failed:
             log.warning("a failed attempt of step %.200r of %s is not stored: %s", name, self._what, failed)
 
-    def forget_step(self, name: str) -> None:
+    def _forget_step(self, name: str) -> None:
         """Allow this run to repeat a failed step."""
         self._begun.pop(name, None)
 
@@ -331,7 +331,7 @@ class StepRunner:
             if outer.run is self._running:
                 self._inner_names.setdefault(outer.name, []).append(name)
 
-    async def begin_step(self, name: str, function: object) -> StepResult | None:
+    async def _begin_step(self, name: str, function: object) -> StepResult | None:
         """Return the step's stored result. None: call the function now."""
         if not callable(function):
             self._check_name(name)
@@ -346,11 +346,11 @@ class StepRunner:
             if stored is None:
                 self._require_claim()  # don't start work whose result can't be stored
         except BaseException:
-            self.forget_step(name)
+            self._forget_step(name)
             raise
         return stored
 
-    async def end_step(self, name: str, result: object) -> StepResult:
+    async def _end_step(self, name: str, result: object) -> StepResult:
         """Store the result of a step, and return it as it will be restored."""
         name = plain_name(name)
         try:
@@ -371,7 +371,7 @@ class StepRunner:
         if name in self._begun:
             return
         try:
-            await self.end_step(name, result)
+            await self._end_step(name, result)
         except RaftstateError as error:
             log.warning("step %.200r of %s has returned after its timeout: %s", name, self._what, error)
 

@@ -37,7 +37,7 @@ def run_step(
                 try:
                     with telemetry.trace_step(name, function):
                         result = _attempt(steps, run, name, found, partial(function, *args, **kwargs))
-                        found = run(steps.end_step(name, _require_plain(name, result)))
+                        found = run(steps._end_step(name, _require_plain(name, result)))
                 except Exception as error:
                     run(steps._end_with_error(name, error))
                     raise

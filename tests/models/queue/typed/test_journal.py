@@ -97,7 +97,7 @@ async def test_a_lost_answer_does_not_change_the_winner_of_a_race(store, monkeyp
 async def test_unchanged_code_of_a_plain_job_is_not_blamed(store, form):
     async def function(job):
         if form == "by hand":
-            await job.begin_step("a") or await job.end_step("a", 1)
+            await job._begin_step("a") or await job._end_step("a", 1)
         else:
             try:
                 await job.step("a", set)
@@ -166,8 +166,8 @@ async def has_step(job):
 
 async def test_a_cancel_within_end_step_holds_up_no_other_call(store):
     async def function(job):
-        await job.begin_step("a")
-        ending = asyncio.create_task(job.end_step("a", 1))
+        await job._begin_step("a")
+        ending = asyncio.create_task(job._end_step("a", 1))
         await asyncio.sleep(0)
         ending.cancel()
         return await job.step("b", int)
