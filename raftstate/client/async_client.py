@@ -425,6 +425,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             UnimplementedError: the store is an encrypted etcd.
             RaftstateError: otherwise as `put`.
         """
+        from raftstate.migrations.models import migrate_models
         from raftstate.models.things.forget_plain import forget_plain
 
         limits.check_flag(plain, "plain")
@@ -434,15 +435,17 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
                 " plain=True deletes the owner's things"
             )
         with without_deadlines():
-            return ForgetResult(False, 0, await forget_plain(self, owner, timeout))
+            count = await forget_plain(self, owner, timeout)
+            await migrate_models(self, timeout)
+        return ForgetResult(False, 0, count)
 
     async def upkeep(self, *, timeout: Timeout = None) -> dict[str, int]:
         """Delete everything that has outlived its `keep`, in all models.
 
         Expired things are already invisible, and each model deletes a few of its own as it is used. This call
-        deletes the rest. Call it now and then, as `raftstate upkeep` does. It also adds what older releases
-        have written to the lists of conversations, workflows and threads, fires the timeouts of agents, and
-        finishes each `forget`.
+        deletes the rest. Call it now and then, as `raftstate upkeep` does. It also migrates old rows,
+        repairs the lists of conversations, workflows and threads, fires the timeouts of agents, and finishes
+        each `forget`.
 
         Args:
             timeout: in seconds, for each request; None: the client's.
@@ -450,6 +453,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         Returns:
             How many things of each kind were deleted.
         """
+        from raftstate.migrations.models import migrate_models
         from raftstate.models.things.upkeep import upkeep
 
+        await migrate_models(self, timeout)
         return await upkeep(self, timeout)

@@ -97,19 +97,13 @@ Written = dict[bytes, KeyValue | None]
 class Transaction(Protocol):
     """An application's transaction in the database that holds the store."""
 
-    takes_options: bool
-    """Whether `add` takes `options`. This is known after `begin`."""
-
     async def begin(self, client: raftstate.AsyncClient, timeout_s: float) -> tuple[int, Written]:
         """Lend its connection for reads. Return the revision to read at, and what earlier calls of `together`
         have written in it, which the caller must not change. Raises if it can't be joined.
         """
 
-    async def add(self, command: TxnCommand, written: Written, *options: TxnCommand) -> None:
-        """Run a command during its commit, which fails unless all compares hold. `written`: for `begin`.
-
-        `options` run before the command. Each is skipped unless its own compares hold.
-        """
+    async def add(self, command: TxnCommand, written: Written) -> None:
+        """Run a command during its commit, which fails unless all compares hold. `written`: for `begin`."""
 
     async def can_guard(self) -> bool:
         """Return whether it is still open, and is not READ ONLY."""
@@ -170,7 +164,6 @@ class AsyncTogether(ModelCalls):
         self._listed = Listed(client, timeout)
         self._written: ChainMap[bytes, KeyValue | None] = ChainMap()
         """This attempt's writes. Below them lies what earlier calls have added to the same transaction."""
-        self._if_missing: dict[bytes, Put] = {}
         self._is_joined = False
         self._is_open = True
         self._is_committed = False
@@ -325,12 +318,6 @@ class AsyncTogether(ModelCalls):
         if self._is_joined and key not in self._written:
             return await self._client.get(key, timeout=timeout)
         return await self.get(key, timeout=timeout)
-
-    async def _put_if_missing(self, key: bytes, value: bytes, timeout: Timeout) -> None:
-        if self._transaction is not None and self._transaction.takes_options and key not in self._written:
-            self._if_missing[key] = Put(key, value)
-        elif await self.get(key, timeout=timeout) is None:
-            await self.put(key, value, timeout=timeout)
 
     def _may_be_pending(self, key: bytes, revision: int) -> bool:
         row = self._written.get(key) if self._is_joined and not _real_revision(revision) else None
@@ -490,8 +477,7 @@ class AsyncTogether(ModelCalls):
             for at in range(0, len(guards), _GUARDS_AT_ONCE):
                 await transaction.add(await self._as_sent(guards[at : at + _GUARDS_AT_ONCE]), {})
         if addition is not None:
-            options = [await self._as_sent([where(k).missing()], put) for k, put in self._if_missing.items()]
-            await transaction.add(*addition, *options)
+            await transaction.add(*addition)
 
     async def _as_sent(self, compares: list[Compare], *writes: Put | Delete) -> TxnCommand:
         return await self._client._as_sent(TxnCommand(tuple(compares), writes, ()), self._timeout)

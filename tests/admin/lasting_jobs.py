@@ -95,7 +95,7 @@ def _describe(job: raftstate.Job) -> dict[str, Any]:
     rounds = job.rounds()
     return {
         "job": (job.status, job.owner, job.data, job.round, job.overlap, job.due_at),
-        "is hidden from 0.3.0": job._async._record.is_guarded,
+        "has a mailbox": job._async._record.has_mailbox,
         "labels": job.labels(),
         "runs": job.runs(),
         "logs": job.logs(),

@@ -327,10 +327,10 @@ def test_forget_leaves_no_row(site: Site, request: pytest.FixtureRequest) -> Non
 @pytest.mark.slow
 @gate
 @WITH_AND_WITHOUT_KEYS
-def test_recover_rebuilds_the_lists_of_labels_and_of_hidden_jobs(site: Site) -> None:
+def test_recover_rebuilds_the_lists_of_labels_and_of_waiting_jobs(site: Site) -> None:
     for queue in ("subscription", "webhook", "report"):
         damage_rows(site.file, "queue", queue, "label")
-        damage_rows(site.file, "queue", queue, "guarded")
+        damage_rows(site.file, "queue", queue, "waiting")
     site.run("recover", site.file, "--accept-loss")
     site.check()
 

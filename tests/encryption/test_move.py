@@ -229,7 +229,7 @@ def test_jobs_that_wait_go_on_after_a_move_and_get_their_owner_s_key(plain, stor
     JobDriver().run({orders: order}, skip=0)
     assert orders.job("goes on").result(0) == "a box with a book"
     store.forget(ANN)
-    assert data_keys(raw) == {queue._async._rows.limits_key for queue in (orders, packing)}
+    assert data_keys(raw) == set()
 
 
 def test_a_value_that_arrives_while_an_empty_store_gets_its_keys_stays_readable(plain, store, monkeypatch):
@@ -327,7 +327,7 @@ def test_jobs_that_run_while_a_store_moves_get_their_owner_s_key(plain, store, r
     _move(store)
     results = [job.result() for job in queue.jobs(owner=ANN)]
     store.forget(ANN)
-    assert data_keys(raw) == {queue._async._rows.limits_key}
+    assert data_keys(raw) == set()
     assert results == ["secret"]
 
 

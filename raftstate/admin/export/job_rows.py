@@ -43,13 +43,13 @@ from raftstate.models.queue.timeline.events import TimelineRow
 
 EMPTY = Data(b"")
 ERROR = "error"
-"""The data of a dead job's error. They are a row in an export, because earlier releases refuse new fields."""
+"""The data of a dead job's error. In an export they are a row, and no field of the job's line."""
 WARNING = "warning"
-"""The warning of a cancelled job. It is a row for the same reason."""
+"""The warning of a cancelled job. It is such a row, too."""
 ADDED = "added"
 """When a child or a scheduled run was added, in ms. Its line's `created_at` is what its keys derive from."""
 NOTES = "notes"
-"""Precedes the key of a value in the line of its notes. Earlier releases import any row, but no new field."""
+"""Precedes the key of a value in the line of its notes."""
 
 _TYPES: dict[Element, Any] = {
     StepRow.WAIT: WaitRecord,

@@ -101,7 +101,7 @@ def stamp_fields(stamp: Stamp | None, store: Store) -> dict[str, Any]:
     """Return `keep` and `expires_at` of a thing that has not expired."""
     if stamp is None or not stamp.keep_ms:
         return {}
-    # A due stamp means that the thing is in use, or that an earlier release has written to it.
+    # A due stamp means that the thing is in use, or has rows that are newer than the stamp.
     since_ms = records.later_ms(store) if stamp.is_due_in(store) else stamp.written_ms
     return keep_fields(stamp.keep_ms, since_ms + stamp.keep_ms)
 

@@ -94,7 +94,6 @@ class _State(msgspec.Struct):
     isolation: str
     transaction: str
     pending: int
-    takes_options: bool = False  # since version 3
 
 
 class _Read(msgspec.Struct):
@@ -124,7 +123,6 @@ class Joined:
         """The client's, after `begin`."""
         self._is_over = False
         """Whether the attempt has ended. Reads that outlive it must leave the connection alone."""
-        self.takes_options = False
         self._is_alone = False
         """Whether the client's own connections have failed to answer during this call."""
         self._added = _Added("")
@@ -168,13 +166,13 @@ class Joined:
         self._loan.begin(self._borrowed_read)
         return revision, self._added.rows
 
-    async def add(self, command: TxnCommand, written: Written, *options: TxnCommand) -> None:
+    async def add(self, command: TxnCommand, written: Written) -> None:
         """See `together.Transaction.add`."""
         if self._clocks.is_over_limit and may_hold_time(command):
             booted_s = booted_at_s()
             await self._compare_clocks()
             self._clocks.require_within_limit(booted_s)
-        commands = [_as_json(each) for each in (command, *options)]
+        commands = [_as_json(command)]
         deadline = time.monotonic() + self._timeout_s
         while not await self._run_shielded(self._try_to_add(commands, written)):
             if time.monotonic() >= deadline:
@@ -412,7 +410,6 @@ class Joined:
         if state.store not in by_store or by_store[state.store].transaction != state.transaction:
             by_store[state.store] = _Added(state.transaction)
         self._added = by_store[state.store]
-        self.takes_options = state.takes_options
         self._added.roll_back_to(state.pending)
         self._earlier_count = len(self._added.commands)
 

@@ -189,9 +189,6 @@ class OneCommit(Protocol):
     async def _peek(self, key: bytes, timeout: Timeout) -> Row | None:
         """Read a key. An application's commit does not depend on it."""
 
-    async def _put_if_missing(self, key: bytes, value: bytes, timeout: Timeout) -> None:
-        """Create a key with the function's other writes, unless it exists by then. Reads may not show it."""
-
     def _may_be_pending(self, key: bytes, revision: int) -> bool:
         """Return whether a row, which was last seen at this revision, may await an application's commit."""
 

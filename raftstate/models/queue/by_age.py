@@ -2,10 +2,10 @@
 
 Its keys end with (created_ms, id). For a child or a scheduled run, that time is earlier than the add; see
 `stored.identity`. Such a job has *time rows* in the list "added", whose keys have the true time. The time
-can't be the value of the index's row, because earlier releases take any value for a copy of the record.
+can't be the value of the index's row, because any value in a list row is a copy of the record.
 
-Those releases neither write nor delete time rows. So the index decides which jobs there are, and a job
-without a time row costs a read of its record.
+A stored job may lack its time rows, and time rows may have outlived their job. So the index decides which
+jobs there are, and a job without a time row costs a read of its record.
 
 A page of an owner's jobs only counts the index's rows of a large tree; see `_has_all_time_rows`.
 """
@@ -157,9 +157,8 @@ class ByAge:
     async def _has_all_time_rows(self, created_ms: int) -> bool:
         """Return whether a tree is large, and has as many time rows as jobs.
 
-        The numbers also agree if earlier releases have added exactly as many of its children as they have
-        deleted. Pages then miss the added ones until `upkeep`. Old children expire first, so the oldest must
-        still be there.
+        The numbers also agree if exactly as many children lack their time rows as stale ones are left. Pages
+        then miss those children until `upkeep`. Old children expire first, so the oldest must still be there.
         """
         rows = self._rows
         times = await self._count(*self._times, created_ms)

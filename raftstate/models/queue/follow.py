@@ -36,8 +36,8 @@ class JobStatus(msgspec.Struct, frozen=True):
 class _Position(NamedTuple):
     """A reader's position: checksums of the job and of its progress, and the last line's key and checksum.
 
-    `lines`: how many lines come before it. Earlier releases gave out revisions for the first two, and neither
-    the line's checksum nor the count.
+    `lines`: how many lines come before it. A position in the short form has revisions for the first two, and
+    neither the line's checksum nor the count.
     """
 
     job: int

@@ -107,7 +107,7 @@ class Mover:
             if (change := await self._rewrite_job_row(jobs, row)) is not None:
                 return change
         if kind in ("workflow", "graph") and names[2:4] == (WRITTEN, None) and is_clear:
-            # The new revisions hide whether an older release has written since; see `base.ttl`.
+            # The new revisions hide whether a row is newer than the stamp; see `base.ttl`.
             stamp = replace(
                 decode_row(row.value, Stamp, "a time to keep"), written_ms=records.later_ms(self._store)
             )

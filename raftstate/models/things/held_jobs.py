@@ -88,7 +88,7 @@ async def rebuild_identity(
             wanted[keys.named(StepRow.DROPPED, entry.name)] = entry.dropped_by
 
     # A lost link that nothing else knows gets an id that no job has, so its child counts as deleted. Without
-    # a link, a replay would start the child again. If an earlier release had added it, its keys would be new.
+    # a link, a replay would start the child again. If its id was a random one, its keys would be new.
     lost_names = (unpack(key)[-1] for key in lost if key.startswith(keys.of_run(StepRow.CHILD)))
     placeholders = [JobLink(str(rows.name), token_hex(8), str(name)) for name in lost_names]
     # For each name, the last link wins.

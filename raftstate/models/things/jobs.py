@@ -15,13 +15,12 @@ from msgspec.structs import replace
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError
 from raftstate.models.base.change import Change, commit, commit_all, unmoved
 from raftstate.models.base.names import gather_in_batches
-from raftstate.models.base.records import id_component
+from raftstate.models.base.records import Records, id_component
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Timeout
 from raftstate.models.base.tuples import Element, unpack
 from raftstate.models.queue.all_queues import clear_queues, queues
 from raftstate.models.queue.stored.labels import label_index_rows
-from raftstate.models.queue.stored.limits import NO_LIMITS
 from raftstate.models.queue.stored.parents import children_by_end, link_in, notify_parent
 from raftstate.models.queue.stored.record import JobRecord, group_component, owner_hash
 from raftstate.models.queue.stored.rows import BY_KEY, RUNNING, WAITING, JobRows
@@ -79,8 +78,14 @@ class Jobs(RecordModel):
 
     async def lists(self, path: Names) -> list[Put]:
         job = await self.record(path)
-        found = await super().lists(path)
-        return found if job is None else [*found, *await label_index_rows(self.records(path), job)]
+        if job is None:
+            return []
+        rows = self.records(path)
+        puts = Records.change(rows, None, job).operations  # as it is stored, not as it would be written
+        return [
+            *(each for each in puts if self.is_list_row(unpack(each.key))),
+            *await label_index_rows(rows, job),
+        ]
 
     async def family(self, path: Names) -> tuple[Names, int]:
         job = await self.record(path)
@@ -109,10 +114,6 @@ class Jobs(RecordModel):
         Raises InvalidArgumentError if the group now has another owner.
         """
         rows = self.records(path)
-        if job.is_restricted:
-            await rows.ensure_limits_row()
-        elif job.is_under_way and await rows.read_limits() != NO_LIMITS:
-            job = replace(job, is_restricted=True)
         if job.status == "running":  # its worker may be alive, but no longer runs it
             job = replace(job, worker=_NO_WORKER)
             if job.group is not None:
@@ -146,12 +147,9 @@ class Jobs(RecordModel):
 
     async def repair_lists(self, path: Names, listed: Collection[bytes]) -> None:
         await super().repair_lists(path, listed)
-        job = await self.record(path)
-        rows = self.records(path)
-        if job is not None and job.is_restricted:
-            await rows.ensure_limits_row()
-        # A list row with a value holds a copy of the record, and must have the record's revision.
-        await rows.repair([each.key for each in await self.lists(path) if each.value])
+        # A list row with a value holds a copy of the record, and must have the record's revision. The repair
+        # also migrates the job.
+        await self.records(path).repair([each.key for each in await self.lists(path) if each.value])
 
     async def repair_shared(self, paths: Collection[Names]) -> None:
         """Deliver the outcomes of children that have ended or are gone, or their parents would wait for ever.

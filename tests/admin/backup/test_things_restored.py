@@ -194,7 +194,7 @@ def test_lost_lists_are_rebuilt_and_lost_rows_are_named(site: Site) -> None:
         pack((each,))
         for each in (
             "waiting",
-            "restricted",
+            "owner",
             "waiting turn",
             "group",
             "ended",

@@ -200,7 +200,8 @@ def test_a_running_job_comes_back_as_waiting_and_loses_no_retry(source: Place, t
         (
             JobRecord,
             JobLine,
-            "worker turn is_shared owner_hash owner_key_id slot key_slot is_restricted is_guarded"
+            "worker turn is_shared owner_hash owner_key_id slot key_slot is_listed_by_key has_mailbox"
+            " is_restricted is_guarded"
             " resumes_after timed_wait keep_s data_notes result_notes warning round_warned_ms",
         ),
         (AgentRecord, AgentLine, "id table schema"),

@@ -127,12 +127,10 @@ def test_two_agents_that_start_jobs_do_not_conflict(client, first, second):
     assert sorted(job.owner for job in client.queue("q").jobs()) == ["ann", "bob"]
 
 
-def test_an_add_brings_back_the_row_of_the_limits_that_upkeep_has_deleted(client, first):
+def test_an_add_commits_and_runs_although_the_limits_have_changed(client, first):
     queue = client.queue("q")
-    queue.add(key="k").delete()
     job = client.together(lambda t: t.queue("q").add(key="k"), connection=first)
-    client.upkeep()
-    assert client.get(queue._async._rows.limits_key) is None
+    queue.set_limits(limit_per_key=1)
     first.commit()
     with queue.worker(lambda job: "ran"):
         assert job.result(timeout=30) == "ran"

@@ -108,7 +108,6 @@ async def test_a_worker_that_ends_at_once_deletes_expired_jobs_first(store, monk
 async def test_a_worker_forgets_the_holds_that_have_ended(store, monkeypatch):
     monkeypatch.setattr(held, "_TRIED_KEPT", 1)
     queue = JobRows(store, "q")
-    await queue.ensure_limits_row()
     await store.put(queue.key("parked on", HELD, 1, "still held"), b"")
     jobs = held.HeldJobs(queue)
     jobs._tried = {("still held", 1), ("answered", 1)}

@@ -177,8 +177,8 @@ async def plan_for(
         obstacles.append(MAYBE_UNDONE)
     if unsure := _maybe_nested(history, from_step, kept):
         obstacles.append(
-            f"an earlier release has run {format_names(unsure)} at the same time as {from_step!r:.80}. They"
-            " stay, also if one of these steps ran within the other"
+            f"{format_names(unsure)} ran at the same time as {from_step!r:.80}, and the job has not stored"
+            " whether one ran within the other. They stay"
         )
     running = [link for link in drop.children if id_component(link.name, "step") not in child_statuses]
     return RetryPlan(

@@ -361,10 +361,7 @@ class JobClaim:
         return None if row is None else attach(row.value, notes.value if notes else b"")
 
     async def dropped_children(self) -> Counter[str]:
-        """Return how often `retry(from_step=)` has dropped a child of each name.
-
-        The timeline has that, whichever release has made the retry.
-        """
+        """Return how often `retry(from_step=)` has dropped a child of each name, by the timeline."""
         if self._dropped_children is None:
             names = Counter[str]()
             if await self.stored(self.keys.of_run(StepRow.LAST_RETRY)) is not None:

@@ -76,7 +76,7 @@ async def _delete_message_ids(claim: JobClaim, keep_ms: int) -> None:
     operations: list[Put | Delete] = []
     async for row in scan(store, *below(claim.keys.message_ids)):
         sent = sent_in(row)
-        if not sent.sent_ms:  # an earlier release has sent it, so its age counts from now
+        if not sent.sent_ms:  # it is stored without a time, so its age counts from now
             operations.append(Put(row.key, encode_row(replace(sent, sent_ms=later_ms(store)))))
         elif sent.sent_ms + keep_ms <= earlier_ms(store):
             operations.append(Delete(row.key))

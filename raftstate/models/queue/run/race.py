@@ -3,7 +3,7 @@
 1. The wait whose message has woken the job goes first. Its sender has seen that no other could end.
 2. Messages go in the order in which they were sent.
 3. The first message goes before a deadline unless it was sent after it, and before a join unless the children
-   had ended earlier. If an earlier release has sent it, it has no time, and counts as in time.
+   had ended earlier. A message that is stored without a time counts as in time.
 
 Waits without a message have no order among themselves. A wait gives way only to one that can end, and only
 the first message is compared with deadlines and joins. So waits can never all give way to each other, even if

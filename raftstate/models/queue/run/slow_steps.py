@@ -62,7 +62,7 @@ class SlowSteps:
         self._not_rerun: set[str] = set()
         """The names of those that have no outcome in this try yet, except the ones that had timed out."""
         self._may_have_old_rows = False
-        """Whether any rows count as those of earlier rounds, which earlier releases leave behind."""
+        """Whether any rows count as leftovers of earlier rounds."""
 
     async def load(self) -> None:
         """Read `interrupted`, if there may be any."""
@@ -198,7 +198,7 @@ async def _missing_rows(claim: JobClaim, rows: JobRows) -> Change:
     )
     change = Change((), (Put(marker, codec.encode(True)), *puts))
     if job.generation and not job.has_lost_try and await rows.store.get(marker) is None:
-        change += _delete_rows_of_other_tries(claim)  # earlier releases leave those of earlier rounds
+        change += _delete_rows_of_other_tries(claim)  # those of earlier rounds may be left
     return change
 
 

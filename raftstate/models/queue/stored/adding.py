@@ -6,7 +6,6 @@ from datetime import timedelta
 from secrets import token_hex
 from typing import cast
 
-import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError
@@ -18,7 +17,7 @@ from raftstate.models.base.records import ID_BYTES_MAX, id_component, now_ms
 from raftstate.models.base.store import Timeout, as_one_commit
 from raftstate.models.codec.shapes import PLAIN, Shape
 from raftstate.models.queue.stored.labels import LABELS_ROW, Labels, prepare_labels, unlist
-from raftstate.models.queue.stored.limits import NO_LIMITS
+from raftstate.models.queue.stored.limits import takes_turns
 from raftstate.models.queue.stored.record import JobRecord, queued_us
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import below
@@ -97,28 +96,15 @@ def with_trace(job: JobRecord, otherwise: str = "") -> JobRecord:
     return replace(job, trace=trace) if trace and job.cron is None else job
 
 
-async def restrict(rows: JobRows, job: JobRecord, timeout: Timeout) -> JobRecord:
-    """Return a job marked as restricted, so that workers of earlier releases don't see it; see `rows`."""
-    if not rows.limits_revision:
-        await rows.ensure_limits_row(timeout)
-    return replace(job, is_restricted=True)
-
-
 async def under_limits(rows: JobRows, job: JobRecord, timeout: Timeout) -> tuple[JobRecord, Change]:
-    """Return a new job, restricted if it must be, and what its add compares."""
+    """Return a new job as the queue's limits need it, and what its add compares; see `by_key`."""
     store = as_one_commit(rows.store)
     if store is None:
-        if job.key_hash or job.is_guarded or rows.limits != NO_LIMITS:
-            job = await restrict(rows, job, timeout)
-        return job, rows.same_limits
-    # Other adds create the row of the limits, and workers delete it. Neither may fail an application's
-    # commit. If limits are set meanwhile, the job counts as one that was added before them.
-    no_limits = msgspec.msgpack.encode(NO_LIMITS)
-    is_restricted = job.key_hash or job.is_guarded
-    if is_restricted or ((row := await store._peek(rows.limits_key, timeout)) and row.value != no_limits):
-        await store._put_if_missing(rows.limits_key, no_limits, timeout)
-        job = replace(job, is_restricted=True)
-    return job, Change()
+        return rows.to_store(job), rows.same_limits
+    # A change of the limits must not fail an application's commit. The job then counts as one that was added
+    # before it.
+    limits = rows.limits_in(await store._peek(rows.limits_key, timeout))
+    return replace(job, is_listed_by_key=takes_turns(limits)), Change()
 
 
 async def add(

@@ -61,9 +61,9 @@ def exception_of(failure: Failure, what: str) -> Exception:
     """
     error = failures.rebuild_exception(failure)
     message = f"{what} has failed for good: {failure.text}"
-    with suppress(DataLossError):  # an earlier release has left the details out
+    with suppress(DataLossError):  # a stored failure may lack its details
         caught = codec.decode_row(failure.details, Caught, "the error of a job")
-        text = caught.failure.text or failure.text  # with its secrets; earlier releases have it only once
+        text = caught.failure.text or failure.text  # with its secrets, if the details have a copy
         caught = msgspec.structs.replace(caught, failure=msgspec.structs.replace(failure, text=text))
         if error is not None:
             error = caught.restore_attributes(error)

@@ -1,14 +1,13 @@
 """Gives children and scheduled runs an identity that is the same after a restore.
 
-Every release derives a job's idempotency keys from its queue, id, `created_ms` and generation. A restored
+A job's idempotency keys derive from its queue, id, `created_ms` and generation. A restored
 store adds the children and runs that came after the backup once more, and they must get the same keys. So
 their ids and their `created_ms` derive from what the backup holds:
 
     a child            the hash of its parent's identity, its name and its drops; its parent's `created_ms`
     a scheduled run    its schedule's id with the due time; the due time
 
-The formula of the keys is unchanged, so workers of all releases can take turns on such a job. The price is
-that `created_ms`, which also sorts the rows of lists, is earlier than the add. `JobRecord.added_ms` has the
+So `created_ms`, which also sorts the rows of lists, is earlier than the add. `JobRecord.added_ms` has the
 true time, and `by_age` sorts by that.
 """
 

@@ -3,11 +3,10 @@
     ("of", id, "with labels")     the job's labels
     ("label", hash, time, id)     one row for each label; `time`: the job's `created_ms`
 
-The labels are not in the job's record, for two reasons. A running job sets them, and its record must not
-change then. And earlier releases drop unknown fields when they rewrite a record.
+The labels are not in the job's record, because a running job sets them, and its record must not change then.
 
-Those releases leave the list rows behind when they delete a job. So readers check each job's labels, and
-`upkeep` deletes such rows.
+A store may have list rows that have outlived their job. So readers check each job's labels, and `upkeep`
+deletes such rows.
 """
 
 from __future__ import annotations

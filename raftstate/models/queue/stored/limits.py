@@ -193,5 +193,5 @@ async def admit(rows: JobRows, limits: QueueLimits, job: JobRecord) -> tuple[Job
         return None
     slots, changes = zip(*(usage.take(job.queued_us) for usage in usages), strict=True)
     key_slot = slots[1] if job.key_hash else 0
-    job = replace(job, is_restricted=True, slot=slots[0], key_slot=key_slot, started_ms=now_ms())
+    job = replace(job, slot=slots[0], key_slot=key_slot, started_ms=now_ms())
     return job, sum(changes, Change())

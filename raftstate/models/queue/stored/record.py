@@ -18,6 +18,7 @@ from raftstate.models.base.store import Store, Timeout, is_moving, load_keys
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.codec.note_bytes import apart, attach
 from raftstate.models.codec.shapes import PLAIN, Shape
+from raftstate.models.queue.stored import former_lists
 from raftstate.models.queue.stored.identity import may_be_backdated
 from raftstate.models.queue.stored.wait_record import HELD, NEVER_MS, Parent, WaitRecord
 from raftstate.protocol.sealed import Owner
@@ -40,11 +41,11 @@ _ATTEMPTS_KEPT = 20
 _ATTEMPT_ERROR_MAX = 300
 """The most characters of a try's error in that history."""
 PROCESS_EXITED = "its process exited"
-"""How the error of a try begins if its child process has exited, in all releases."""
+"""How the error of a try begins if its child process has exited. Stored tries are told apart by it."""
 PROCESS_KILLED = "its process was killed"
 """The same if the process was killed."""
 TIMED_OUT = "it took longer than"
-"""How the error of a try begins if the job's timeout has ended it, in all releases."""
+"""The same if the job's timeout has ended it."""
 ROUND_WARNING_MS = 7 * 86_400_000
 """How long a job that loops keeps the warning of an earlier round."""
 _WARNING_MAX = 4_000
@@ -113,10 +114,7 @@ def is_lost(attempt: Attempt) -> bool:
 
 
 class JobRecord(Record, frozen=True, omit_defaults=True):
-    """A job's stored state. Times count from the Unix epoch.
-
-    Earlier releases drop the fields after `failure` when they rewrite a record.
-    """
+    """A job's stored state. Times count from the Unix epoch."""
 
     status: Status = "waiting"
     data: bytes | None = None
@@ -150,8 +148,8 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
     """Whether other jobs may run beside this try."""
     excused: int = 0
     """How many tries were lost with a worker that ran other jobs, too. They use up no retries."""
-    is_restricted: bool = False
-    """Whether it is in lists that workers of earlier releases don't read."""
+    is_listed_by_key: bool = False
+    """Whether it is in the list by key whenever it may run; see `by_key`."""
     owner: str | None = None
     owner_hash: bytes = b""
     owner_key_id: bytes = b""
@@ -177,17 +175,20 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
     data_notes: bytes = b""
     result_notes: bytes = b""
     """The notes that have no place within the data and the result; see `codec.note_bytes`."""
-    is_guarded: bool = False
-    """Whether it is in lists that workers before 0.4.0 don't read. Then it is restricted, too."""
+    has_mailbox: bool = False
+    """Whether it is known to get messages of `send_or_add`. That spares other jobs some reads."""
     overlap: Overlap = "allow"
     last_times: tuple[tuple[int, bool], ...] = ()
     """The last times at which a schedule was due, and whether it has skipped them. Other jobs keep their
-    `added_ms` here, because 0.4.0 would drop a new field.
+    `added_ms` here.
     """
     warning: str = ""
     """The steps that may not have been undone."""
     round_warned_ms: int = 0
     """If the warning is from an earlier round: when that has ended."""
+    is_restricted: bool = False
+    is_guarded: bool = False
+    """These two are only read; see `former_lists`."""
 
     def with_warning(self, text: str) -> JobRecord:
         """Return the job with the warning of its present round, if there is one."""
@@ -221,13 +222,6 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
         """Return a job that is no schedule with these times."""
         last_times = () if added_ms == created_ms else ((added_ms, False),)
         return replace(self, created_ms=created_ms, last_times=last_times)
-
-    @property
-    def family(self) -> str:
-        """The name of its lists of waiting jobs; see `rows`."""
-        if self.is_guarded:
-            return "guarded"
-        return "restricted" if self.is_restricted else "waiting"
 
     @property
     def group_of_runs(self) -> str | None:
@@ -344,24 +338,25 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
 
 def lists_of(job: JobRecord) -> tuple[ListRow, ...]:
     """Return the rows of all lists that a job is in."""
-    waiting = job.family
     rows: tuple[ListRow, ...]
     if job.status == "running":
-        rows = (("with" if waiting == "waiting" else f"{waiting} with", job.worker),)
+        rows = (("with", job.worker),)
         rows += (("slot", WHOLE_QUEUE, job.slot),) if job.slot else ()
         rows += (("slot", job.key_hash, job.key_slot),) if job.key_slot else ()
     elif job.status == "scheduled":
-        rows = ((waiting, "cron", job.due_ms),)
+        rows = (("waiting", "cron", job.due_ms),)
     elif job.status != "waiting":
         rows = (("ended", job.status, -job.until_ms),)
         rows += (("warned", -job.until_ms),) if job.warning else ()
     elif job.turn and job.group is not None:
         rows = (("waiting turn", group_component(job.group), job.turn),)
     elif job.due_ms:
-        rows = ((waiting, "later", job.due_ms), *_lists_of_waits(job))
+        rows = (("waiting", "later", job.due_ms), *_lists_of_waits(job))
     else:
-        rows = ((waiting, "now", -job.priority, job.queued_us),)
-        rows += () if waiting == "waiting" else ((f"{waiting} by key", job.key_hash, *rows[0][2:]),)
+        rows = (("waiting", "now", -job.priority, job.queued_us),)
+        rows += (("by key", job.key_hash, -job.priority, job.queued_us),) if job.is_listed_by_key else ()
+    if job.is_restricted or job.is_guarded:
+        rows = former_lists.renamed(job, rows)
     if job.round_warned_ms and job.is_under_way:
         rows += (("warned", -job.round_warned_ms - ROUND_WARNING_MS),)
     if may_be_backdated(id_component(job.id, "job")):

@@ -10,30 +10,18 @@ below. A *list* is a key range that indexes jobs. That row serves as queue entry
     ("with", worker, id)                      it runs
     ("ended", status, -deadline, id)          it is done, dead or cancelled; the newest come first
 
-Workers of earlier releases ignore limits, and would drop an owner. So a job with an owner, a key or a limit
-is restricted, and so is a child, and a job that has waited: it is listed under "restricted" in place of
-"waiting", and under "restricted with" in place of "with". It can be in further lists:
+A job can be in further lists:
 
-    ("restricted by key", key, -priority, time, id)   it may run; keys take turns here
-    ("slot", key, number, id)                         it runs under a limit; see `limits`
-    ("owner", owner, time, id)                        it has an owner
-    ("parked", kind, time, id)                        its function waits; it is a delayed job, too
-    ("parked on", topic, time, id)                    it waits for a message of this topic
-
-Workers of 0.3.0 know these lists, but would lose the messages of `send_or_add`, delete the rounds that a loop
-keeps, and ignore a schedule's `overlap` and labels. So such jobs and their children are *guarded*: they have
-"guarded" in place of "restricted" in the names of their lists. "waiting", "restricted" and "guarded" are the
-*families* of lists.
-
-A job that has ended with a warning is in one more list, and so is one whose round has. Earlier releases drop
-the warning when they retry the job. They leave this row behind then, and after a delete. So readers check the
-record, and `upkeep` deletes such rows.
-
-    ("warned", -deadline, id)                 some of its steps may not have been undone
+    ("by key", key, -priority, time, id)      it may run, and keys take turns; see `by_key`
+    ("slot", key, number, id)                 it runs under a limit; see `limits`
+    ("owner", owner, time, id)                it has an owner
+    ("parked", kind, time, id)                its function waits; it is a delayed job, too
+    ("parked on", topic, time, id)            it waits for a message of this topic
+    ("warned", -deadline, id)                 some of its steps, or of an earlier round's, may not have been
+                                              undone. Such a row may be stale, so readers check the record
 
 The `time` in the lists of owners, waits and labels is `created_ms`. A job that may have been added later has
-its true time in one row for the whole queue, and in one for its owner; see `by_age`. Earlier releases leave
-these rows behind, too.
+its true time in one row for the whole queue, and in one for its owner; see `by_age`.
 
     ("added", owner, time, true time, id)     it may be a child or a scheduled run
 
@@ -42,12 +30,12 @@ The other rows:
     ("workers", worker)                       a worker is alive; the row ends with its lease
     ("workers", "look")                       is written to tell the workers that a job was taken from one.
                                               Only the write counts, so it may be deleted at any time
-    ("workers", "limits")                     the limits. Without this row, the queue has no restricted jobs
+    ("workers", "limits")                     the limits, if the queue has had any
     ("keep", worker)                          how long a worker keeps ended jobs; see `retention`
     ("starts", key)                           the recent starts under a rate
     ("group", group)                          the turn of the next job, and the owner of the group's jobs
     ("of", id, ...)                           a job's large data, log and progress; see `wait_keys`, `stream`
-    ("label", ...), ("adopting", id)          see `labels` and `mailbox`
+    ("label", ...)                            see `labels`
 
 All rows of a job and of its group are encrypted under its owner's key, so `forget` removes them together.
 
@@ -58,6 +46,7 @@ jobs ran twice or not at all when clocks differed.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property, lru_cache, partial
 from typing import Literal, Protocol
@@ -77,8 +66,9 @@ from raftstate.models.base.store import Row, Store, Timeout, compare_clocks
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.codec.note_bytes import apart, attach
+from raftstate.models.queue.stored import former_lists
 from raftstate.models.queue.stored.labels import unlist
-from raftstate.models.queue.stored.limits import NO_LIMITS, QueueLimits, starts_in
+from raftstate.models.queue.stored.limits import NO_LIMITS, QueueLimits, starts_in, takes_turns
 from raftstate.models.queue.stored.parents import hand_over, notify_parent, withdraw_outcome
 from raftstate.models.queue.stored.record import (
     ENDED,
@@ -99,10 +89,10 @@ log = hiding_logger("raftstate.queue")
 
 Listed = Literal[Status, "delayed"]
 """What jobs can be listed by. "waiting" includes "delayed"."""
-WAITING = ("waiting", "restricted", "guarded")
-RUNNING = ("with", "restricted with", "guarded with")
-BY_KEY = ("guarded by key", "restricted by key")
-"""The lists of the families."""
+WAITING = ("waiting", *former_lists.FAMILIES)
+RUNNING = ("with", *former_lists.RUNNING)
+BY_KEY = ("by key", *former_lists.BY_KEY)
+"""All names that these lists can have in a store that is not migrated yet. Workers read only the first."""
 
 JOBS_AT_ONCE = 25
 """How many jobs are changed in one transaction. Each takes up to four operations, and etcd allows 126."""
@@ -110,6 +100,9 @@ _CLEARED_AT_ONCE = 10 * JOBS_AT_ONCE
 """How many expired jobs are deleted at once, in concurrent transactions. With one transaction at a time, busy
 workers would end jobs faster than expired ones are deleted.
 """
+_REWRITTEN_AT_ONCE = 8 * JOBS_AT_ONCE
+_BYTES_PER_OPERATION = 10_000
+"""Larger values count as several operations, so that a transaction stays below etcd's 1.5 MB."""
 COPIED = (*WAITING, *BY_KEY)
 """The lists whose rows hold a copy of the job's record."""
 _QUEUES_KEPT = 256
@@ -202,6 +195,10 @@ class JobRows(Records[JobRecord]):
             return [self.span(name, "cron") for name in WAITING]
         return [self.span(name) for name in RUNNING] if status == "running" else [self.kept(status)]
 
+    def former_span(self, family: str) -> tuple[bytes, bytes]:
+        """Return the interval with all lists of a family; see `former_lists`."""
+        return self.key(family), self.span(f"{family} with")[1]
+
     def unmoved(self, job: JobRecord) -> Compare:
         """Return a compare that holds while a job is as it was read."""
         return where(self.key_of(job.id)).mod_revision == job.revision
@@ -214,9 +211,17 @@ class JobRows(Records[JobRecord]):
         return where(self._of_prefix + pack((id_component(job.id, "job"),)) + MESSAGE_COUNT).mod_revision == 0
 
     def change(self, old: JobRecord | None, new: JobRecord | None) -> Change:
-        """See `Records.change`."""
-        change = super().change(old, new)
+        """See `Records.change`. It stores `new` as `to_store` returns it."""
+        change = super().change(old, None if new is None else self.to_store(new))
         return change.owned_by(new.sealed_for) if new is not None and new.owner_key_id else change
+
+    def to_store(self, job: JobRecord) -> JobRecord:
+        """Return a job as it is written: in today's form, and listed by its key if the limits need that."""
+        if job.is_restricted or job.is_guarded:
+            job = former_lists.without_family(job)
+        if takes_turns(self.limits) and job.status == "waiting" and not job.is_listed_by_key:
+            job = replace(job, is_listed_by_key=True)
+        return job
 
     async def commit(self, change: Change, timeout: Timeout = None) -> int:
         """Apply a change, and return its revision; 0: it was refused, or its job's owner is forgotten."""
@@ -239,28 +244,25 @@ class JobRows(Records[JobRecord]):
         # And revisions go back when a PostgreSQL loses commits.
         is_overtaken = self._limits_read_at != known_at and revision < self._limits_read_at
         if not is_overtaken or self.store.outside is not self.store:
-            self.limits = NO_LIMITS if row is None else self._decode_limits(row)
+            self.limits = self.limits_in(row)
             self.limits_revision = row.mod_revision if row else 0
             self._limits_read_at = revision
             self.same_limits = Change((unmoved(key, row),))
         return self.limits
 
-    def _decode_limits(self, row: Row) -> QueueLimits:
+    def limits_in(self, row: Row | None) -> QueueLimits:
+        """Return the limits in their row."""
         try:
-            return decode_row(row.value, QueueLimits, "a queue's limits")
+            return NO_LIMITS if row is None else decode_row(row.value, QueueLimits, "a queue's limits")
         except DataLossError as error:
             log.error("queue %r counts as paused; resume it, and set its limits again: %s", self.name, error)
             return QueueLimits(paused=True)
 
     async def change_limits(self, changed: Callable[[QueueLimits], QueueLimits], timeout: Timeout) -> None:
-        """Replace the stored limits with `changed(limits)`. This creates their row if it is missing."""
-        while (new := changed(await self.read_limits(timeout))) != self.limits or not self.limits_revision:
+        """Replace the stored limits with `changed(limits)`."""
+        while (new := changed(await self.read_limits(timeout))) != self.limits:
             put = Put(self.limits_key, msgspec.msgpack.encode(new))
             await self.commit(self.same_limits + Change((), (put,)), timeout)
-
-    async def ensure_limits_row(self, timeout: Timeout = None) -> None:
-        """Create the row of the limits if it is missing. Without it, no worker looks for restricted jobs."""
-        await self.change_limits(lambda same: same, timeout)
 
     # ---- list rows that don't match their jobs' records
 
@@ -298,7 +300,7 @@ class JobRows(Records[JobRecord]):
         """Delete or rewrite list rows that don't match their jobs' records. Return whether any was repaired.
 
         A claim assumes that the copy in a list row has the record's revision, but a restore writes each row
-        separately. And an earlier release that cancels a restricted job leaves its list rows behind.
+        separately. And a program that doesn't know a list leaves its rows behind.
         """
         return any(await asyncio.gather(*map(self._repair, keys)))
 
@@ -317,8 +319,29 @@ class JobRows(Records[JobRecord]):
         if job is None or path[:-1] not in lists_of(job):
             record_unchanged = where(record_key).mod_revision == (0 if job is None else job.revision)
             return bool(await self.commit(Change((row_unchanged, record_unchanged), (Delete(key),))))
-        is_copy_stale = path[0] in COPIED and found[0].mod_revision != job.revision
-        return is_copy_stale and bool(await self.commit(self.change(job, job)))
+        is_outdated = found[0].mod_revision != job.revision or self.to_store(job) != job
+        return path[0] in COPIED and is_outdated and bool(await self.commit(self.change(job, job)))
+
+    async def rewrite(self, listed: Sequence[Row]) -> int:
+        """Write the jobs of some rows with copies again, if `to_store` changes them. Return their number."""
+        jobs = await self.of(listed)
+        changes = [self.change(job, job) for job in jobs if self.to_store(job) != job]
+        revisions = await asyncio.gather(*map(self.commit, in_batches(changes)))
+        if len(jobs) < len(listed) or not all(revisions):  # one job that has moved fails its whole batch
+            await self.repair(row.key for row in listed)
+        return len(changes)
+
+    async def rewrite_list(self, start: bytes, end: bytes, rows_max: float = math.inf) -> int:
+        """Like `rewrite`, for an interval, or for about its first `rows_max` rows."""
+        count = 0
+        while rows_max > 0:
+            page = await self.page(start, end, _REWRITTEN_AT_ONCE)
+            count += await self.rewrite(page.kvs)
+            if not page.more:
+                break
+            start = page.kvs[-1].key + b"\x00"
+            rows_max -= len(page.kvs)
+        return count
 
     # ---- a job's changes of state
 
@@ -472,17 +495,14 @@ class JobRows(Records[JobRecord]):
         return sum([await self.move(job, None, None, timeout) for job in jobs if job.parent is not None])
 
     async def _clear_limits(self, timeout: Timeout) -> None:
-        """Delete claims and starts that no longer count, and the row of the limits if nothing needs it."""
+        """Delete slots and starts that no longer count, and the row of the limits if nothing needs it."""
         limits = await self.read_limits(timeout)
         same_limits = self.same_limits
         if not self.limits_revision:
             return
-        for name in ("slot", "restricted with"):  # a program of an earlier release may have ended their jobs
-            held = [row async for row in scan(self.store, *self.span(name), keys_only=True, timeout=timeout)]
-            if len(await self.of(held, timeout=timeout)) < len(held):
-                await self.repair(row.key for row in held)
-        if not (await self.page(*self.span("restricted", "now"), 1)).kvs:  # then these are stale, or new
-            await self.repair(row.key for row in (await self.page(*self.span("restricted by key"), 100)).kvs)
+        slots = [row async for row in scan(self.store, *self.span("slot"), keys_only=True, timeout=timeout)]
+        if len(await self.of(slots, timeout=timeout)) < len(slots):  # else they would be taken for ever
+            await self.repair(row.key for row in slots)
         has_starts = False
         async for row in scan(self.store, *self.span("starts"), timeout=timeout):
             delete = Change((unmoved(row.key, row),), (Delete(row.key),))
@@ -499,13 +519,9 @@ class JobRows(Records[JobRecord]):
 
         A job that waits for its turn counts only through the first of its group, which may wait for ever.
         """
-        # The names of the lists sort so that few intervals cover them.
-        plain = self.key("waiting", "later"), self.span("waiting")[1]
-        timed = self.key("restricted", "later"), self.key("restricted", "later", NEVER_MS)
-        restricted = timed, (self.key("restricted", "now"), self.key("slot"))
-        timed = self.key("guarded", "later"), self.key("guarded", "later", NEVER_MS)
-        guarded = timed, (self.key("guarded", "now"), self.span("guarded with")[1])
-        return [plain, self.span("with"), *restricted, *guarded]
+        timed = self.key("waiting", "later"), self.key("waiting", "later", NEVER_MS)
+        unmigrated = map(self.former_span, former_lists.FAMILIES)
+        return [self.span("waiting", "now"), self.span("with"), timed, *unmigrated]
 
 
 def recent_queues(store: Store) -> Callable[[Element], JobRows]:
@@ -525,8 +541,12 @@ def in_batches(changes: list[Change]) -> list[Change]:
 
     This counts operations, not jobs, because a job with waits or labels is in more lists than others.
     """
-    found = batches(changes, len(changes), 4 * JOBS_AT_ONCE, lambda change: len(change.operations))
-    return [sum(batch, Change()) for batch in found]
+    return [sum(batch, Change()) for batch in batches(changes, len(changes), 4 * JOBS_AT_ONCE, _weight)]
+
+
+def _weight(change: Change) -> int:
+    size_bytes = sum(len(each.value) for each in change.operations if isinstance(each, Put))
+    return max(len(change.operations), size_bytes // _BYTES_PER_OPERATION)
 
 
 async def are_empty(queues: Sequence[JobRows]) -> bool:

@@ -8,7 +8,7 @@ join the group, because a running job's record must not change. So "skip" also l
 
     ("of", schedule, "stray")     the id of a stray; empty: all have ended
 
-Every release deletes this row when it replaces the schedule, so each change leads to a new scan.
+Replacing the schedule deletes this row, so each change leads to a new scan.
 """
 
 from __future__ import annotations
@@ -31,7 +31,6 @@ from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.queue.stored import cron
 from raftstate.models.queue.stored.identity import extra_run_id, run_id, schedule_id_in
 from raftstate.models.queue.stored.labels import prepare_labels, read_labels
-from raftstate.models.queue.stored.limits import NO_LIMITS
 from raftstate.models.queue.stored.record import JobRecord, Overlap, Status, group_component, queued_us
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.protocol.operations import Put
@@ -122,7 +121,6 @@ async def _prepare_run(
     job = replace(schedule, id=id, status="waiting", group=schedule.group_of_runs, due_ms=0, revision=0)
     job = replace(job, cron=None, zone="UTC", overlap="allow", queued_us=queued_us())
     job = job.with_times(due_ms, now_ms())  # see `identity`
-    job = replace(job, is_restricted=job.is_restricted or rows.limits != NO_LIMITS)
     labels = await prepare_labels(rows, job, await read_labels(rows, schedule.id, timeout), timeout)
     return await rows.prepare(None, job, timeout) + rows.put_data(job, data) + labels + rows.same_limits
 

@@ -54,7 +54,7 @@ def events(rows: JobRows, id: str, after: str | None) -> AsyncFollower[StreamEve
     """Return an iterator over the events of a job's stream.
 
     A position has the time at which the stream's job was added, the number of the last event, a checksum of
-    the job's end, once the reader has got that, and a checksum of the last event. Earlier releases gave out
+    the job's end, once the reader has got that, and a checksum of the last event. The short form has
     the end's revision instead of the two.
     """
 
@@ -88,7 +88,7 @@ def events(rows: JobRows, id: str, after: str | None) -> AsyncFollower[StreamEve
             if event.jobs[: len(stream.jobs)] != stream.jobs:  # it is of a job above or beside this one
                 continue
             number = this
-            # Events of earlier releases have a shorter `writer`, and keep their ids.
+            # An event with a short `writer` has an id without a checksum, which readers may have kept.
             seen = checksum_of(row.value) if event.writer[2:] else 0
             make = partial(StreamEvent, source="/".join(event.calls[len(stream.calls) :]))
             load = partial(codec.decode, bytes(event.data))

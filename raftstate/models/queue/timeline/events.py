@@ -118,7 +118,7 @@ class TimelineRow(msgspec.Struct, frozen=True, omit_defaults=True):
     """What the row of the dropped step, wait, child or message held."""
     is_change: bool = False
     remark: tuple[Literal["held", "warning"], str] | None = None
-    """The kind and the text of an event. An earlier release could not retry a job with a new `kind`."""
+    """The kind and the text of an event. The row's own `kind` has no meaning then."""
 
     @classmethod
     def of_change(cls, name: str) -> TimelineRow:

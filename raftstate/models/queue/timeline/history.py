@@ -5,7 +5,7 @@ can carry *notes* about that; see `call_order`.
 
 The order in which their rows were created orders the runs, and a run's counter orders what happened in it.
 Clocks decide in two cases only. An import writes several runs in one commit, if their times are in order. And
-earlier releases wrote no notes, so the beginning of their steps and the end of their waits are only times.
+where a stored job has no notes, the beginning of its steps and the end of its waits are only times.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class Call:
 
     @property
     def is_estimated(self) -> bool:
-        """Whether it is a step of an earlier release, which did not note its beginning or outer step."""
+        """Whether it is a step that is stored without its beginning and its outer step."""
         return self.is_step and bool(self.written) and self.written[0].entry.began is None
 
     @property
@@ -271,7 +271,7 @@ class History:
                 call.wait = decode_row(entry.dropped_row, WaitRecord, "a wait")
 
     def _add_bare_step(self, row: Row, key: bytes) -> None:
-        """Add a step of a release that had no timeline. `key`: for its entry, once it is dropped."""
+        """Add a step that has no entry in the timeline. `key`: for its entry, once it is dropped."""
         part = unpack(row.key)[-1]
         run = (row.create_revision, 0)
         if part not in self.calls:

@@ -13,9 +13,9 @@ Delayed jobs and schedules are in *timed* lists, sorted by when they are due. If
 jobs that are due, and the queue has no limits, the worker merges them with the ready jobs in memory.
 Otherwise it moves them to the list of ready jobs, so that priorities hold among them.
 
-A list is named by a family and a section; `stored.rows` has the layout. The family "waiting" has the plain
-jobs. The others exist only if the queue has a limits row (`rows.limits_revision` is not 0). The
-sections are "now" (ready jobs), "later" (delayed jobs) and "cron" (schedules).
+The list "waiting" has the sections "now" (ready jobs), "later" (delayed jobs) and "cron" (schedules);
+`stored.rows` has the layout. A worker watches only that list. While limits hold jobs back, it also watches
+the slots and the rates.
 """
 
 from __future__ import annotations
@@ -30,16 +30,17 @@ from itertools import groupby, islice, takewhile, zip_longest
 from typing import NamedTuple
 from zlib import crc32
 
+from raftstate._util.tasks import cancel_all
 from raftstate.errors import DataLossError, OutOfRangeError
 from raftstate.models.base.change import Change
 from raftstate.models.base.records import id_component, now_ms
 from raftstate.models.base.scan import has_keys, read_keys
-from raftstate.models.base.store import Event, Row
+from raftstate.models.base.store import Event, Row, Watch
 from raftstate.models.base.tuples import Element, pack
+from raftstate.models.queue.stored.by_key import complete_list_by_key
 from raftstate.models.queue.stored.limits import NO_LIMITS, QueueLimits, Usage, takes_turns
 from raftstate.models.queue.stored.record import WHOLE_QUEUE, JobRecord
-from raftstate.models.queue.stored.rows import BY_KEY, JOBS_AT_ONCE, WAITING, JobRows, in_batches
-from raftstate.models.queue.stored.wait_record import HELD
+from raftstate.models.queue.stored.rows import JOBS_AT_ONCE, JobRows, in_batches
 from raftstate.models.queue.worker.agenda import Agenda
 from raftstate.models.queue.worker.store_speed import Pace
 from raftstate.protocol.compare import where
@@ -62,7 +63,7 @@ _POLLS_AHEAD = 4
 """A busy worker reads the jobs for about this many polls at once. It reads again after `TIMED_S`."""
 _NO_COMPARES = Change()
 _FIRST_KEY = b"\x01"
-"""The lower bound of a position in the lists by key. A position is a store key without the list's prefix."""
+"""The lower bound of a position in the list by key. A position is a store key without the list's prefix."""
 _LAST_KEY = b"\xff"
 """The upper bound of such a position."""
 _MOVED_MAX = 5_000
@@ -115,6 +116,8 @@ class JobFinder:
         """The ids of the jobs that the last poll had to skip, as they appear in keys."""
         self._next_key = _FIRST_KEY
         """In a fair queue, the position at which the round robin over the jobs' keys goes on."""
+        self._completed_at = 0
+        """The revision of the limits for which this worker has completed the list by key."""
         self._upcoming: list[tuple[list[bytes], bool]] | None = None
         """For each timed list, the keys that were not due at the last poll, and whether more follow. None:
         that poll has not read these lists.
@@ -134,10 +137,6 @@ class JobFinder:
         self._polled_offset_s = self._clock_offset_s()
         self._is_woken = False
         self._wait_timeout: asyncio.Timeout | None = None
-
-    @property
-    def _families(self) -> tuple[str, ...]:
-        return WAITING if self._rows.limits_revision else WAITING[:1]
 
     @property
     def is_on_duty(self) -> bool:
@@ -175,50 +174,48 @@ class JobFinder:
         self._left_out = {id_component(id, "job") for id in left_out}
         reads_timed = now_s >= min(self._read_timed_at_s, self._next_due_s)
         is_busy = self.has_more and len(self.workers) > 1 and now_s >= self._prefetch_from_s
-        prefetches = is_busy and not rows.limits_revision and not left_out
+        prefetches = is_busy and limits == NO_LIMITS and not left_out
         if prefetches and not reads_timed and len(self._prefetched) >= count:
             return self._take_prefetched(count)
         self._prefetched = []
         self.still_next = _NO_COMPARES
 
-        # Read the lists of ready jobs, and the timed lists if their turn has come.
+        # Read the list of ready jobs, and the timed lists if their turn has come.
         page_size = min(_ROWS_MAX, (_POLLS_AHEAD if prefetches else 2) * count * len(self.workers))
         page_size += len(left_out)
-        families = self._families
-        timed = [(family, each) for family in families for each in ("cron", "later")] if reads_timed else []
+        timed = ("cron", "later") if reads_timed else ()
         if reads_timed:
             self._read_timed_at_s = now_s + TIMED_S
             self._next_due_s = math.inf
             self.schedules_s = now_s + 2 * TIMED_S
             self._polled_offset_s = self._clock_offset_s()
-        ready_spans = [rows.span(family, "now") for family in families]
         with self.pace.measure():
-            pages = await asyncio.gather(
-                *(rows.page(*span, page_size) for span in ready_spans),
-                *(self._read_timed(*each, page_size) for each in timed),
+            ready_page, *timed_pages = await asyncio.gather(
+                rows.page(*rows.span("waiting", "now"), page_size),
+                *(self._read_timed(section, page_size) for section in timed),
             )
-        self._revision = min(page.revision for page in pages)
+        self._revision = min(page.revision for page in (ready_page, *timed_pages))
         self._poll_at_s = math.inf if reads_timed else self._read_timed_at_s
 
-        # Collect the timed rows that are due. Move delayed jobs to the ready lists instead if the page may
+        # Collect the timed rows that are due. Move delayed jobs to the ready list instead if the page may
         # not hold all that are due, or if the queue has limits.
         due = []
         upcoming = []
         has_moved = False
-        for (family, section), page in zip(timed, pages[len(families) :], strict=True):
+        for section, page in zip(timed, timed_pages, strict=True):
             found = list(takewhile(lambda row: self._check_due(row.key), page.kvs))
             upcoming.append(([row.key for row in page.kvs[len(found) :]], page.more))
             is_partial = page.more and len(found) == len(page.kvs)
             if found and section == "later" and (is_partial or limits != NO_LIMITS):
-                await self._move_due(family)
+                await self._move_due()
                 self._read_timed_at_s = now_s
                 self._poll_at_s = now_s
                 has_moved = True
             else:
                 due += found
         if has_moved:
-            pages = await asyncio.gather(*(rows.page(*span, page_size) for span in ready_spans))
-        ready = [row for page in pages[: len(families)] for row in page.kvs]
+            ready_page = await rows.page(*rows.span("waiting", "now"), page_size)
+        ready = list(ready_page.kvs)
         if self._without_left_out(due):
             self._read_timed_at_s = now_s  # there may be more behind them
         self._upcoming = upcoming if reads_timed else None
@@ -233,21 +230,21 @@ class JobFinder:
             return await self._jobs_within_limits(limits, count, page_size, due, ready)
         ready = self._claimable_rows([*due, *ready])
         jobs = await self._decode_jobs(ready)
-        self.has_more = len(jobs) > count or pages[0].more
-        if prefetches and pages[0].more and not due:
+        self.has_more = len(jobs) > count or ready_page.more
+        if prefetches and ready_page.more and not due:
             # Keep the rest of this worker's share, but only if all rows were readable and have one priority.
             own_share = list(takewhile(lambda row: row.key not in self._seen_at_s, ready))
             if len(jobs) == len(ready) and len({job.priority for job in jobs}) == 1:
                 self._prefetched = jobs[count : len(own_share)]
-        if due or len(families) > 1:
+        if due:
             jobs.sort(key=lambda job: (job.as_ready() if job.due_ms else job).order)
         return sorted(jobs, key=lambda job: (job.cron is None, -job.priority))[:count]
 
     async def due_schedules(self, left_out: Collection[str]) -> list[JobRecord]:
         """Return the schedules that are due. A worker without room can add their jobs, too."""
         self.schedules_s = self._now_s() + TIMED_S * (1 if self.is_on_duty else len(self.workers) / ON_DUTY)
-        pages = [await self._read_timed(family, "cron", _ROWS_MAX) for family in self._families]
-        due = await self._decode_jobs([row for page in pages for row in page.kvs if self._check_due(row.key)])
+        page = await self._read_timed("cron", _ROWS_MAX)
+        due = await self._decode_jobs([row for row in page.kvs if self._check_due(row.key)])
         return [each for each in due if each.id not in left_out]
 
     def _take_prefetched(self, count: int) -> list[JobRecord]:
@@ -263,20 +260,20 @@ class JobFinder:
         self._prefetched = []
         self._prefetch_from_s = self._now_s() + TIMED_S
 
-    async def _read_timed(self, family: str, section: str, page_size: int) -> RangeResult:
+    async def _read_timed(self, section: str, page_size: int) -> RangeResult:
         """Read the first rows of a timed list. If the first row is not due, read only that row."""
-        span = self._rows.span(family, section)
+        span = self._rows.span("waiting", section)
         first = await self._rows.page(*span, 1)
         if first.more and self._check_due(first.kvs[0].key):
             return await self._rows.page(*span, page_size)
         return first
 
-    async def _move_due(self, family: str) -> None:
+    async def _move_due(self) -> None:
         """Move the delayed jobs that are due to the list of ready jobs."""
         rows = self._rows
         size = 8 * JOBS_AT_ONCE
-        start = rows.span(family, "later")[0]
-        end = rows.key(family, "later", now_ms() + 1)
+        start = rows.span("waiting", "later")[0]
+        end = rows.key("waiting", "later", now_ms() + 1)
         for _ in range(_MOVED_MAX // size):
             page = await rows.page(start, end, size)
             changes = [rows.change(job, job.as_ready()) for job in await self._decode_jobs(list(page.kvs))]
@@ -311,8 +308,8 @@ class JobFinder:
         room = 0 if limits.paused or not ready else await self._room(limits, WHOLE_QUEUE, count)
         self._is_full = limits.paused or (bool(ready) and not room)
         if room and takes_turns(limits):
-            plain = [row for row in ready if row.key.startswith(self._rows.key("waiting"))]
-            jobs = await self._take_in_turns(limits, room, page_size, plain)
+            await self._list_by_key(ready)
+            jobs = await self._take_in_turns(limits, room, page_size)
         else:
             jobs = await self._decode_jobs(self._claimable_rows(ready if room else []))
             jobs.sort(key=lambda job: job.order)
@@ -328,28 +325,36 @@ class JobFinder:
             self._used_rates[self._rows.key("starts", key_hash)] = usage
         return int(max(0, min(count, usage.room)))
 
-    async def _take_in_turns(
-        self, limits: QueueLimits, count: int, page_size: int, plain: list[Row]
-    ) -> list[JobRecord]:
+    async def _list_by_key(self, ready: list[Row]) -> None:
+        """Add the first ready jobs to the list by key if they are missing. Under new limits, add all."""
+        rows = self._rows
+        revision = rows.limits_revision
+        if self._completed_at != revision and self.is_on_duty:
+            await complete_list_by_key(rows)
+            self._completed_at = revision
+        else:
+            await rows.rewrite(ready)
+
+    async def _take_in_turns(self, limits: QueueLimits, count: int, page_size: int) -> list[JobRecord]:
         """Return jobs of the next keys that have room: the first of each, then the second, and so on.
 
-        `plain`: the jobs that are not restricted. They take their turn like those of one key.
+        The jobs without a key take their turn like those of one key.
         """
+        prefix = self._rows.key("by key")
         wanted = count * len(self.workers)
         turns: list[_Turn] = []
         # Go once around the keys: from where the last poll stopped to the end, then from the beginning.
         for start, stop in ((self._next_key, _LAST_KEY), (_FIRST_KEY, self._next_key)):
             more = True
             while more and start < stop and len(turns) < wanted:
-                found, more = await self._read_by_key(start, stop, page_size)
-                for key_hash, rows_of_key in groupby(found, lambda row: self._rows.elements(row.key)[1]):
+                page = await self._rows.page(prefix + start, prefix + stop, page_size)
+                more = page.more
+                for key_hash, rows_of_key in groupby(page.kvs, lambda row: self._rows.elements(row.key)[1]):
                     assert isinstance(key_hash, bytes)
                     start = pack((key_hash,)) + _LAST_KEY
                     room = await self._room(limits, key_hash, count) if key_hash else count
                     if room:
                         turns.append(_Turn(start, room, list(rows_of_key)))
-            if stop == _LAST_KEY and plain:  # the plain jobs' turn comes after the last key
-                turns.append(_Turn(_FIRST_KEY, count, plain))
         claimable = {row.key for row in self._claimable_rows([row for turn in turns for row in turn.rows])}
         shares = [[row for row in turn.rows if row.key in claimable][: turn.room] for turn in turns]
         chosen: list[Row] = []
@@ -359,19 +364,6 @@ class JobFinder:
                     chosen.append(row)
                     self._next_key = turn.next_key
         return await self._decode_jobs(chosen)
-
-    async def _read_by_key(self, start: bytes, stop: bytes, page_size: int) -> tuple[list[Row], bool]:
-        """Read the lists by key as one. Return its first rows between two positions, and if more follow."""
-        rows = self._rows
-        prefixes = [rows.key(name) for name in BY_KEY]
-        pages = await asyncio.gather(*(rows.page(each + start, each + stop, page_size) for each in prefixes))
-        found = dict[bytes, Row]()
-        last = stop
-        for prefix, page in zip(prefixes, pages, strict=True):
-            found |= {row.key.removeprefix(prefix): row for row in page.kvs}
-            if page.more:  # rows of the other list that come later must wait for the rest of this one
-                last = min(last, page.kvs[-1].key.removeprefix(prefix))
-        return [found[position] for position in sorted(found) if position <= last], last != stop
 
     # ---- shares, and waiting
 
@@ -422,7 +414,7 @@ class JobFinder:
     def note_worker_left(self, revision: int) -> None:
         """End the wait if a job may be on hold, because it then gets another replay."""
         self._left_at = revision
-        if self._rows.limits_revision and not self._has_no_holds:
+        if not self._has_no_holds:
             self.wake()
 
     def wake(self) -> None:
@@ -441,26 +433,59 @@ class JobFinder:
         rows = self._rows
         agenda = Agenda()
         agenda.look_by(min(until_s, self._poll_at_s))
-        prefix = rows.key() if rows.limits_revision else rows.key("waiting")
         # After a time-out, a compaction or a row that can't be read, the next poll finds whatever there is.
         with suppress(TimeoutError, OutOfRangeError, DataLossError):
-            async with asyncio.timeout(None) as deadline:
-                self._wait_timeout = deadline
-                try:
-                    await self._plan_wait(agenda)
-                    self._reschedule(deadline, agenda)
-                    async with rows.store.watch(prefix=prefix, start_revision=self._revision + 1) as watch:
-                        async for event in watch:
-                            if (jobs := self._on_event(event, agenda)) is not None:
-                                return jobs
-                            self._reschedule(deadline, agenda)
-                finally:
-                    self._wait_timeout = None
-                    self._has_no_holds = False
+            if (jobs := await self._watch(agenda)) is not None:
+                return jobs
         for key in agenda:  # these have been left to others since they were due
             if rows.elements(key)[1] in ("later", "cron") and self._left_s(key) < 0:
                 self._seen_at_s.setdefault(key, self._now_s() + max(self._left_s(key), -OTHERS_S))
         return []
+
+    async def _watch(self, agenda: Agenda) -> list[JobRecord] | None:
+        """Watch until an event gives a result for `wait`. Raises TimeoutError when it is time to look."""
+        others: list[asyncio.Task[None]] = []
+        try:
+            async with asyncio.timeout(None) as deadline:
+                self._wait_timeout = deadline
+                await self._plan_wait(agenda)
+                self._reschedule(deadline, agenda)
+                watches = (self._watch_usage(name, deadline, agenda) for name in self._awaited_usage)
+                others = list(map(asyncio.create_task, watches))
+                async with self._watch_list("waiting") as watch:
+                    async for event in watch:
+                        if (jobs := self._on_event(event, agenda)) is not None:
+                            return jobs
+                        self._reschedule(deadline, agenda)
+            return None
+        finally:
+            self._wait_timeout = None
+            self._has_no_holds = False
+            ended = [task for task in others if task.done()]
+            await cancel_all(others)
+            for task in ended:
+                task.result()
+
+    @property
+    def _awaited_usage(self) -> list[str]:
+        """The names of the rows whose changes may let a blocked job start."""
+        limits = self._rows.limits
+        names = ["slot"] if self._is_blocked and (limits.limit or limits.limit_per_key) else []
+        return [*names, "starts"] if self._used_rates else names
+
+    def _watch_list(self, name: str) -> Watch:
+        return self._rows.store.watch(prefix=self._rows.key(name), start_revision=self._revision + 1)
+
+    async def _watch_usage(self, name: str, deadline: asyncio.Timeout, agenda: Agenda) -> None:
+        try:
+            async with self._watch_list(name) as watch:
+                async for event in watch:
+                    if self._wait_timeout is deadline:
+                        self._on_usage(event, self._rows.key(*self._rows.elements(event.key)[:3]), agenda)
+                        self._reschedule(deadline, agenda)
+        finally:
+            if self._wait_timeout is deadline:  # the watch has failed, and `_watch` raises its error
+                self.wake()
 
     def _reschedule(self, deadline: asyncio.Timeout, agenda: Agenda) -> None:
         at_s = None if agenda.next_s == math.inf else agenda.next_s
@@ -487,7 +512,7 @@ class JobFinder:
                 agenda.add(key, self._look_at_s(key))
             if is_partial:
                 agenda.look_by(self._now_s() + self._left_s(keys[-1]))
-        if reads_ahead and rows.limits_revision:
+        if reads_ahead:
             self._has_no_holds = not await has_keys(rows.store, *rows.held)
 
     def _look_at_s(self, key: bytes) -> float:
@@ -498,23 +523,18 @@ class JobFinder:
         return due_s + self._delay_s(key, 1 if self._rows.limits == NO_LIMITS else CROWD)
 
     def _on_event(self, event: Event, agenda: Agenda) -> list[JobRecord] | None:
-        """Handle an event of the watch. Return the result for `wait`; None: keep waiting."""
+        """Handle an event of the waiting jobs. Return the result for `wait`; None: keep waiting."""
         rows = self._rows
         key = event.key
-        path = rows.elements(key)
-        if path[0] in ("slot", "starts"):
-            self._on_usage(event, rows.key(*path[:3]), agenda)
-        elif event.kind == "delete":
+        if event.kind == "delete":
             agenda.remove(key)
             self._seen_at_s.pop(key, None)
             self._blocked.pop(key, None)
-        elif path[:2] == ("parked on", HELD):
-            self._has_no_holds = False
-            return [] if event.revision < self._left_at else None  # the other watch was faster
-        elif path[0] not in WAITING:
-            return None
-        elif path[1] != "now":
+        elif rows.elements(key)[1] != "now":
             agenda.add(key, self._look_at_s(key))
+            if rows.decode(event.value, event.revision).hold is not None:
+                self._has_no_holds = False
+                return [] if event.revision < self._left_at else None  # the watch of the workers was faster
         elif rows.limits == NO_LIMITS and self._is_own(key):
             return [rows.decode(event.value, event.revision)]
         elif not self._is_full or self._is_own(key):

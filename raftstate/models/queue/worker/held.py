@@ -1,7 +1,7 @@
 """Lets a worker replay each held job once, because its code may be the one that the job needs.
 
-The worker claims such a job directly from its hold. So it is never among the ready jobs, where a worker of an
-earlier release would take it, and go on without the check.
+The worker claims such a job directly from its hold. So it is never among the ready jobs, where workers would
+take it again and again.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class HeldJobs:
         """List the held jobs if a worker has joined or left, as in a rollback, or if one is left over."""
         is_due = have_workers_changed or self.is_outdated or self.has_leftovers
         self.is_outdated = False
-        if is_due and self._rows.limits_revision:  # else no job has waited
+        if is_due:
             span = self._rows.span("parked on", id_component(HELD, "message", "topic"))
             try:
                 self._listed = [row async for row in scan(self._rows.store, *span, keys_only=True)]

@@ -4,8 +4,8 @@ That work is to put back the jobs of dead workers, and to delete expired jobs. T
 duty*, and do it after each death and once in a TTL. The others learn from a watch who joins and leaves, and
 read nothing. Ids are random, so the workers on duty seldom share a machine. If one dies, the next moves up.
 
-Those on duty may lack a right, or belong to an earlier release. So each of the others does a round now and
-then, too. Together they do about one in a TTL.
+Those on duty may lack a right. So each of the others does a round now and then, too. Together they do
+about one in a TTL.
 """
 
 from __future__ import annotations
@@ -16,13 +16,15 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 
 from raftstate.errors import LeaseNotFoundError, OutOfRangeError
+from raftstate.migrations.jobs import migrate_queue
 from raftstate.models.base.scan import ListReader, scan
 from raftstate.models.base.store import Event, Row
 from raftstate.models.queue.cancelling import finish_cancels
-from raftstate.models.queue.mailbox import adopt_jobs
+from raftstate.models.queue.stored.by_key import complete_list_by_key
 from raftstate.models.queue.stored.leftovers import clear_few_queues
+from raftstate.models.queue.stored.limits import takes_turns
 from raftstate.models.queue.stored.record import JobRecord, Rules
-from raftstate.models.queue.stored.rows import RUNNING, JobRows
+from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.worker.finder import ON_DUTY, JobFinder
 from raftstate.models.queue.worker.held import HeldJobs
 from raftstate.models.queue.worker.job_try import stop_unless_among
@@ -144,17 +146,17 @@ class Peers:
         """Stop those of some tries whose claims are gone."""
         stop_unless_among(tries, await self.claims(self._id))
 
-    async def claims(self, *worker: int) -> list[Row]:
+    async def claims(self, worker: int | None = None) -> list[Row]:
         """Return the rows that list the running jobs of a worker, or of all."""
         rows = self._rows
-        spans = [rows.span(name, *worker) for name in RUNNING]
+        spans = rows.spans_of("running") if worker is None else [rows.span("with", worker)]
         return [row for span in spans async for row in scan(rows.store, *span, keys_only=True)]
 
     async def clean_up(self, rules: Rules) -> None:
         """Do a round of the shared work."""
         async with self._cleaning:
             await finish_cancels(self._rows)
-            await adopt_jobs(self._rows, rules)
+            await migrate_queue(self._rows, rules)
             await self._rows.clear()
 
     async def clean_up_periodically(self, rules: Rules) -> None:
@@ -166,6 +168,8 @@ class Peers:
                 continue
             await self.check()  # a restore silently brings claims of dead workers back
             await self.clean_up(rules)
+            if takes_turns(self._rows.limits):
+                await complete_list_by_key(self._rows)
 
     async def clear_other_queues(self) -> None:
         """Clear a few queues that have no workers, if this is the first worker of its own."""

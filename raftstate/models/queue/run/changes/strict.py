@@ -91,7 +91,7 @@ def optional_until(step: Call) -> Moment | None:
     """Return the end of the period, from a step's start, whose calls a replay may skip; None: there is none.
 
     If the step did not succeed in its first run, those calls may belong to the handler of its error or its
-    timeout. If an earlier release stored the step, they may have been nested in it.
+    timeout. If the step is stored without its beginning, they may have been nested in it.
     """
     if (result := step.last("step")) is None:
         return NEVER

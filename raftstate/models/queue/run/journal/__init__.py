@@ -12,8 +12,8 @@ made since the last entry.
    delivery. Straight-line code needs no turns.
 3. New calls begin when all entries are delivered. A commit ends at most one wait, so no message goes to a
    call that the winner of a race cancels.
-4. An outcome without an entry is *loose*. It is delivered after the entries, and gets one then. Workers of
-   earlier releases store such outcomes. So do senders of those releases, when they wake a parked job.
+4. An outcome without an entry is *loose*. It is delivered after the entries, and gets one then. A job that
+   was stored without a journal has only such outcomes. A message that was handed over is one, too.
 5. If a listed call doesn't come, the code has changed. The remaining entries are kept as the `former` order.
    New calls go first, and recorded ones keep their order.
 6. An entry whose outcome was forgotten or dropped is a *gap*. Later calls may have depended on that outcome,

@@ -1,0 +1,13 @@
+"""Runs the migrations of all models. `upkeep` calls this, and so does a `forget` without keys, because a
+stale row may hold a copy of the owner's data.
+"""
+
+from __future__ import annotations
+
+from raftstate.migrations.jobs import migrate_jobs
+from raftstate.models.base.store import Store, Timeout
+
+
+async def migrate_models(store: Store, timeout: Timeout) -> None:
+    """Bring the rows of all models into today's form. `timeout`: for each request."""
+    await migrate_jobs(store, timeout)
