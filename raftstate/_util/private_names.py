@@ -44,7 +44,7 @@ class PrivateNames(NamedTuple):
         attributes: the attributes that the module must have, such as "Channel._connect".
         words: names or strings that must occur in its code. This is for names that no class shows:
             attributes of instances, keys of dicts, and hooks that the package looks for in our classes.
-        since: the first release with these names; empty: every supported release has them.
+        since: the lowest version with these names; empty: every supported version has them.
     """
 
     package: str

@@ -96,7 +96,7 @@ def environment(skipped: Collection[str] = ()) -> dict[str, Any]:
             value = text
         if field and field.annotation == (Path | None):
             # As for commands that read the same variable. `data_dir`, which is never None, is relative to the
-            # TOML file even here: the first release had it so, and upgraded nodes must find their data.
+            # TOML file even here: a node must find its data, whichever folder it is started in.
             value = str(Path(text).absolute())
         if not key:
             found[name] = value

@@ -287,7 +287,7 @@ class Keys:
         self, cache: KeyCache, root: Root, *more: Put | Delete, master: str = "", timeout: Timeout = None
     ) -> bool:
         """Write the root row, unless it has changed since it was `cache`. Return whether it was written."""
-        # A cluster with nodes that are too old refuses `needs`. So no move begins that would stop all writes.
+        # A cluster below machine version 6 refuses `needs`. So no move begins that would stop all writes.
         put = Put(ROOT, await key_rows.wrap(self.keyring, master or cache.master, ROOT, root), needs=ROOT)
         txn = self.raw.txn().when(where(ROOT).mod_revision == cache.revision).then(put, *more)
         return (await txn.commit(timeout=timeout)).succeeded

@@ -472,7 +472,7 @@ def test_status_says_that_a_local_store_serves_once_it_exists(run: Run, tmp_path
         [msgspec.structs.replace(BEHIND, leader_id=0), LEADER],
         [BEHIND, msgspec.structs.replace(LEADER, progress=(PeerProgress(2, 90, 91, "replicate", True),))],
     ],
-    ids=["no leader", "deposed leader", "cut off", "older release"],
+    ids=["no leader", "deposed leader", "cut off", "lag not reported"],
 )
 def test_status_makes_up_no_lag(nodes: list[NodeStatus], run: Run, client: FakeClient) -> None:
     client.nodes = nodes

@@ -98,8 +98,8 @@ def test_relative_paths_in_the_environment_start_at_the_current_folder(
         ConfigError, match=r"here/certs/app: No such file .*\. RAFTSTATE_TLS names certs/app$"
     ):
         port_security(settings)
-    # `data_dir` is an exception: it starts at the file's folder, as in the first release, so upgraded nodes
-    # find it.
+    # `data_dir` is an exception: it starts at the file's folder, so a node finds its data wherever it is
+    # started.
     monkeypatch.setenv("RAFTSTATE_DATA_DIR", "elsewhere")
     assert load_settings(file).data_path == file.parent / "elsewhere"
 

@@ -1,4 +1,4 @@
-"""Memories that an older release has written to, in the move to encryption and in other copies."""
+"""Memories whose rows lack a field, in the move to encryption and in other copies."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def add_for_projects(store):
 
 
 @pytest.mark.parametrize("copy", [move, repair, export_and_import])
-def test_separate_memories_stay_apart_after_an_older_release_has_written_them(plain, store, copy):
+def test_separate_memories_stay_apart_although_their_rows_lack_the_flag(plain, store, copy):
     rows = MemoryRows(plain._async, "ann", None)
     added, merged = add_for_projects(plain), plain.memory("ann").add("uses Go")
     for each in added:

@@ -27,7 +27,7 @@ def url(tmp_path_factory) -> str:
         left_behind = Put(rows.key("warned", -retried._async._record.until_ms, "retried"), b"")
         retried.retry()
         retried.cancel()
-        store._run(rows.commit(Change((), (left_behind,))))  # as an earlier release does
+        store._run(rows.commit(Change((), (left_behind,))))
         add_held(store, "held")
     return url
 

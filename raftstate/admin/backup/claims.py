@@ -19,7 +19,7 @@ from raftstate.admin.backup.locations import Files, pause_before_retry
 from raftstate.errors import StorageError
 
 _PREFIX = f"{PLACE_FILE}."
-"""All releases take a file with this prefix for a leftover of their own, and remove it later."""
+"""A backup takes a file with this prefix for a leftover, and removes it later."""
 _SUFFIX = ".claim"
 """The end of a claim's file name."""
 CLAIM_S = 10.0

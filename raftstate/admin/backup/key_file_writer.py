@@ -98,14 +98,14 @@ class KeyFileWriter:
             await self.store()
 
     def stamp(self, chain: Chain) -> Chain:
-        """Return a chain that needs the present file. Releases that know no key file refuse such a chain."""
+        """Return a chain that needs the present file."""
         if not self._revision:
             return chain
         version = max(chain.format_version, FORMAT_WITH_KEYS)
         return msgspec.structs.replace(chain, format_version=version, keys_revision=self._revision)
 
     def are_in_parts_of(self, chain: Chain) -> bool:
-        """Return whether a release that knows no key file has copied keys into a chain, like other rows."""
+        """Return whether a chain without a key file has the keys in its parts, like other rows."""
         return (
             not chain.keys_revision and self._first_created is not None and self._first_created <= chain.last
         )

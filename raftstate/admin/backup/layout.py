@@ -38,13 +38,13 @@ from raftstate.errors import DataLossError, FailedPreconditionError
 FORMAT_VERSION = 4
 """The newest format that this version of raftstate knows."""
 FORMAT_WITH_LONG_KEYS = 4
-"""The format of a chain with a key of over 480 bytes. Earlier releases can't restore it."""
+"""The format of a chain with a key of over 480 bytes."""
 FORMAT_WITH_USERS = 3
-"""The format of a chain with users. Earlier releases would restore its data into an open cluster."""
+"""The format of a chain with users."""
 FORMAT_WITH_KEYS = 2
-"""The format of a chain that needs the key file. Earlier releases would restore its data without the keys."""
+"""The format of a chain that needs the key file."""
 _FIRST_FORMAT = 1
-"""All other files keep this format, so that earlier releases can use them."""
+"""The format of all other files."""
 
 PLACE_FILE = "backup.json"
 _PACK_LEVEL = 3
@@ -60,7 +60,7 @@ class PlaceNote(msgspec.Struct, frozen=True, kw_only=True):
 
     `id` identifies the place, because the same folder can have several paths or URLs. `cluster_id` is the
     cluster whose backups the place holds. A cluster that begins anew from its settings has the same id, but
-    another `birth`. 0: the store has no birth, or 0.7.0 or earlier wrote this file and dropped that field.
+    another `birth`. 0: the store has no birth, or the file lacks this field.
     """
 
     format_version: int = _FIRST_FORMAT
@@ -167,8 +167,8 @@ class Chain(msgspec.Struct, frozen=True, kw_only=True):
         changes: the parts with changes.
         points: the restore points: the last revision of each backup, and when the backup ended.
         keys_revision: the key file must be of this revision or a later one; 0: the chain needs none.
-        mark: proves that a store has this chain's history. Its revision is `last` or a later one. None: an
-            earlier release wrote this list, and dropped the fields that it doesn't know.
+        mark: proves that a store has this chain's history. Its revision is `last` or a later one. None: the
+            file lacks this field, and the chain can be restored but not continued.
         base_keys: the store's own count of the keys that the base must have.
         added_keys: how many more keys the changes create than they delete.
         users: the users and roles when this list was written; see `users`. None: the place keeps none.

@@ -178,7 +178,7 @@ def read_parts(
         if note.last > selection.revision:
             records = [record for record in records if record.mod_revision <= selection.revision]
         if selection.keys is not None and not selection.chain.keys_revision:
-            # An earlier release has copied keys like other rows. They may be forgotten by now.
+            # A chain without a key file may have keys among its rows. They may be forgotten by now.
             records = [record for record in records if not record.key.startswith(PREFIX)]
         yield Part(records, part.leases, part.times)
 

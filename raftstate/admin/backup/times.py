@@ -27,7 +27,7 @@ async def latest(client: AsyncClient) -> Moment:
     """
     try:
         newest = (await client.revision_at(TIME_S_MAX)).newest
-    except (OutOfRangeError, UnimplementedError):  # no write since an upgrade, or an upgrade in progress
+    except (OutOfRangeError, UnimplementedError):  # no revision has a time yet
         return Moment(0, time.time_ns() // 1_000_000)
     return Moment(newest.revision, round(newest.time * 1_000))
 

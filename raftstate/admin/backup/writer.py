@@ -243,8 +243,8 @@ class Backup:
             return None
         if self._keys.are_in_parts_of(chain):
             self._warn(
-                "an earlier release has copied encryption keys into these backups, where `forget` can't reach"
-                " them; everything is copied again. Remove the old backups with --keep 1"
+                "these backups have encryption keys outside the key file, where `forget` can't reach them;"
+                " everything is copied again. Remove the old backups with --keep 1"
             )
             return None
         try:
@@ -279,8 +279,8 @@ class Backup:
 
         Returns the newest chain, or None if there is none or one of its files is missing or truncated.
 
-        Raises `FailedPreconditionError` if the place holds later revisions than the cluster. All releases
-        take the chain with the highest revision for the newest, so a new chain would be overlooked.
+        Raises `FailedPreconditionError` if the place holds later revisions than the cluster. The chain with
+        the highest revision counts as the newest, so a new chain would be overlooked.
         """
         chains = await to_thread(self._catalog.chains)
         begun = await to_thread(self._catalog.begun)

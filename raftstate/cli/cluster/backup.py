@@ -84,7 +84,7 @@ def backup(
     alert about age fires until the new cluster has a backup of its own.
 
     A location belongs to one cluster, and refuses any other before it changes a file. It also refuses one
-    that has begun anew with the same id, unless 0.7.0 or earlier made the last backup there.
+    that has begun anew with the same id.
 
     For an encrypted store, --follow writes the whole key file whenever a key changes. With a steady flow of
     new owners, --every writes far less. A backup refuses to run if the cluster has lost encryption keys,
@@ -98,7 +98,7 @@ def backup(
     still below the backup's, the backup refuses to run: restore the newer data, or give another location. If
     its revision is already higher, the backup warns and copies everything again. Older backups keep the
     changes that the store has lost. --follow and --every exit with an error if the store loses what they have
-    stored; run them again. If 0.3.0 or earlier made the last backup, the next one is a full copy, too.
+    stored; run them again.
 
     A new full copy is due when the saved changes exceed both the last full copy and 64 MiB. --keep removes a
     full copy only together with all its changes, and never the newest one that can be read.
@@ -126,8 +126,8 @@ def backup(
         full_every: Copy everything again once the last full copy is this old, such as 7d. For a bucket, give
             less than the age at which it archives or deletes files.
         with_users: Also save the users, their roles and the hashes of their tokens, so that a restored
-            cluster is closed. All later backups into this location then do so. Releases without this option
-            refuse the location. The cluster must have an administrator.
+            cluster is closed. All later backups into this location then do so. The cluster must have an
+            administrator.
     """
     if place is None:
         if to in ("list", "verify"):

@@ -90,9 +90,9 @@ def recover(
 
     A recovery holds the data in memory, several times over. A SQLite file also needs room for three copies;
     if its recovery is interrupted, run it again. If its WAL is damaged, the commits after the damage are
-    lost, and all jobs that wait or run are dead until you retry them. Don't open such a file with an earlier
-    release or another SQLite program first: they drop those commits, and leave no sign of the loss. If the
-    backup has later commits than the file, the command says so first, and shows how to restore it instead.
+    lost, and all jobs that wait or run are dead until you retry them. Don't open such a file with another
+    SQLite program first: it drops those commits, and leaves no sign of the loss. If the backup has
+    later commits than the file, the command says so first, and shows how to restore it instead.
 
     If the store was once rolled back to an old copy, --backup takes no value from the changes that the
     rollback dropped. To tell them apart, it relies on the store's record of its last backup. So leave

@@ -137,8 +137,7 @@ def restore(
             Put a backslash before a colon in QUEUE.
         owner: With --into: copy what belongs to this owner.
         overwrite: With --into: also replace things and keys that exist there.
-        keep_revisions_low: With --into: don't raise the store's revision. Lock tokens then start lower, but
-            nodes can still go back to 0.7.0, if no key has over 480 bytes.
+        keep_revisions_low: With --into: don't raise the store's revision. Lock tokens then start lower.
         without_keys: Leave out the key file, if both copies are lost. Encrypted values then stay unreadable.
         if_new: For containers, before each `serve --data DIR`, with the node's environment. Only the first
             member restores, once all others are up and have no data. In any other case, this does nothing.

@@ -126,7 +126,7 @@ def export(
             have not asked for. The exit code stays 0. Without this option, the export stops at the first
             damaged thing.
         chats: Whether to add the chats of OpenAI's agents, Claude's agent SDK and Pydantic AI. By default,
-            only a person's export of all models has them. Releases without this option can't import chats.
+            only a person's export of all models has them.
     """
     wanted = Wanted(owner, name, job, ended, period_of(since, None).since)
     kinds = _kinds_of([*map(str, model or ())], wanted, chats)
@@ -198,7 +198,7 @@ def _kinds_of(models: list[str], wanted: Wanted, chats: bool | None) -> list[typ
         models = ["jobs"]
     if wanted.name is not None and len({*models}) != 1:
         raise InvalidArgumentError(f"--name needs one --model: {', '.join(MODELS)}", field="name")
-    if chats is None:  # a whole store's export stays one that earlier releases can import
+    if chats is None:
         chats = "chats" in models if models else wanted.owner is not None
     chosen = {*(models or MODELS)} - {"chats"} | ({"chats"} if chats else set())
     return [kind for name, kinds in MODELS.items() if name in chosen for kind in kinds]
@@ -252,9 +252,6 @@ def import_(
     A thing counts as expired until its last line is stored, so `upkeep` deletes one that is only half
     imported. An unfinished job in a group stays visible while it is replaced, and blocks its group until its
     import is complete.
-
-    0.3.0 and earlier drop the attributes of a dead job's error, and refuse the field `native` of a chat.
-    Their exports lack the order in which a job's children started and ended.
 
     Args:
         file: The file; -: read stdin.

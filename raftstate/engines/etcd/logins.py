@@ -34,7 +34,7 @@ SUSPECT_S = 30.0
 
 _WANTS_USER = "user name is empty"
 _STALE = (_WANTS_USER, "invalid auth token", "revision of auth store is old", "revision in header is old")
-"""Parts of etcd's errors for a missing or stale token. The last is from early releases of 3.4."""
+"""Parts of etcd's errors for a missing or stale token. The last is from some versions of etcd 3.4."""
 
 
 def is_stale(text: str) -> bool:

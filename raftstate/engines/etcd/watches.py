@@ -90,7 +90,7 @@ class WatchStream:
         """Raise `RpcFailure` if a watch was refused for the stream's token. The client then moves all watches
         to a new stream, where each goes on from its own revision.
         """
-        # Older releases answer a stale token with "permission denied". A read tells them apart, and logs in.
+        # Some etcds answer a stale token with "permission denied". A read tells the two apart, and logs in.
         await self._latest_revision(next(iter(self._asked.values())).key)
         if is_stale(reason) or await self._members.token(self._address, ASK_S) != self._token:
             raise RpcFailure(self._address, StatusCode.UNAVAILABLE, "the stream's token is stale", None)

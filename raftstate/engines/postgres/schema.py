@@ -12,15 +12,11 @@ from typing import Any
 
 from raftstate.engines.postgres.statements import LONG_ANSWER_S, StatementError, select
 from raftstate.errors import ConfigError, FailedPreconditionError
+from raftstate.migrations import postgres as migration
 
-FILES = {"tables": 1, "cuts": 4, "reads": 5, "commands": 5, "writes": 5, "joining": 3, "triggers": 1}
-"""The files of `sql/` in their order, each with the version that last changed it.
-
-To change tables, add a file. To change functions, edit their file, and give it the next version.
-"""
-VERSION = max(FILES.values())
-OLDEST_CLIENT = 1
-"""Clients that know this version work with the newest one. It is stored as `meta.version`."""
+VERSION = migration.VERSION
+HAS_CUTS = migration.FILES["cuts"]
+"""The first version that has the table `cuts`."""
 RAISES_REVISION = 5
 """The first version that knows the command `raise_revision`."""
 _SERVER_VERSION_MIN = 140_000
@@ -34,18 +30,20 @@ log = logging.getLogger("raftstate.client")
 
 def sql_of(name: str, schema: str) -> str:
     """Return a file of `sql/`, for a schema with this name."""
-    text = files("raftstate.engines.postgres").joinpath("sql", f"{name}.sql").read_text("utf-8")
-    return re.sub(r"\braftstate\.(?=[a-z])", f'"{schema}".', text)
+    return _in_schema(_read(name), schema)
 
 
 def script(schema: str) -> str:
     """Return one statement that brings a schema to the newest version. Many processes may run it at once."""
-    parts = (
-        f"if installed < {version} then\n{sql_of(name, schema)}end if;" for name, version in FILES.items()
-    )
-    return sql_of("install", schema).format(
-        schema=schema, files="\n\n".join(parts), version=VERSION, oldest_client=OLDEST_CLIENT
-    )
+    return _in_schema(migration.upgrade_sql(schema, _read), schema)
+
+
+def _read(name: str) -> str:
+    return files("raftstate.engines.postgres").joinpath("sql", f"{name}.sql").read_text("utf-8")
+
+
+def _in_schema(sql: str, schema: str) -> str:
+    return re.sub(r"\braftstate\.(?=[a-z])", f'"{schema}".', sql)
 
 
 def prepare(connection: Any, schema: str) -> int:
@@ -117,7 +115,7 @@ def missing_right(connection: Any, schema: str, version: int) -> str:
 
     A write has several transactions. If a later one were denied, it would fail and still be applied.
     """
-    tables = f"{_TABLES},cuts" if version >= FILES["cuts"] else _TABLES
+    tables = f"{_TABLES},cuts" if version >= HAS_CUTS else _TABLES
     query = f"""
         select needed || ' on the table ' || name
         from unnest('{{{tables}}}'::text[]) name, unnest('{{SELECT,INSERT,UPDATE,DELETE}}'::text[]) needed

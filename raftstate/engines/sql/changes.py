@@ -13,7 +13,7 @@ POSITION_BITS = 24
 REVISION_MAX = (1 << 39) - 2
 """No store gets this far, and the ids after higher revisions would not fit."""
 RAISED_REVISION_MAX = 1 << 38
-"""This leaves half of the revisions. Clients of 0.7.0 also can't name a higher one in a read or a watch."""
+"""This leaves half of the revisions."""
 
 _AFTER_ALL_KEYS = b"\xff" * (KEY_BYTES_MAX + 1)
 NEVER_ENCRYPTED = (wrapped_keys.PREFIX[:-1], backup_note.PREFIX)

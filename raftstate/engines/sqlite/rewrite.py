@@ -4,8 +4,8 @@ The rewriter locks the file `-renewals`. To renew a lease, a client appends the 
 then checks the lock. If it is still held, the renewal counts, because the rewriter unlocks first, and then
 renews all leases that the file names.
 
-The rewriter may be killed. So it first commits a boot id that no machine has. The next writer, also of an
-older release, takes that for a reboot, and starts all leases again.
+The rewriter may be killed. So it first commits a boot id that no machine has. The next writer takes that for
+a reboot, and starts all leases again.
 """
 
 from __future__ import annotations

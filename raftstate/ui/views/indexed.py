@@ -19,7 +19,7 @@ from raftstate.ui.views.lists import Page
 T = TypeVar("T")
 
 _STALE_MS = 60_000
-"""How late a list may see what an earlier release writes to a large store."""
+"""How late a list of a large store may see a thing that was written without its index entry."""
 
 Shown = Callable[[str, IndexEntry | None], Awaitable[T | None]]
 """Takes a thing's name, and its entry if that can be trusted. Returns None for what is left out."""

@@ -188,7 +188,7 @@ def test_a_cluster_defined_by_the_environment_needs_no_file(
 def test_the_environment_s_cluster_overrides_the_settings_of_a_cluster_of_one(
     tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    """The first release wrote such settings, but ran with those of the environment."""
+    """The file stays as it is."""
     settings_for(None, tmp_path, {})
     written = (tmp_path / "node.toml").read_text()
     request.getfixturevalue("in_environment")

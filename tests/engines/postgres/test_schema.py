@@ -10,6 +10,7 @@ import pytest
 
 import raftstate
 from raftstate.engines.postgres import schema as schemas
+from raftstate.migrations import postgres as migration
 from tests.support.commands import Run
 from tests.support.postgres_server import ON_POSTGRES, PostgresServer, marked
 
@@ -24,7 +25,7 @@ DIGESTS = {
 
 
 def test_changed_sql_is_a_new_version() -> None:
-    """A database keeps its functions until an upgrade replaces them; see `schema.FILES`."""
+    """A database keeps its functions until an upgrade replaces them; see `migration.FILES`."""
     sql = re.sub(r"--.*|\s", "", schemas.script("s"))
     assert hashlib.sha256(sql.encode()).hexdigest()[:16] == DIGESTS[schemas.VERSION]
 
@@ -64,15 +65,16 @@ def test_a_role_needs_only_a_schema_of_its_own(postgres: PostgresServer) -> None
 def test_an_upgrade_runs_once_and_keeps_data_and_running_clients(
     postgres: PostgresServer, url: str, schema: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sql_of, version = schemas.sql_of, schemas.VERSION + 1
+    read, version = schemas._read, schemas.VERSION + 1
     with raftstate.connect(url, timeout=60) as running:
         running.put("a", b"old")
         with monkeypatch.context() as newer:
-            newer.setattr(schemas, "FILES", schemas.FILES | {"more": version, "writes": version})
+            newer.setattr(migration, "FILES", migration.FILES | {"more": version, "writes": version})
             newer.setattr(schemas, "VERSION", version)
-            newer.setattr(schemas, "OLDEST_CLIENT", version)
+            newer.setattr(migration, "VERSION", version)
+            newer.setattr(migration, "OLDEST_CLIENT", version)
             more = f"alter table {schema}.meta add column more int default 7;"
-            newer.setattr(schemas, "sql_of", lambda name, its: more if name == "more" else sql_of(name, its))
+            newer.setattr(schemas, "_read", lambda name: more if name == "more" else read(name))
             for _ in range(2):
                 with raftstate.connect(url, timeout=60) as store:
                     assert store.get("a").value == b"old"

@@ -1,4 +1,4 @@
--- What version 4 needs to cut leases after the clock was set back; see `cut_leases`.
+-- What is needed to cut leases after the clock was set back; see `cut_leases`.
 --
 -- It adds no column and no logged table. That would wait for a running pg_dump, and stop logical replication.
 
@@ -10,15 +10,3 @@ create unlogged table if not exists raftstate.cuts (
     lease int8 not null, old_due timestamptz not null, new_due timestamptz not null
 );
 create index if not exists cuts_lease on raftstate.cuts (lease);
-
--- Roles that were granted the tables of an earlier version must keep working.
-declare
-    given record;
-begin
-    for given in
-        select privilege_type, case grantee when 0 then 'public' else grantee::regrole::text end as role_name
-        from pg_class, aclexplode(relacl) where oid = 'raftstate.leases'::regclass
-    loop
-        execute 'grant ' || given.privilege_type || ' on raftstate.cuts to ' || given.role_name;
-    end loop;
-end;

@@ -66,7 +66,7 @@ exception when lock_not_available or deadlock_detected or query_canceled then
 end $$;
 
 -- Adds a command, and returns true. Returns null if another one has taken its `place`: it has not seen that one.
--- Returns false if the table is locked. Clients of version 1 send no `timeout_ms`, and wait instead.
+-- Returns false if the table is locked. A message without `timeout_ms` waits instead.
 --
 -- It also returns null if the triggers would not fire. The client's own check can't see what happens while it waits for
 -- the lock, because that check uses the snapshot from before.
