@@ -19,7 +19,7 @@ from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).resolve().parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-EXTRAS = ("backup", "schema", "postgres", "otel", "ui")
+EXTRAS = ("backup", "postgres", "otel", "ui")
 TEST_PACKAGES = ("httpx", "hypothesis", "opentelemetry-sdk", "pytest", "pytest-asyncio", "pytest-timeout")
 UNPINNED = {
     "anyio",
@@ -67,9 +67,18 @@ TESTS = (
     "tests/server/storage/state/test_snapshot_format.py::test_any_rows_are_read_unchanged",
     # snowballstemmer
     "tests/models/memory/test_search.py::test_english_forms_find_each_other",
+    # jsonschema
+    "tests/models/agent/test_schemas.py",
+    # lazy-loader
+    "tests/models/test_annotations.py",
+    # psutil
+    "tests/cli/data/test_lost_lock.py::test_a_process_that_has_got_the_id_of_a_descendant_is_left_alone",
+    "tests/cli/data/test_lost_lock.py::test_a_process_is_found_with_its_parent_its_group_and_its_marks",
+    # tomlkit
+    "tests/cli/run/test_serve.py::test_other_lines_of_the_settings_file_are_kept",
+    "tests/config/test_tomlfile.py",
     # the extras
     "tests/admin/backup/test_clouds.py",
-    "tests/models/agent/test_schemas.py",
     "tests/engines/postgres/test_engine.py::test_a_write_whose_answer_is_lost_runs_once",
     "tests/engines/postgres/test_engine.py::test_a_notification_wakes_a_watch",
     "tests/models/base/test_telemetry.py",

@@ -15,13 +15,14 @@ This module has only the format, and the rules that apply to every model. The ch
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any, BinaryIO, Literal
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from raftstate._util.textfile import lines_of
+from raftstate._util.textfile import EncodingError, lines_of
 
 Function = Literal["read", "write", "cas", "append", "add", "acquire", "guard", "release"]
 RETURNING = frozenset({"read", "acquire"})
@@ -195,9 +196,10 @@ def read_history(path: Path | str) -> Iterator[Operation]:
         OSError: the file can't be read.
     """
     try:
-        yield from read_events(lines_of(Path(path)))
-    except UnicodeDecodeError as error:
-        raise HistoryError(0, f"it is not {error.encoding.upper()}; save it as UTF-8") from None
+        with open(path, "rb") as file, closing(lines_of(file)) as lines:
+            yield from read_events(map(str.encode, lines))
+    except EncodingError as error:
+        raise HistoryError(error.line, error.REASON) from None
 
 
 def read_events(lines: Iterable[bytes]) -> Iterator[Operation]:

@@ -6,11 +6,11 @@
 from __future__ import annotations
 
 import errno
+import io
 import json
 from collections.abc import Callable, Iterator
-from functools import partial
 from pathlib import Path
-from typing import Generic, TypeVar
+from typing import BinaryIO, Generic, TypeVar
 
 from raftstate.errors import ConfigError, InvalidArgumentError
 
@@ -20,50 +20,46 @@ FILE_BYTES_MAX = 64 << 20
 """The limit for a file with settings, keys, a token or certificates."""
 
 
-def read_limited(path: Path) -> bytes:
-    """Return such a file's bytes. Raises OSError, also if it is too large. A pipe's size can't be asked."""
+class EncodingError(ValueError):
+    """A file is not text. The message shows none of its bytes, because it may hold a secret."""
+
+    REASON = "the file has another encoding, or is damaged; save it as UTF-8"
+
+    def __init__(self, line: int) -> None:
+        super().__init__(f"line {line}: {self.REASON}")
+        self.line = line
+
+
+def lines_of(file: BinaryIO, piece_length: int = -1) -> Iterator[str]:
+    """Yield the lines of a file, and close it. Every kind of line end becomes "\\n".
+
+    With `piece_length`, a longer line comes in pieces, of which only the last has the line end.
+
+    Raises OSError and `EncodingError`.
+    """
+    encoding = json.detect_encoding(file.read(4))
+    file.seek(0)
+    number = 1
+    with io.TextIOWrapper(file, encoding) as text:
+        try:
+            while piece := text.readline(piece_length):
+                yield piece
+                number += piece.endswith("\n")
+        except UnicodeDecodeError as error:  # the wrapper reads ahead
+            ahead = error.object[: error.start].decode(error.encoding)
+            raise EncodingError(number + ahead.count("\n")) from None
+
+
+def read_text(path: Path) -> str:
+    """Return the text of a small file, or of a pipe. Raises as `lines_of`; OSError if it is too large."""
     content = bytearray()
     with path.open("rb") as file:
-        while chunk := file.read(1 << 16):
+        while chunk := file.read(1 << 16):  # a pipe's size can't be asked
             content += chunk
             if len(content) > FILE_BYTES_MAX:
                 why = f"it is larger than the limit of {FILE_BYTES_MAX >> 20} MiB"
                 raise OSError(errno.EFBIG, f"{why}; check that it is the right file")
-    return bytes(content)
-
-
-def decoded(raw: bytes) -> str:
-    """Return the text of a file that begins with a byte order mark or with two ASCII characters.
-
-    Raises a `ValueError` that names the line with the invalid encoding.
-    """
-    encoding = json.detect_encoding(raw)
-    try:
-        return raw.decode(encoding)
-    except UnicodeDecodeError as error:
-        line = raw.count(b"\n", 0, error.start) + 1
-        raise ValueError(
-            f"line {line} is not {encoding.upper()}: it has the byte 0x{raw[error.start]:02x}. Save the file"
-            " as UTF-8"
-        ) from None
-
-
-def lines_of(path: Path, piece_length: int = -1) -> Iterator[bytes]:
-    """Yield the lines of such a file in UTF-8. Their contents are not checked.
-
-    With `piece_length`, a longer line comes in pieces, of which only the last has the line end.
-
-    Raises OSError, and UnicodeDecodeError if UTF-16 is truncated.
-    """
-    with path.open("rb") as file:
-        encoding = json.detect_encoding(file.read(4))
-        file.seek(0)
-        if encoding == "utf-8":
-            yield from iter(partial(file.readline, piece_length), b"")
-            return
-    with path.open(encoding=encoding, errors="surrogateescape" if encoding == "utf-8-sig" else None) as text:
-        for line in iter(partial(text.readline, piece_length), ""):
-            yield line.encode("utf-8", "surrogateescape")
+    return "".join(lines_of(io.BytesIO(content)))
 
 
 class Reloaded(Generic[T]):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable
-from importlib.util import find_spec
 from typing import Any
 
 import msgspec
@@ -21,17 +20,12 @@ def typed_wait(waits: Iterable[Wait], topic: str) -> Wait | None:
     return wait if wait is not None and wait.schema is not None else None
 
 
-def can_check() -> bool:
-    """Return whether the package jsonschema is installed."""
-    return find_spec("jsonschema") is not None
-
-
 def check_answer(wait: Wait | None, answer: object) -> None:
     """Raise InvalidArgumentError, which names the field, unless an answer fits a wait.
 
-    Every answer passes without jsonschema, or with a schema that can't be used. The job checks it, too.
+    Every answer passes with a schema that can't be used. The job checks it, too.
     """
-    if wait is None or wait.schema is None or not can_check():
+    if wait is None or wait.schema is None:
         return
     if (error := _best_error(wait.schema, answer)) is not None:
         where = error.json_path.removeprefix("$").removeprefix(".")

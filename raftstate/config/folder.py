@@ -13,10 +13,8 @@ The folder is locked (flock) while node.toml is created.
 from __future__ import annotations
 
 import os
-import re
 import secrets
 import sys
-import tomllib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -32,10 +30,10 @@ from raftstate._util.permissions import (
     require_access,
 )
 from raftstate._util.shell import quoted
-from raftstate._util.textfile import decoded, read_limited
+from raftstate._util.textfile import read_text
 from raftstate.config.settings import ClusterConfig, MemberConfig, NodeSettings
 from raftstate.config.sources import environment, load_settings
-from raftstate.config.tomlfile import dump_toml
+from raftstate.config.tomlfile import dump_toml, edit_toml
 from raftstate.errors import ConfigError, FailedPreconditionError, StorageError
 
 if sys.platform != "win32":
@@ -135,28 +133,16 @@ def keep_settings(file: Path, new_values: Mapping[str, str | int | None]) -> Non
         new_values: the settings; none of them is a table. None removes one.
 
     Raises:
-        ConfigError: the file has a form that this function can't change.
+        ConfigError: the file is not valid TOML.
         OSError: it can't be written.
     """
-    before = decoded(read_limited(file)).replace("\r\n", "\n")
-    lines = before.splitlines(keepends=True)
-    first_table = next((n for n, line in enumerate(lines) if line.lstrip().startswith("[")), len(lines))
-    replaced = re.compile(rf"\s*({'|'.join(new_values)})\s*=")
-    others = [line for line in lines[:first_table] if not replaced.match(line)]
-    written = {name: value for name, value in new_values.items() if value is not None}
-    content = (dump_toml(written) if written else "") + "".join([*others, *lines[first_table:]])
     try:
-        values = tomllib.loads(before)
-        wanted = {name: value for name, value in values.items() if name not in new_values} | written
-        if wanted == values:
-            return
-        is_right = tomllib.loads(content) == wanted
-    except tomllib.TOMLDecodeError:
-        is_right = False
-    if not is_right:
-        advice = f"write into it: {'; '.join(dump_toml(written).splitlines())}"
-        raise ConfigError(f"can't change {file}; {advice if written else 'remove ' + ', '.join(new_values)}")
-    _write_durably(file.resolve(), content)
+        before = read_text(file)
+        content = edit_toml(before, new_values)
+    except ValueError as error:
+        raise ConfigError(f"can't change {', '.join(new_values)} in {file}: {error}") from None
+    if content != before:
+        _write_durably(file.resolve(), content)
 
 
 def data_made(settings: NodeSettings) -> None:

@@ -74,7 +74,21 @@ def test_a_long_number_is_named_as_the_fault(run: Run) -> None:
     code, _, said = run("put", "k", "v", "--url", f"127.0.0.1:{DIGITS}")
     assert (code, "a port from 1 to 65535" in said) == (2, True), said
     code, _, said = run("queue", "add", "q", DIGITS)
-    assert (code, "a number has too many digits" in said) == (2, True), said
+    assert (code, "Integer value out of range" in said) == (2, True), said
+
+
+@pytest.mark.parametrize(
+    ("data", "told"),
+    [
+        ('{"to": "ann",}', "trailing comma in object (byte 13)"),
+        ("{to: 1}", "object keys must be strings (byte 1)"),
+        ("yes", "invalid character (byte 0)"),
+        ('"\udcff"', "can't decode byte 0xff"),
+    ],
+)
+def test_wrong_json_gets_the_parser_s_error(run: Run, tmp_path: Path, data: str, told: str) -> None:
+    code, _, said = run("queue", "add", "q", data, "--url", f"sqlite:///{tmp_path}/state.db")
+    assert (code, told in said) == (2, True), said
 
 
 @pytest.mark.gate

@@ -10,7 +10,6 @@ import pytest
 from pydantic import BaseModel, Field
 
 import raftstate
-from raftstate.admin import answers
 from raftstate.supervisor import LocalCluster
 from raftstate.testing import JobDriver
 from raftstate.ui import schema_forms
@@ -165,8 +164,6 @@ def test_an_answer_that_does_not_fit_is_refused_everywhere(cluster, store, serve
     assert refusal in run(*send).err
     job.refresh()
     assert [wait.name for wait in job.waiting_for] == ["approval"]
-    monkeypatch.setattr(answers, "can_check", lambda: False)
-    assert "type was not checked" in run(*send).err
 
 
 @pytest.mark.slow

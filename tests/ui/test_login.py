@@ -216,7 +216,7 @@ def test_other_machines_are_not_served_in_plain_text_or_without_users(run, clust
 def test_without_the_extra_the_command_says_what_to_install(run, monkeypatch):
     monkeypatch.setattr(ui, "find_spec", lambda name: None if name != "jinja2" else object())
     result = run("ui")
-    assert (result.code, result.err.endswith("pip install starlette uvicorn jsonschema\n")) == (1, True)
+    assert (result.code, result.err.endswith("pip install starlette uvicorn\n")) == (1, True)
 
 
 @pytest.mark.slow

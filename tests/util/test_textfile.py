@@ -1,10 +1,12 @@
-"""Files that were unusable are read again, and the log tells of each reason once."""
+"""Bytes become text. Files that were unusable are read again, and the log tells of each reason once."""
 
 from __future__ import annotations
 
+import io
+
 import pytest
 
-from raftstate._util.textfile import Reloaded
+from raftstate._util.textfile import EncodingError, Reloaded, lines_of
 from raftstate.errors import ConfigError
 
 
@@ -52,3 +54,26 @@ def test_new_files_with_the_same_mistake_get_a_warning_of_their_own() -> None:
     for files.stamp in (2, 2, 3, 3):
         files.reloaded.read()
     assert files.warnings == ["open", "open"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
+def test_marks_and_line_ends_make_no_difference(encoding: str, line_end: str) -> None:
+    file = io.BytesIO(line_end.join(["größer", "a\u2028b", "last"]).encode(encoding))
+    assert list(lines_of(file)) == ["größer\n", "a\u2028b\n", "last"]
+
+
+@pytest.mark.parametrize("line", [1, 2, 5_000])
+@pytest.mark.parametrize(
+    ("encoding", "wrong"), [("utf-8", b"\xf6\n"), ("utf-8-sig", b"\xc3"), ("utf-16", b"x")]
+)
+def test_the_error_names_the_line(line: int, encoding: str, wrong: bytes) -> None:
+    file = io.BytesIO(("größer \u010a\r\n" * (line - 1) + "last").encode(encoding) + wrong)
+    with pytest.raises(EncodingError, match=rf"^line {line}: .*; save it as UTF-8$"):
+        list(lines_of(file, 4))
+
+
+def test_a_long_line_is_not_read_whole() -> None:
+    file = io.BytesIO(b"x" * 1_000_000)
+    pieces = lines_of(file, 10)
+    assert (next(pieces), file.tell() < 100_000) == ("x" * 10, True)

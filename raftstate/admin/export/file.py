@@ -14,6 +14,7 @@ import pickle
 import re
 from collections import Counter
 from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing
 from datetime import datetime
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -21,7 +22,7 @@ from typing import IO, Any
 
 import msgspec
 
-from raftstate._util.textfile import lines_of
+from raftstate._util.textfile import EncodingError, lines_of
 from raftstate.admin.export.lines import FORMAT, End, Line, Part, Start, ThingLine
 from raftstate.admin.export.values import Data, data_of, from_json
 from raftstate.errors import InvalidArgumentError
@@ -37,10 +38,8 @@ _PIECE_LENGTH = 1 << 20
 _MESSAGE_LENGTH_MAX = 1_000
 _JSON_GROWTH = 11
 """The most JSON bytes per stored byte: a dict with the key b"" takes 31 bytes as JSON, and 3 when stored."""
-_LARGE_TYPES = re.compile(rb'"type"\s*:\s*"(checkpoint|step|memory|session|thread [a-z]+|claude entry)"')
+_LARGE_TYPES = re.compile(r'"type"\s*:\s*"(checkpoint|step|memory|session|thread [a-z]+|claude entry)"')
 """These lines are stored compressed, or in many rows. So they can hold more than a value."""
-_BLANK = " \t\r\n\ufeff\x1a\xa0"
-"""Files that were joined have byte order marks within them. Windows' `copy` ends a file with Ctrl-Z."""
 
 
 class ExportedThing:
@@ -159,48 +158,39 @@ def _cut_off(start_line: int) -> InvalidArgumentError:
 def _read_lines(path: Path) -> Iterator[tuple[int, str]]:
     number = 1
     is_empty = True
-    pieces = lines_of(path, _PIECE_LENGTH)
     try:
-        for piece in pieces:
-            raw = piece if piece.endswith(b"\n") else _read_rest_of_line(piece, pieces, number)
-            text = _decode_utf8(raw, number)
-            if text:
-                is_empty = False
-                yield number, text
-            number += 1
-    except UnicodeDecodeError:
-        raise bad_line(number, "from here on, the file is not valid UTF-16; it may be cut off") from None
+        with path.open("rb") as file, closing(lines_of(file, _PIECE_LENGTH)) as pieces:
+            for piece in pieces:
+                text = piece if piece.endswith("\n") else _read_rest_of_line(piece, pieces, number)
+                if not text.isspace():
+                    is_empty = False
+                    yield number, text.removesuffix("\n")
+                number += 1
+    except EncodingError as error:
+        raise bad_line(error.line, error.REASON) from None
     except MemoryError:
         raise _out_of_memory(number) from None
     if is_empty:
         raise bad_line(1, "the file is empty; the export that was to write it may have failed")
 
 
-def _read_rest_of_line(first: bytes, pieces: Iterator[bytes], number: int) -> bytearray:
+def _read_rest_of_line(first: str, pieces: Iterator[str], number: int) -> str:
     """Read the rest of a line. Stop as soon as it is clear that no store can hold its content."""
     limit_bytes = STATE_BYTES_MAX if _LARGE_TYPES.search(first) else VALUE_BYTES_MAX
-    line = bytearray(first)
+    line = bytearray(first.encode())
     commas = 0
     for piece in pieces:
-        line += piece
-        commas += piece.count(b",")  # each means at least one stored byte, and maybe a Python object
+        line += piece.encode()
+        commas += piece.count(",")  # each means at least one stored byte, and maybe a Python object
         if commas > limit_bytes or len(line) > _JSON_GROWTH * limit_bytes:
             raise bad_line(
                 number,
                 f"this line is too large: it has {len(line):,} bytes or more, and the limit for its content"
                 f" is {limit_bytes:,}. Keep large data in a file",
             )
-        if piece.endswith(b"\n"):
+        if piece.endswith("\n"):
             break
-    return line
-
-
-def _decode_utf8(raw: bytes | bytearray, number: int) -> str:
-    try:
-        return raw.decode().strip(_BLANK)
-    except UnicodeDecodeError as error:
-        why = f"the byte 0x{raw[error.start]:02x} is not UTF-8. Save the file as UTF-8"
-        raise bad_line(number, why) from None
+    return line.decode()
 
 
 def _out_of_memory(number: int) -> InvalidArgumentError:
@@ -213,10 +203,12 @@ def _parse_line(number: int, text: str, types: dict[str, type[Line]]) -> Line:
     except MemoryError:
         raise _out_of_memory(number) from None
     except json.JSONDecodeError as error:
-        advice = "Each line must hold one whole JSON object"
-        if error.doc[error.pos : error.pos + 1] in set("\u201c\u201d\u201e'"):
-            advice = 'JSON needs straight double quotes: "'
-        raise bad_line(number, f"this is not JSON: {error.msg}, column {error.colno}. {advice}") from None
+        found = text[error.pos : error.pos + 20]
+        raise bad_line(
+            number,
+            f"this is not JSON: {error.msg}, column {error.colno}, at {found!r}. Each line must hold one"
+            " whole JSON object",
+        ) from None
     except UnicodeEncodeError as error:
         raise bad_line(number, f"{error.object[:80]!r} is not valid Unicode") from None
     except RecursionError:

@@ -37,7 +37,6 @@ JsonOption = Annotated[bool, typer.Option("--json", help="Print only JSON to std
 
 
 PROGRESS_S = 2.0
-TOO_MANY_DIGITS = "a number has too many digits"
 _TABLE_WIDTH_MAX = 1_000
 _CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
 """Terminal control characters except tab and line feed, and the marks that change the direction of text."""
@@ -174,15 +173,13 @@ def raw_argument(argument: str) -> bytes:
 
 
 def parse_json(text: str, what: str) -> Any:
-    """Parse an argument. Raises JSONDecodeError, or InvalidArgumentError if it is too deep."""
+    """Parse an argument. Raises the parser's `DecodeError`, or InvalidArgumentError if it is too deep."""
     try:
-        return json.loads(text)
+        return msgspec.json.decode(raw_argument(text))
     except RecursionError:
         raise InvalidArgumentError(f"{what} is nested too deeply; keep it within 300 levels") from None
-    except json.JSONDecodeError:
-        raise
-    except ValueError:
-        raise json.JSONDecodeError(TOO_MANY_DIGITS, text, 0) from None
+    except UnicodeDecodeError as error:
+        raise msgspec.DecodeError(str(error)) from None
 
 
 def is_number(word: str) -> bool:

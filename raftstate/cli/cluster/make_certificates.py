@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftstate._util.permissions import make_folder, opener
+from raftstate._util.textfile import read_text
 from raftstate._util.tls import CA_FILE, CERTIFICATE_FILE, KEY_FILE
 from raftstate.cli.cluster.certs import CA_KEY_FILE
 from raftstate.errors import ConfigError, FailedPreconditionError
@@ -73,14 +74,14 @@ def make_certificate(folder: Path, name: str, hosts: Sequence[str], days: int) -
     _write(target / KEY_FILE, _key_pem(key))
     certificate = _sign(builder, ca_key)
     _write(target / CERTIFICATE_FILE, certificate)
-    _write(target / CA_FILE, (folder / CA_FILE).read_bytes())
+    _write(target / CA_FILE, read_text(folder / CA_FILE).encode())
     return _end_of(certificate)
 
 
 def _load_authority(folder: Path) -> tuple[x509.Certificate, EllipticCurvePrivateKey]:
     try:
-        certificate = x509.load_pem_x509_certificate((folder / CA_FILE).read_bytes())
-        key = load_pem_private_key((folder / CA_KEY_FILE).read_bytes(), None)
+        certificate = x509.load_pem_x509_certificate(read_text(folder / CA_FILE).encode())
+        key = load_pem_private_key(read_text(folder / CA_KEY_FILE).encode(), None)
     except OSError as error:
         raise FailedPreconditionError(
             f"no CA in {folder}: {error.filename}: {error.strerror}; make one with `raftstate certs init`, or"

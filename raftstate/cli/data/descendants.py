@@ -2,7 +2,7 @@
 
 A process group is not enough. At a terminal, the command shares its group with this process and perhaps with
 a whole pipeline. And a program may leave its group, as `timeout` and daemons do. So a process counts if its
-parent does, if it is in the command's own group, or, on Linux, if it has inherited a mark in its environment.
+parent does, if it is in the command's own group, or if it has inherited a mark in its environment.
 """
 
 from __future__ import annotations
@@ -15,23 +15,22 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 from typing import NamedTuple
+
+import psutil
 
 MARKS_VARIABLE = "RAFTSTATE_LOCK_MARKS"
 """Each `raftstate lock` adds a random mark to this variable, and its descendants inherit it."""
 _POLL_S = 0.05
-_START = 16
-"""Where /proc/PID/stat has the start time, counted from the field after the group."""
 
 
 class _Process(NamedTuple):
     pid: int
     parent: int
     group: int
-    start: str
-    """When it began. The system gives an id to another process later, so the id alone is not enough."""
-    environment: bytes
+    identity: psutil.Process
+    """Compares by id and start. The id alone is not enough: the system gives it to another process later."""
+    marks: str
 
 
 class Descendants:
@@ -47,8 +46,8 @@ class Descendants:
             command, env=environment | {MARKS_VARIABLE: marks}, process_group=0 if has_own_group else None
         )
         self._own_group = self.process.pid if has_own_group else None
-        self._known: set[tuple[int, str]] = set()
-        """Pids and start times from the last search. A process stays ours after its parent has ended."""
+        self._known: set[psutil.Process] = set()
+        """The processes of the last search. A process stays ours after its parent has ended."""
         self._forwarded: set[int] = set()
         """The signals that were sent to the command alone, and not to its descendants."""
 
@@ -100,21 +99,20 @@ class Descendants:
         """
         command = self.process.pid if self.process.poll() is None else None
         running = list(_processes())
-        mark = self._mark.encode()
         found = [
             each
             for each in running
             if each.pid == command
-            or (each.pid, each.start) in self._known
+            or each.identity in self._known
             or each.group == self._own_group
-            or mark in each.environment
+            or self._mark in each.marks
         ]
         children = found
         while children:
             pids = {each.pid for each in found}
             children = [each for each in running if each.parent in pids and each.pid not in pids]
             found += children
-        self._known = {(each.pid, each.start) for each in found}
+        self._known = {each.identity for each in found}
         return sorted(found, key=lambda each: (each.pid != self.process.pid, each.pid))
 
 
@@ -126,25 +124,13 @@ def _send(processes: list[_Process], signum: int) -> None:
 
 def _processes() -> Iterator[_Process]:
     """Yield the processes of this machine, except for zombies."""
-    return _from_proc() if sys.platform == "linux" else _from_ps()
-
-
-def _from_proc() -> Iterator[_Process]:
-    for pid in filter(str.isdecimal, os.listdir("/proc")):
+    for pid in psutil.pids():  # `process_iter` may take a new process for an ended one with the same id
         try:
-            state, parent, group, *rest = Path("/proc", pid, "stat").read_bytes().rpartition(b")")[2].split()
-        except (FileNotFoundError, ProcessLookupError, PermissionError):
-            continue  # it has ended, or /proc hides other users' processes
-        environment = b""
-        with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-            environment = Path("/proc", pid, "environ").read_bytes()
-        if state != b"Z":
-            yield _Process(int(pid), int(parent), int(group), rest[_START].decode(), environment)
-
-
-def _from_ps() -> Iterator[_Process]:
-    columns = ["-o", "pid=", "-o", "ppid=", "-o", "pgid=", "-o", "stat=", "-o", "lstart="]
-    for line in subprocess.check_output(["/bin/ps", "-A", *columns], text=True).splitlines():
-        pid, parent, group, state, start = line.split(maxsplit=4)
-        if not state.startswith("Z"):
-            yield _Process(int(pid), int(parent), int(group), start, b"")
+            process = psutil.Process(pid)
+            found = process.as_dict(["ppid", "status", "environ"])  # None for what this user may not read
+            group = os.getpgid(pid)
+        except (psutil.NoSuchProcess, psutil.AccessDenied, ProcessLookupError, PermissionError):
+            continue  # it has ended, or the system hides other users' processes
+        if found["status"] != psutil.STATUS_ZOMBIE:
+            marks = (found["environ"] or {}).get(MARKS_VARIABLE, "")
+            yield _Process(pid, found["ppid"], group, process, marks)

@@ -23,7 +23,6 @@ from raftstate.cli._shared.common import (
     tell,
 )
 from raftstate.cli._shared.remote import ClusterOptions
-from raftstate.cli.data.descendants import Descendants
 from raftstate.client import Lock
 from raftstate.client.coordination.lock_queue import TTL_S_DEFAULT
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, LockLostError
@@ -136,6 +135,8 @@ def _collecting_signals() -> Iterator[list[int]]:
 
 
 def _supervise(held: Lock, command: list[str], signals: list[int]) -> int:
+    from raftstate.cli.data.descendants import Descendants  # here, because --help needs no psutil
+
     environment = {
         **os.environ,
         "RAFTSTATE_LOCK_TOKEN": str(held.token),

@@ -7,7 +7,6 @@ import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from itertools import islice
-from json import JSONDecodeError
 from typing import Annotated, Any
 
 import msgspec
@@ -270,7 +269,7 @@ def _not_found(name: str) -> NotFoundError:
 def _parse_data(data: str | None) -> object:
     try:
         return None if data is None else parse_json(data, "--data")
-    except JSONDecodeError as error:
+    except msgspec.DecodeError as error:
         raise InvalidArgumentError(
             f"""--data takes JSON, such as '{{"number": 7}}': {error}""", field="data"
         ) from None

@@ -285,7 +285,7 @@ def send(
 ) -> None:
     """Send a job a message, such as the answer to its question.
 
-    An answer that does not fit the question's type is refused. That check needs the extra `schema`.
+    An answer that does not fit the question's type is refused.
 
     Args:
         topic: The topic that the job passes to `receive`.
@@ -304,16 +304,13 @@ def send(
         job = _require_job(queue, id) if or_add is None else queue.job(id)
         waits = () if job is None else job.waiting_for
         topics = sorted({wait.topic for wait in waits if wait.topic is not None})
-        asking = answers.typed_wait(waits, topic)
-        answers.check_answer(asking, value)
+        answers.check_answer(answers.typed_wait(waits, topic), value)
         if or_add is None:
             assert job is not None
             is_new = job.send(topic, value, id=message_id)
         else:
             new_job = {"data": json_argument(or_add), "owner": owner, "labels": labels_argument(label)}
             is_new = queue.send_or_add(id, topic, value, message_id=message_id, **new_job)
-    if is_new and asking is not None and not answers.can_check():
-        tell("the answer's type was not checked; that needs `pip install jsonschema`")
     options.report({"new": is_new}, "sent the message" if is_new else "this message was sent before")
     if is_new and topics and topic not in topics:
         tell(

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from json import JSONDecodeError
 from typing import Annotated, Any
 
+import msgspec
 import typer
 
-from raftstate.cli._shared.common import TOO_MANY_DIGITS, parse_json, tell
+from raftstate.cli._shared.common import parse_json, tell
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import RaftstateError
 from raftstate.models import Queue
@@ -27,16 +27,10 @@ def json_argument(data: str) -> Any:
     """Return the value of the argument DATA."""
     try:
         return parse_json(data, "DATA")
-    except JSONDecodeError as error:
-        if error.msg == TOO_MANY_DIGITS:
-            advice = f"{TOO_MANY_DIGITS}, so put it in double quotes"
-        elif data.lstrip().startswith(("{", "[")):
-            advice = """names and texts need double quotes, as in '{"to": "ann"}'"""
-        elif data.lower() in ("yes", "no", "true", "false"):
-            advice = f"write true or false, or for a text '\"{data}\"'"
-        else:
-            advice = f"a text needs its quotes, as in '\"{data[:40]}\"'"
-        raise typer.BadParameter(f"DATA must be JSON; {advice}") from None
+    except msgspec.DecodeError as error:
+        raise typer.BadParameter(
+            f"""DATA must be JSON, such as true, '"text"' or '{{"to": "ann"}}': {error}"""
+        ) from None
 
 
 def add(

@@ -50,8 +50,7 @@ def ui(
     """
     if missing := [name for name in _PACKAGES if find_spec(name) is None]:
         raise FailedPreconditionError(
-            "the web UI needs raftstate's extra `ui`, which is missing:"
-            f" pip install {' '.join(missing)} jsonschema"  # without it, answers to jobs are not checked
+            f"the web UI needs raftstate's extra `ui`, which is missing: pip install {' '.join(missing)}"
         )
     from raftstate.ui.server import Settings, serve
 

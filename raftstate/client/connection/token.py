@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from raftstate._util.logs import hiding_logger
-from raftstate._util.textfile import Reloaded, decoded, read_limited
+from raftstate._util.textfile import Reloaded, read_text
 from raftstate.errors import ConfigError, InvalidArgumentError
 
 TOKEN_VARIABLE = "RAFTSTATE_TOKEN"
@@ -36,7 +36,7 @@ class Token:
 
     def _read_file(self) -> str:
         try:
-            text = decoded(read_limited(Path(self._file)))
+            text = read_text(Path(self._file))
         except (OSError, ValueError) as error:
             raise ConfigError(f"can't read the token in {self._file}: {error}", field="token") from error
         return _check_token(text.strip(), f"the file {self._file}")

@@ -8,6 +8,7 @@ list with atomic operations.
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Collection
 from typing import Any
 
@@ -103,10 +104,10 @@ class ClusterThread:
 
 def _new_event_loop() -> asyncio.AbstractEventLoop:
     """uvloop takes about a fifth less processor time per call. It does not exist for Windows."""
-    try:
-        import uvloop
-    except ImportError:
+    if sys.platform == "win32":
         return asyncio.SelectorEventLoop()  # Windows' default loop can't wait for PostgreSQL's sockets
+    import uvloop
+
     return uvloop.new_event_loop()
 
 

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from raftstate._util.logs import get_logger
-from raftstate._util.textfile import Reloaded, decoded
+from raftstate._util.textfile import EncodingError, Reloaded, read_text
 from raftstate.errors import ConfigError
 
 USER_VARIABLE = "RAFTSTATE_ETCD_USER"
@@ -44,11 +44,11 @@ class Credentials:
     def _read(self) -> str:
         try:
             # Only the line end is dropped: a password may begin or end with a space.
-            password = decoded(Path(self._file).read_bytes()).rstrip("\r\n")
+            password = read_text(Path(self._file)).rstrip("\n")
         except OSError as error:
             raise ConfigError(f"can't read the file in {FILE_VARIABLE}: {error.strerror}") from None
-        except ValueError:  # its message would show a byte of the password
-            raise ConfigError(f"the password in {self._file} is not text; save it as UTF-8") from None
+        except EncodingError as error:
+            raise ConfigError(f"can't read the password in {self._file}: {error}") from None
         if not password or "\n" in password:
             raise ConfigError(f"{self._file} must have one line, with the password")
         return password

@@ -159,10 +159,8 @@ def open_events(folder: str) -> int | None:
     """
     if sys.platform != "linux":
         return None
-    try:
-        import ctypes
-    except ImportError:  # Python can be built without it
-        return None
+    import ctypes
+
     libc = ctypes.CDLL(None)
     descriptor: int = libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
     if descriptor < 0:

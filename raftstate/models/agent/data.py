@@ -105,7 +105,7 @@ def check_and_encode(data: object, kind: Any, schema: bytes) -> bytes:
 
     Raises:
         InvalidArgumentError: the data does not fit.
-        FailedPreconditionError: the package jsonschema is missing, or the schema has a bad `$ref`.
+        FailedPreconditionError: the schema has a bad `$ref`.
     """
     if is_class(kind):
         return _check_by_class(data, kind)
@@ -168,15 +168,9 @@ def _check_by_schema(data: object, schema: bytes) -> None:
 @lru_cache(maxsize=128)
 def validator_of(schema: bytes) -> Any:
     """Return jsonschema's validator for a schema. Raises as `schema_of`."""
-    try:
-        import jsonschema
-        import referencing
-    except ImportError:
-        raise FailedPreconditionError(
-            "checking data by a JSON Schema needs the package jsonschema, which is raftstate's extra"
-            " `schema`: run `pip install jsonschema`. A program can instead open the agent with its class as"
-            " type="
-        ) from None
+    import jsonschema  # here, because it takes long
+    import referencing
+
     parsed = json.loads(schema)
     kind = jsonschema.Draft202012Validator
     if isinstance(parsed.get("$schema"), str):
@@ -202,7 +196,7 @@ def _has_format(kind: Any, value: object) -> bool:
 def schema_of(kind: Any) -> bytes | None:
     """Return the schema for the argument `type`, as JSON. None: no type is given.
 
-    Raises InvalidArgumentError, or FailedPreconditionError for a schema without the package jsonschema.
+    Raises InvalidArgumentError.
     """
     if kind is None:
         return None

@@ -149,11 +149,12 @@ def test_one_persons_file_replaces_nothing_of_another(source: Place) -> None:
 
 
 MISTAKES = {
+    '\ufeff{"type": "end"}'.encode(): "line 3: this is not JSON: Expecting value, column 1, at '\\ufeff{",
     b'{"type": "message", "of": "c", "content": "x",}': "line 3: this is not JSON",
-    '{"type": “message”}'.encode(): "line 3: this is not JSON: Expecting value, column 10. JSON needs",
+    '{"type": “message”}'.encode(): "line 3: this is not JSON: Expecting value, column 10, at '“mes",
     '{"type": "message", "of": "c", "content": "Grüße"}'.encode(
         "cp1252"
-    ): "line 3: the byte 0xfc is not UTF-8",
+    ): "line 3: the file has another encoding, or is damaged; save it as UTF-8",
     b'{"type": "message", "of": "c", "contnet": 1}': "`contnet`; did you mean `content`?",
     b'{"type": "message", "of": "c", "content": 1, "content": 2}': "line 3: an object has 'content' twice",
     b'{"type": "message", "of": "c", "content": 1, "at": "2026-05-01T12:00:00"}': "timezone component",

@@ -135,7 +135,9 @@ def test_a_process_that_has_got_the_id_of_a_descendant_is_left_alone(monkeypatch
         try:
             now = list(descendants._processes())
             earlier = [
-                each._replace(parent=started.process.pid, start="0") if each.pid == stranger.pid else each
+                each._replace(parent=started.process.pid, identity=object())
+                if each.pid == stranger.pid
+                else each
                 for each in now
             ]
             with monkeypatch.context() as patch:
@@ -148,13 +150,14 @@ def test_a_process_that_has_got_the_id_of_a_descendant_is_left_alone(monkeypatch
             started.process.wait()
 
 
-def test_ps_and_proc_agree_about_a_process() -> None:
-    for source in (descendants._from_ps, descendants._from_proc):
-        found = [each[:3] for each in source() if each.pid == os.getpid()]
-        assert found == [(os.getpid(), os.getppid(), os.getpgrp())]
-
-
-def test_proc_gives_the_start_of_a_process() -> None:
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as later:
-        starts = {each.pid: int(each.start) for each in descendants._from_proc()}
-    assert 0 < starts[os.getpid()] < starts[later.pid]
+def test_a_process_is_found_with_its_parent_its_group_and_its_marks() -> None:
+    environment = os.environ | {descendants.MARKS_VARIABLE: "one two"}
+    pipe = subprocess.PIPE
+    with subprocess.Popen(
+        ["cat"], stdin=pipe, stdout=pipe, bufsize=0, env=environment, process_group=0
+    ) as child:
+        child.stdin.write(b"\n")
+        child.stdout.readline()  # now it runs with its environment
+        first, second = ([each for each in descendants._processes() if each.pid == child.pid] for _ in "12")
+    assert first == second
+    assert [(each.parent, each.group, each.marks) for each in first] == [(os.getpid(), child.pid, "one two")]

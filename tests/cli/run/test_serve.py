@@ -145,16 +145,16 @@ def test_other_lines_of_the_settings_file_are_kept(tmp_path: Path) -> None:
     rest = file.read_text()
     file.write_text('# mine\nlog_level = "error"\n  listen_client="127.0.0.1:1" # old\n' + rest)
     start(tmp_path, listen_client="127.0.0.1:2")
-    told = 'listen_client = "127.0.0.1:2"\nadvertise = "127.0.0.1:2"\n'
-    assert file.read_text() == told + '# mine\nlog_level = "error"\n' + rest
+    before = '# mine\nlog_level = "error"\n  listen_client="127.0.0.1:2" # old\n'
+    assert file.read_text().replace('advertise = "127.0.0.1:2"\n', "") == before + rest
+    assert start(tmp_path).advertise == "127.0.0.1:2"
     file.write_text('"advertise" = "h:1"\n' + rest)
-    with pytest.raises(ConfigError, match=r"can't change .*: advertise = "):
-        start(tmp_path, advertise="h:2")
-    assert file.read_text() == '"advertise" = "h:1"\n' + rest
+    start(tmp_path, advertise="h:2")
+    assert file.read_text() == '"advertise" = "h:2"\n' + rest
     # As if somebody edits the file while the node wants to write it. That may be hours after the node's
     # start.
     file.write_text("advertise = ")
-    with pytest.raises(ConfigError, match=r"can't change .*: advertise = "):
+    with pytest.raises(ConfigError, match=r"can't change advertise in .*: Invalid value"):
         keep_settings(file, {"advertise": "h:2"})
 
 

@@ -6,7 +6,6 @@ import asyncio
 import enum
 import itertools
 import random
-import sys
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -24,7 +23,6 @@ from raftstate.errors import (
     OutOfRangeError,
 )
 from raftstate.models import AsyncAgent, AsyncConversation, StateStats
-from raftstate.models.agent import data
 from raftstate.models.agent.agent import agents
 from raftstate.models.agent.rows import clear_agents
 from tests.models.agent.agents import GIVER, STATES, names
@@ -199,17 +197,15 @@ async def test_json_that_was_accepted_can_be_read_by_the_class(knows_type):
     )
 
 
-async def test_a_schema_is_never_passed_over(monkeypatch):
+async def test_a_schema_is_never_passed_over():
     store = MemoryStore()
     with pytest.raises(FailedPreconditionError, match=r"refers to 'other\.json', which is not in it"):
         await AsyncAgent(store, "b", states=STATES, type={"$ref": "other.json"}).send("invoice", 1)
     await AsyncAgent(store, "a", states=STATES, type=Case).send("invoice", {"number": 1})
-    data.validator_of.cache_clear()
-    monkeypatch.setitem(sys.modules, "jsonschema", None)
-    with pytest.raises(FailedPreconditionError, match="needs the package jsonschema"):
+    with pytest.raises(InvalidArgumentError, match="'x' is not of type 'integer'"):
         await AsyncAgent(store, "a").send("paid", {"number": "x"})
     await AsyncAgent(store, "a").send("paid")
-    assert (await AsyncAgent(store, "a", type=Case).send("invoice", {"number": 2})).position == 3
+    assert (await AsyncAgent(store, "a", type=Case).send("invoice", {"number": 2})).position == 4
 
 
 @pytest.mark.parametrize(

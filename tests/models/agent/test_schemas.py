@@ -11,8 +11,6 @@ from raftstate import InvalidArgumentError
 from raftstate.models.agent.data import check_and_encode, instance_of, schema_of
 from raftstate.models.codec import codec
 
-pytest.importorskip("jsonschema", reason="pip install '.[schema]'")
-
 
 @pytest.mark.parametrize(
     ("schema", "valid", "invalid"),

@@ -175,7 +175,7 @@ def test_a_history_is_read_in_any_encoding_that_editors_use(tmp_path: Path, enco
 def test_a_history_in_an_old_encoding_is_refused_at_its_line(tmp_path: Path) -> None:
     line = json.dumps(event(1, "invoke", "write", "größer", 1), ensure_ascii=False)
     (tmp_path / "h").write_bytes(line.encode("cp1252"))
-    with pytest.raises(HistoryError, match="line 1: not an event"):
+    with pytest.raises(HistoryError, match=r"line 1: .*save it as UTF-8"):
         list(read_history(tmp_path / "h"))
 
 
