@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import io
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import BinaryIO, Generic, TypeVar
 
@@ -30,7 +30,7 @@ class EncodingError(ValueError):
         self.line = line
 
 
-def lines_of(file: BinaryIO, piece_length: int = -1) -> Iterator[str]:
+def lines_of(file: BinaryIO, piece_length: int = -1) -> Generator[str]:
     """Yield the lines of a file, and close it. Every kind of line end becomes "\\n".
 
     With `piece_length`, a longer line comes in pieces, of which only the last has the line end.
