@@ -6,7 +6,6 @@ If the folder already has a cluster, it is resumed, as with `raftstate dev`.
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import signal
 import sys
@@ -23,7 +22,6 @@ from cluster.toxiproxy import Proxies
 from raftstate._connect import connect
 from raftstate._util.permissions import make_folder
 from raftstate.admin.local_directory import EtcdMode
-from raftstate.config.folder import keep_settings
 from raftstate.config.sources import load_settings
 from raftstate.errors import FailedPreconditionError, IndefiniteError
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster, free_ports
@@ -49,7 +47,6 @@ class LocalServices:
         power: whether its power can be cut, and its reads limited. Then all data are on a separate disk, if
             this user can mount one.
         clocks: whether clocks can be shifted.
-        streams: whether `command` knows the setting `listen_streams`. If not, a node gets it at its upgrade.
         behind: the kind of load balancer that hides the nodes; None: there is none.
         tuned: see `balancer.balancer`.
         etcd: see `LocalCluster`.
@@ -64,7 +61,6 @@ class LocalServices:
         command: Sequence[str] = SERVE_COMMAND,
         power: bool = False,
         clocks: bool = False,
-        streams: bool = True,
         behind: str | None = None,
         tuned: bool = True,
         etcd: EtcdMode | None = None,
@@ -85,11 +81,6 @@ class LocalServices:
         self._command = command
         self._upgraded: set[str] = set()
         self._proxies: Proxies | None = None
-        self._streams = streams
-        if not streams:
-            for node in self._cluster.nodes:
-                file = node.data / "node.toml"
-                file.write_text(re.sub(r"(?m)^listen_streams = .*\n", "", file.read_text()))
 
     @property
     def names(self) -> Collection[str]:
@@ -193,9 +184,7 @@ class LocalServices:
     def upgrade(self, name: str) -> None:
         """Stop a node, and restart it with the current code."""
         self.stop(name)
-        self._upgraded.update((name, *LATER))  # the cluster may soon be too new for the old code to join
-        if not self._streams:
-            keep_settings(self._cluster.node(name).data / "node.toml", {"listen_streams": f"{HOST}:0"})
+        self._upgraded.update((name, *LATER))
         self.restart(name)
 
     def cut(self, links: Iterable[Link]) -> None:

@@ -49,6 +49,7 @@ from raftstate.server.machine.rows.layout import (
     read_live_change,
     seal_many,
 )
+from raftstate.server.machine.rows.long_keys import ROW_KEY_BYTES_MAX, LongKeys
 from raftstate.server.machine.rows.tables import Table, WriteTables
 from raftstate.server.machine.types import KEYS_SINCE, Code, Fault, KeyValue, covers, failed_precondition
 
@@ -135,6 +136,13 @@ class Keyspace:
         """The results of `find` in the index since the last flush. A transaction mostly puts the keys that it
         has compared, and many puts need the same key.
         """
+
+    def take_long_keys(self) -> None:
+        """Let `tables` hold long keys from now on. Call this if the state has pieces, and before a command
+        that names a long key.
+        """
+        if not isinstance(self.tables, LongKeys):
+            self.tables = LongKeys(self.tables)
 
     def begin_batch(self, machine_version: int) -> None:
         """Choose the rules about encryption keys for the next batch."""
@@ -315,7 +323,7 @@ class Keyspace:
         )
         self.tables.delete_many(_INDEX, keys)  # `flush` has cleared `_stored`
         self._append_changes(changes)
-        self.tables.put_many(Table.MILESTONES, milestones)
+        self._put_milestones(milestones)
 
     def check_range_delete(self, found: Sequence[tuple[bytes, object]]) -> Fault | None:
         """Refuse to delete these keys, given in order, if a wrapped key is among them.
@@ -399,11 +407,17 @@ class Keyspace:
         if self.changes:
             self._append_changes(list(self.changes.items()))
         if self.milestones:
-            self.tables.put_many(Table.MILESTONES, sorted(self.milestones))
+            self._put_milestones(sorted(self.milestones))
         self.live.clear()
         self.changes.clear()
         self.milestones.clear()
         self._stored.clear()
+
+    def _put_milestones(self, rows: list[tuple[bytes, bytes]]) -> None:
+        # A long key may fit the index, and need its first pieces when a range or a lease deletes it.
+        if max(map(len, map(itemgetter(0), rows))) > ROW_KEY_BYTES_MAX:
+            self.take_long_keys()
+        self.tables.put_many(Table.MILESTONES, rows)
 
     def _append_changes(self, rows: list[tuple[bytes, bytes]]) -> None:
         self.tables.put_many(Table.CHANGES, rows, append=True)

@@ -261,7 +261,7 @@ class Leases:
         if old:
             lease = self._by_id[old]
             lease.key_count -= 1
-            # 0.7.0 restores some long keys without their weight.
+            # A restored state of machine version 6 may have long keys that their leases don't weigh.
             lease.extra_weight = max(0, lease.extra_weight - extra_weight)
             self._attached[attachment_key(old, key)] = False
             self._touched.add(old)
