@@ -15,7 +15,6 @@ from chaos.sim.run.observed import ObservedNode
 from chaos.sim.run.resizing import Resizing
 from chaos.sim.run.state_faults import StateFaults
 from raftstate.errors import FailedPreconditionError
-from raftstate.server.machine.types import MACHINE_VERSION
 from raftstate.server.node.peers.messages import PeerBody
 from raftstate.server.raft.types import Message, MessageType
 
@@ -537,7 +536,7 @@ class Operators:
             node.set_clock_rate(1.0)
             if node.paused:
                 node.resume()
-            if node.running and node.knows < MACHINE_VERSION:
+            if node.running and not node.is_upgraded:
                 cluster.crash(node.id)
             if not node.running and not node.is_gone:
                 self._restart(node)

@@ -58,6 +58,7 @@ from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.rows.layout import ChangeKind, change_key, read_change
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import (
+    MACHINE_VERSION,
     Batch,
     BatchResult,
     Cancel,
@@ -482,6 +483,7 @@ class Simulation:
         return all(
             node.driver.applied_index == ahead
             and node.driver.applied.birth is not None
+            and node.driver.applied.machine_version == MACHINE_VERSION
             and not node.driver.health.why_not_read()
             and not node.driver.stalls.why_stuck
             and not node.is_odd

@@ -120,7 +120,7 @@ def find_time(points: Sequence[Point], time_ms: int, machine_version: int) -> Ti
     if machine_version < TIMES_SINCE:
         raise UnimplementedError(
             f"times of revisions are kept from machine version {TIMES_SINCE} on, and the cluster is at "
-            f"{machine_version}; it moves there by itself once all nodes run newer software and are up"
+            f"{machine_version}; it moves there by itself once all members are up"
         )
     by_time = sorted(points, key=lambda point: point.time_ms)
     after = bisect_right(by_time, time_ms, key=lambda point: point.time_ms)

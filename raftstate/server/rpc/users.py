@@ -19,7 +19,7 @@ from raftstate.server.machine.rows.user_records import (
 from raftstate.server.machine.types import USERS_SINCE, ChangeUsers, Done
 from raftstate.server.machine.users import check_change
 from raftstate.server.node.local_service import LocalService
-from raftstate.server.node.versions import fit_change_to_version
+from raftstate.server.node.versions import refuse_too_new_change
 from raftstate.server.rpc.access import CONFIRM_S
 from raftstate.server.rpc.conversion import present_header, write_header
 from raftstate.server.rpc.refusals import raise_if_fault
@@ -65,11 +65,11 @@ class UserHandlers:
         if service.machine_version < USERS_SINCE:
             raise UnimplementedError(
                 f"users need machine version {USERS_SINCE}, and the cluster is at {service.machine_version};"
-                " it moves there by itself once all nodes run newer software and are up"
+                " it moves there by itself once all members are up"
             )
         check_cluster(request.cluster_id, service.cluster_id)
         change = _change_of(request)
-        raise_if_fault(check_change(change) or await fit_change_to_version(service, change, timeout_s))
+        raise_if_fault(check_change(change) or await refuse_too_new_change(service, change, timeout_s))
         item = ChangeUsers(change, request.cluster_id)
         index, revision, _ = await apply_item(service, item, Done, timeout_s=timeout_s)
         # The client's next call may come to this node, too, and must see the change. Even if this fails, the

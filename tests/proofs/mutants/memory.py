@@ -15,7 +15,7 @@ MUTANTS = (
         183,
         "the digest leaves out the answers that are not kept",
         Edit("raftstate/server/machine/machine.py", "if len(results.kept) < results.count:", "if False:"),
-        caught_by="test_an_entry_whose_answers_dont_fit_gets_the_released_digest_in_a_second_pass",
+        caught_by="test_an_entry_whose_answers_dont_fit_gets_the_same_digest_in_a_second_pass",
     ),
     Mutant(
         184,

@@ -34,12 +34,12 @@ from tests.server.machine.rig import (
 
 VALUE = bytes(range(250)) * 400
 READ = txn(1, (), [op_range(b"large")])
-RELEASED_DIGEST = 0x96211B089F10DAEE
-"""What 0.6.0 computes for `crowded_entry`."""
+STORED_DIGEST = 0x96211B089F10DAEE
+"""The digest of `crowded_entry` at machine version 6, if all its answers are kept."""
 
 
 def rig_with_sessions(count):
-    rig = Rig()
+    rig = Rig(machine_version=6)
     rig.write(put(1, b"large", VALUE), put(2, b"other", VALUE))
     return rig, [rig.register(nonce) for nonce in range(count)]
 
@@ -60,7 +60,7 @@ def crowded_entry(rig, sessions):
 
 
 @pytest.mark.case(183)
-def test_an_entry_whose_answers_dont_fit_gets_the_released_digest_in_a_second_pass(monkeypatch):
+def test_an_entry_whose_answers_dont_fit_gets_the_same_digest_in_a_second_pass(monkeypatch):
     monkeypatch.setattr(machine_module, "ENTRY_ANSWERS_BYTES_MAX", 350_000)
     (rig, sessions), (unlimited, _) = rig_with_sessions(5), rig_with_sessions(5)
     crowded = crowded_entry(rig, sessions)
@@ -71,7 +71,7 @@ def test_an_entry_whose_answers_dont_fit_gets_the_released_digest_in_a_second_pa
         rig.machine.apply(rig.tables, [crowded], answers_bytes_max=1),
         unlimited.apply(crowded),
     )
-    assert result.digest == whole.digest == RELEASED_DIGEST
+    assert result.digest == whole.digest == STORED_DIGEST
     assert result.items == whole.items[:3]
     assert rig.tables.dump() == unlimited.tables.dump()
 

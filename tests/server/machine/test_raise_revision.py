@@ -51,4 +51,4 @@ def test_a_revision_out_of_its_limits_is_invalid(revision: int) -> None:
 
 
 def test_it_takes_machine_version_7() -> None:
-    assert r.codes(r.Rig().write(raising(1))) == {1: Code.UNIMPLEMENTED}
+    assert r.codes(r.Rig(machine_version=6).write(raising(1))) == {1: Code.UNIMPLEMENTED}
