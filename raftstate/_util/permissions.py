@@ -51,21 +51,16 @@ def entries(folder: Path) -> list[Path]:
     return [entry for entry in folder.iterdir() if entry.name != "lost+found"]
 
 
-def shut_out_others(folder: Path) -> None:
-    """Remove the rights of group and others from a folder and everything in it, and let the owner enter all
-    of it.
+def is_private(folder: Path) -> bool:
+    """Return whether only its owner has rights on a folder. Raises OSError."""
+    return not folder.stat().st_mode & _OTHERS
 
-    An earlier release created the log's folder so that only root could enter it. Files of other users, and
-    file systems without modes, stay unchanged, because only the owner can change modes.
+
+def shut_out_others(path: Path) -> None:
+    """Remove the rights of group and others from a file or a folder, and let the owner enter a folder.
+
+    Files of other users, and file systems without modes, stay unchanged: only the owner can change modes.
     """
-    _shut_out_others(folder)
-    # From the top down, because a folder can only be read after its mode was changed.
-    for parent, folders, files in os.walk(folder):
-        for name in (*folders, *files):
-            _shut_out_others(Path(parent, name))
-
-
-def _shut_out_others(path: Path) -> None:
     with suppress(OSError):
         mode = path.lstat().st_mode
         wanted = stat.S_IMODE(mode) & ~_OTHERS | (FOLDER_MODE if stat.S_ISDIR(mode) else 0)

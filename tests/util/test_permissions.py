@@ -87,13 +87,21 @@ def test_a_snapshot_and_the_state_made_of_it_are_private(tmp_path: Path) -> None
     store.close(clean=True)
 
 
-def test_a_start_makes_an_older_directory_private(tmp_path: Path) -> None:
+def test_a_start_makes_a_copy_that_others_can_read_private(tmp_path: Path) -> None:
     write(tmp_path / "n")
     data = tmp_path / "n" / "data"
     for path in (data, *data.rglob("*")):
         path.chmod(0o755 if path.is_dir() else 0o644)
     write(tmp_path / "n")
     assert modes(data) == {}
+
+
+def test_a_start_does_not_walk_a_private_directory(tmp_path: Path) -> None:
+    write(tmp_path / "n")
+    data = tmp_path / "n" / "data"
+    (data / "identity").chmod(0o644)
+    write(tmp_path / "n")
+    assert modes(data) == {"identity": 0o644}
 
 
 @ordinary_user

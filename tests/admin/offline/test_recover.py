@@ -18,10 +18,11 @@ from raftstate.admin.offline.check import check
 from raftstate.admin.offline.recover import look, recover
 from raftstate.config.sources import load_settings
 from raftstate.errors import DataLossError, FailedPreconditionError, RaftstateError
+from raftstate.migrations.data_directory import GIVEN_UP
 from raftstate.server.app.stores import make_data
 from raftstate.server.machine.machine import Machine
 from raftstate.server.storage import replacement
-from raftstate.server.storage.directory import GIVEN_UP, DataDirectory
+from raftstate.server.storage.directory import DataDirectory
 from raftstate.server.storage.state import buffer
 from raftstate.server.storage.state.state import StateStore
 from raftstate.supervisor import LocalCluster

@@ -12,9 +12,9 @@ import pytest
 import xxhash
 
 from raftstate.errors import DataLossError, FailedPreconditionError, StorageError, WrongClusterError
+from raftstate.migrations.data_directory import GIVEN_UP
 from raftstate.server.storage.claim import is_claim
 from raftstate.server.storage.directory import (
-    GIVEN_UP,
     DataDirectory,
     Identity,
     decode_identity,
@@ -78,7 +78,7 @@ def test_a_newer_format_is_refused_even_if_the_rest_can_t_be_read(tmp_path: Path
 
 
 @pytest.mark.case(60)
-def test_the_format_is_raised_before_data_that_earlier_releases_would_misread(tmp_path: Path) -> None:
+def test_the_format_is_raised_before_data_of_a_newer_machine_version(tmp_path: Path) -> None:
     DataDirectory.create(tmp_path, MINE).close()
     raise_format(tmp_path, 4)
     assert decode_identity(tmp_path / "identity").format_version == 1

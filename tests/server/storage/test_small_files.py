@@ -13,12 +13,12 @@ import pytest
 
 from raftstate.config.owner_token import owner_token, read_owner_token
 from raftstate.errors import DataLossError, FailedPreconditionError
+from raftstate.migrations.data_directory import GIVEN_UP
 from raftstate.server.machine.types import Member
 from raftstate.server.node.members.founding import begin, read_founding, write_founding
 from raftstate.server.node.members.member_cache import note_members, noted_members
 from raftstate.server.storage import files
 from raftstate.server.storage.directory import (
-    GIVEN_UP,
     DataDirectory,
     Identity,
     decode_identity,
