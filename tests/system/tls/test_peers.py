@@ -10,6 +10,7 @@ import pytest
 
 from raftstate._util.tls import Certificates
 from raftstate._util.tls_listener import Security
+from raftstate.server.machine.types import MACHINE_VERSION
 from raftstate.server.node.members import first_start
 from raftstate.server.node.peers.frames import Channel, FrameReader, Hello, Welcome, encode
 from raftstate.server.node.peers.links import LinkEvents, LocalPeer, PeerLinks
@@ -29,7 +30,7 @@ def links(node_id: int, security: Security | None, peers: dict[int, str]) -> Pee
         admit=lambda hello: Welcome(),
         takes=lambda peer, incarnation, body: True,
     )
-    local = LocalPeer(CLUSTER, node_id, 1, machine_version=1, security=security)
+    local = LocalPeer(CLUSTER, node_id, 1, machine_version=MACHINE_VERSION, security=security)
     return PeerLinks(local, {peer: (address,) for peer, address in peers.items()}, events, seed=node_id)
 
 
@@ -52,7 +53,7 @@ async def answer(port: int, certificates: Path | None) -> Welcome | None:
     async with asyncio.timeout(10):
         reader, writer = await asyncio.open_connection(LOOPBACK, port, ssl=context)
         try:
-            writer.write(encode(Hello(CLUSTER, 2, 1, 1, Channel.CONTROL)))
+            writer.write(encode(Hello(CLUSTER, 2, 1, 1, Channel.CONTROL, MACHINE_VERSION)))
             [welcome] = FrameReader().feed(await reader.read(4_096))
         except (ConnectionError, ValueError):
             return None
@@ -64,7 +65,7 @@ async def answer(port: int, certificates: Path | None) -> Welcome | None:
 
 @pytest.mark.gate
 async def test_the_port_accepts_nodes_and_no_clients(port: int, node: Path, authority: Authority) -> None:
-    assert await answer(port, node) == Welcome(tells_status=True)
+    assert await answer(port, node) == Welcome("", MACHINE_VERSION, tells_status=True)
     assert await answer(port, authority.issue("user")) is None
 
 
@@ -80,7 +81,7 @@ async def test_a_new_node_without_tls_logs_that_it_needs_certificates(
     monkeypatch.setattr(first_start, "REPORT_FIRST_S", 0.0)
     monkeypatch.setattr(first_start, "REPORT_S", 0.0)
     monkeypatch.setattr(first_start, "ASK_S", 0.01)
-    local = LocalPeer(CLUSTER, 2, 1, machine_version=1, wiped=True)
+    local = LocalPeer(CLUSTER, 2, 1, machine_version=MACHINE_VERSION, wiped=True)
     peers = {1: (f"{LOOPBACK}:{port}",)}
     asking = asyncio.create_task(first_start.ask_for_place(local, peers, (LOOPBACK, 0), f"{LOOPBACK}:1", 1))
     try:

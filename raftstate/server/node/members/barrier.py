@@ -32,9 +32,6 @@ the most up-to-date log among them. It has every committed entry, because quorum
 of the commit, then either an old voter wins, or a node that knows asks for its vote or refuses one. By rule 3
 it then knows, and the new voters elect it. A replaced node counts as down here: its data are given up. A
 joint change is two such steps.
-
-**Earlier releases** know all these entries, and ignore the commit index in a vote. So a mixed cluster is
-safe. Rules 1 and 2 need only the leader to follow them. Rule 3 needs both nodes.
 """
 
 from __future__ import annotations

@@ -137,14 +137,13 @@ class PeerAccess:
             )
         if hello.from_id == own.node_id:
             return Welcome(f"node {hello.from_id} is this node itself")
-        was_removed = self._was_removed(hello.from_id)
-        if self.identity.detect_foreign(hello, was_removed=was_removed):
+        if self.identity.detect_foreign(hello):
             return Welcome(
                 f"node {own.node_id} is of another cluster with the same id, and does not know the caller",
                 reason=Reason.WRONG_CLUSTER,
             )
         known = self._incarnations.get(hello.from_id, 0)
-        if was_removed:
+        if self._was_removed(hello.from_id):
             return Welcome(
                 f"node {hello.from_id} was removed from the cluster",
                 reason=self._final_reason_if_sure(Reason.REMOVED, hello),
@@ -169,8 +168,7 @@ class PeerAccess:
     def _final_reason_if_sure(self, reason: Reason, hello: Hello) -> Reason:
         """Return `reason`, which makes a running caller halt for good, or OTHER if this node is not sure."""
         # This node's state may be wrong, or it may be in the wrong cluster.
-        is_sure = self._driver.health.may_read and self.identity.may_judge(hello)
-        return reason if is_sure or hello.wiped else Reason.OTHER
+        return reason if self._driver.health.may_read or hello.wiped else Reason.OTHER
 
     def takes(self, peer: int, incarnation: int, body: PeerBody) -> bool:
         """Return whether the driver may have a message that a peer sent under an incarnation.

@@ -164,7 +164,7 @@ def test_a_leader_that_removed_itself_may_still_get_reports_of_its_log_writes(se
     leader = cluster.elect()
     cluster.run_for(0.2)
     leader.disk_delay_ms = 10
-    # A leader may inherit such an entry from an earlier release.
+    # A stored log may have such an entry.
     leader.driver.raw.propose_conf_change(ConfChange(ConfChangeType.REMOVE_NODE, leader.id))
     for number in range(60):
         cluster.put(leader.id, f"k{number}")
@@ -224,7 +224,7 @@ def test_an_old_directory_that_is_started_by_mistake_does_not_replace_its_succes
         for _ in range(8):
             cluster.run_for(0.05)
             for node in (cluster.nodes[1], cluster.nodes[2]):
-                node.receive(3, ReplaceRequest(1, "old:9"))
+                node.receive(3, ReplaceRequest(1, "old:9", 7, True))
     assert cluster.elect().driver.applied.member(3).incarnation == 2  # type: ignore[union-attr]
     assert successor.failures == []
     assert all(node.membership.addresses.announced == {} for node in cluster.nodes.values())
