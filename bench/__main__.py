@@ -3,19 +3,19 @@
     python -m bench all --json bench/results.json
     python -m bench compare --workload get --concurrency 1,64 --peers etcd,redis --seconds 5 --json -
     python -m bench compare --workload put-unary --concurrency 1,64 --peers etcd
-    python -m bench compare --workload put --concurrency 1 --runs 7 --against 99c2b6cc
+    python -m bench compare --workload put --concurrency 1 --runs 7 --against 9e859e1d
     python -m bench write --concurrency 1,64,256,1024 --seconds 5
     python -m bench lone --peers etcd,redis
     python -m bench native
     python -m bench native --cases put,lone-get --peers etcd --runs 1 --seconds 0.5
-    python -m bench native --cases many-put,secure-put --against 445a29ab
+    python -m bench native --cases many-put,secure-put --against 9e859e1d
     python -m bench idle --peers etcd
-    python -m bench calls --against 445a29ab
+    python -m bench calls --against 9e859e1d
     python -m bench calls --cases put,watched-put --modules --trace out/calls
     python -m bench agents --json -
     python -m bench sessions
     python -m bench jobs --peers dramatiq
-    python -m bench durable --engines postgres --against 99c2b6cc --runs 5
+    python -m bench durable --engines postgres --against 9e859e1d --runs 5
     python -m bench follow
     python -m bench pages
     python -m bench memory --memories 100000 --alone
@@ -25,12 +25,12 @@
     python -m bench postgres --parts put,jobs
     python -m bench sqlite --parts calls start
     python -m bench lag --runs 3 --peers etcd-batched,etcd,release
-    python -m bench lag --rates 2000,8000,12000 --runs 7 --peers etcd-batched --against 99c2b6cc
+    python -m bench lag --rates 2000,8000,12000 --runs 7 --peers etcd-batched --against 9e859e1d
     python -m bench lag --rates 2000,4000,highest --cores 1 --peers etcd-batched
     python -m bench overload --runs 3
     python -m bench failover --times 25 --peers etcd
     python -m bench fleet
-    python -m bench fleet --parts burst,expiry --runs 3 --against 23b75639
+    python -m bench fleet --parts burst,expiry --runs 3 --against 9e859e1d
     python -m bench growth
     python -m bench recovery --megabytes 1024
     python -m bench large --keys 300000 --runs 3

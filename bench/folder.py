@@ -23,12 +23,10 @@ from bench import options
 from bench.folder_client import KEYS
 from bench.output import ROOT, progress
 from bench.systems import UnavailableError
-from chaos.live.released import released_command
+from chaos.live.released import RELEASE, released_command
 from raftstate.errors import FailedPreconditionError
 
 HELP = "measure a folder's host and guest, and how long a guest waits when the host ends"
-RELEASE = "05b4839f"
-"""The last release in which one process had a folder to itself."""
 RATIOS = {
     "alone_over_released_put": ("alone put", "released put"),
     "guest_over_host_put": ("guest put", "host put"),

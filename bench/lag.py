@@ -7,7 +7,7 @@ take turns, and the times of all runs are pooled. `spread` has the lowest and th
     raftstate      idle, at 50 % and 80 % of its highest load, with more than it can carry, and at the highest
     etcd-batched   at the same rates and at its own highest, with concurrent puts in one transaction
     etcd           with a call for each put, at shares of its own highest load, in one run
-    release        an earlier release of raftstate, at the same rates, in one run
+    release        raftstate 0.8.0, at the same rates, in one run
 
 An overloaded leader may answer so late that its follower shows a write first. That counts as a lag of 0, and
 can hold for a whole run of etcd. The time from the sending is not flattered by that.
@@ -31,11 +31,12 @@ from rich.table import Table
 
 from bench import against, lag_run
 from bench.compare import in_turns
-from bench.folder import RELEASE, unpack_release
+from bench.folder import unpack_release
 from bench.options import numbers, positive, positive_int
 from bench.output import progress
 from bench.processes import on_cores
 from bench.systems import OURS, etcd, parse_peers
+from chaos.live.released import RELEASE
 from raftstate.admin.lag_probe import summary
 
 HELP = "measure how soon a follower shows a write, beside etcd"

@@ -133,7 +133,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of this measurement."""
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument("--runs", type=positive_int, default=3, help="runs of each subject")
-    parser.add_argument("--release", type=Path, help="a checkout of an earlier release, for `start`")
+    parser.add_argument("--release", type=Path, help="a checkout of another commit, for `start`")
 
 
 def run(args: argparse.Namespace) -> dict[str, Any]:

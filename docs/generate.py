@@ -404,7 +404,7 @@ def _figures(run: dict[str, Any]) -> list[tuple[str, str]]:
 
 
 def _reader_rows(readers: list[dict[str, Any]]) -> list[tuple[str, str]]:
-    if not readers:  # records of older releases have none
+    if not readers:  # some records have none
         return []
     rows = {
         "bounded reads and reads of mirrors": ("bounded", "mirrored"),

@@ -163,7 +163,7 @@ async def start(
         tls: the certificates of the nodes; None: no TLS.
         command: runs a node.
         transport: how the client reaches such nodes, for the report.
-        options: further arguments of `LocalCluster`. With `--against`, that may be an earlier release's.
+        options: further arguments of `LocalCluster`. With `--against`, that may be another commit's.
     """
     cluster = LocalCluster(scratch / "raftstate", nodes=3, port=0, tls=tls, command=command, **options)
     try:

@@ -99,7 +99,7 @@ class Load:
         endpoints: name of each node, or of the balancer -> host:port; new clients read the present ones.
         seed: the seed for random operations.
         rate: share of the usual rate of operations.
-        long_keys: whether some keys are long. Older releases refuse those.
+        long_keys: whether some keys are long. While a cluster is upgraded, it may refuse those.
     """
 
     def __init__(

@@ -87,7 +87,7 @@ class ClusterDirectory:
 
     def keep_etcd(self, name: str, wanted: EtcdSettings) -> None:
         """Change a node's settings for etcd's API."""
-        # Settings that are off are removed, because earlier releases refuse a file that names them.
+        # Off is the default, so such a setting is removed.
         values = {setting: value or None for setting, value in wanted._asdict().items()}
         keep_settings(self.of_node(name) / "node.toml", values)
 

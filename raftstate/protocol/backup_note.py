@@ -46,7 +46,7 @@ class LastBackup(msgspec.Struct, frozen=True):
 class FailedBackup(msgspec.Struct, frozen=True):
     """A backup that failed, when (in ms since 1970) and why, and the cluster that was to be backed up.
 
-    `place`: its name, without secrets; empty: 0.7.0 or earlier wrote the note.
+    `place`: its name, without secrets; empty: the note has none.
     """
 
     time_ms: int

@@ -42,7 +42,7 @@ revision, by the revision of the last change, or by value (as bytes). Ties are i
 class _Answered:
     """Holds a result's node outside its fields.
 
-    Programs store results, and 0.7.0 can't read one with an unknown field. A `__dict__` won't do either,
+    Programs store results, and 0.8.0 can't read one with an unknown field. A `__dict__` won't do either,
     because serializers would take it for the whole result.
     """
 

@@ -1,7 +1,7 @@
 """`raftstate trust`: lets a stopped node use its state again, although the node had found it damaged.
 
 Nodes quarantine a damaged state, and get another one from a node that is known to be right. There may be
-none, for example after all nodes ran an older release that takes the data of a newer one for damage.
+none, for example if all nodes have found damage at the same time.
 """
 
 from __future__ import annotations

@@ -71,7 +71,9 @@ class _Slot:
     length_s: float
     end_s: float
     ttl_ms_max: int
-    """A day for TTLs of up to a day. Clients of 0.7.0 share those leases, and its nodes grant no more."""
+    """A day for TTLs of up to a day. Programs of 0.8.0 share those leases, and expect that. A cluster below
+    machine version 7 also grants no more.
+    """
     ids: Iterator[int]
     """The shared ids to try for the slot's next leases."""
     lease: asyncio.Task[_Lease] | None = None

@@ -301,8 +301,8 @@ class KvCalls(ValueCalls):
 
         Raises:
             InvalidArgumentError: the key is out of its limits; nothing was sent.
-            UnimplementedError: a member runs an older release, or the store is an etcd and
-                `keep_other_history` is set.
+            UnimplementedError: `keep_other_history` is set, and the store is an etcd, or an upgraded
+                cluster whose members have not all been up yet.
             RaftstateError: otherwise as `put`.
         """
         erased = await self._write(Erase(key, keep_other_history=keep_other_history), timeout)

@@ -79,8 +79,7 @@ class MemberCalls(BaseClient):
             FailedPreconditionError: the name or an address is in use, another change is in progress, or the
                 member has already joined; the message says which. Nothing was changed.
             ResourceExhaustedError: there are too many members. At most 7 may be voters and 7 learners.
-            UnimplementedError: a node of the cluster runs an older release, or the store is a SQLite file, a
-                PostgreSQL or an etcd.
+            UnimplementedError: the store is a SQLite file, a PostgreSQL or an etcd.
             NoLeaderError: no leader accepted the request in time; nothing was changed.
             IndefiniteError: the request was sent, but its answer was lost. `members` shows the outcome.
             ClosedError: the client is closed.

@@ -36,7 +36,8 @@ class TimeCalls(BaseClient):
         Raises:
             InvalidArgumentError: it is not a valid time; nothing was sent.
             OutOfRangeError: it is before all known times.
-            UnimplementedError: some nodes still run an older release, or the store is an etcd.
+            UnimplementedError: the store is an etcd, or an upgraded cluster whose members have not all been
+                up yet.
             RaftstateError: otherwise as `get`.
         """
         require_history(self.endpoints, "know which revision was when")

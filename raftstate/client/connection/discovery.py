@@ -95,8 +95,8 @@ class Discovery:
         births = {reply.header.birth for reply in replies.values()}
         if len(births) < 2:
             return replies
-        # Nodes without a birth are of an older release, or behind. They belong to whichever cluster has most
-        # addresses without them, or have most themselves.
+        # Nodes without a birth are new, or behind. They belong to whichever cluster has most addresses
+        # without them, or have most themselves.
         for birth in sorted(births, reverse=True):
             same_birth = {each: reply for each, reply in replies.items() if reply.header.birth == birth}
             if self._is_majority(same_birth):

@@ -114,10 +114,10 @@ class Survey:
         first = max(indirect, key=lambda node: node.leader_id > 0)
         via = first.endpoint
         nodes = []
-        with suppress(RpcFailure):  # as from an older release
+        with suppress(RpcFailure):  # the caller then reports the others as not reached
             reply = await self._ask_good_node(via, with_peers=True)
             nodes = [node_status(via, each) for each in (reply, *reply.peers)]
-        # An older node gives its peers no status. Try to meet the leader, because it tells whom it hears.
+        # That node may be cut off from the leader. Try to meet the leader, because it tells whom it hears.
         with suppress(TimeoutError):
             async with asyncio.timeout(self._timeout_s):
                 for _ in range(ATTEMPTS):

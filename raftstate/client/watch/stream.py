@@ -6,7 +6,7 @@ the client leaves its node, every watch is created again on the next node, from 
 current ones.
 
 A node sends heartbeats on a quiet stream, and each message says whether the node hears a leader. So the
-client asks a healthy node nothing. Older nodes and other engines are asked for their status instead.
+client asks a healthy node nothing. Other engines are asked for their status instead.
 
 The client leaves a node in these cases:
 

@@ -2,7 +2,7 @@
 
 The process that holds the data directory's lock is the host. It listens on the directory's socket from just
 after it has locked the directory until just before it unlocks it. The others are its guests. A holder without
-a socket does not share: it is an earlier release, an offline command, or on a network file system.
+a socket does not share: it is an offline command, or on a network file system.
 """
 
 from __future__ import annotations

@@ -24,9 +24,7 @@ if TYPE_CHECKING:
 
 
 NO_ANSWER = b"commit"
-"""The context of an append that only announces a commit. It is answered only if it doesn't fit the log.
-Older releases answer it anyway.
-"""
+"""The context of an append that only announces a commit. It is answered only if it doesn't fit the log."""
 
 
 def _heard_from_leader(raft: Raft, message: Message) -> None:

@@ -14,11 +14,11 @@ proof is a quorum of nodes that were each still in T at some moment *since the q
 An answer to a later heartbeat shows such a moment. So does the question itself: its `log_term` is the term in
 which its sender asked. And the leader is in T when it handles the question. If these two nodes are a quorum,
 as any two of three voters are, the leader answers at once. Otherwise it sends heartbeats, as it does for a
-learner, and for an older release, whose `log_term` is 0.
+learner, and for a question whose `log_term` is 0.
 
 A node that replaces another one doesn't know its predecessor's votes, so it can return to T. The leader must
-not get its questions while it counts the predecessor (`node.members.peer_access`). Leaders of older releases
-do get them, so a node also names no term until it is in its own configuration.
+not get its questions while it counts the predecessor (`node.members.peer_access`). As a second guard, a node
+names no term until it is in its own configuration.
 
 The argument needs no order between those moments, and no limit on a delay. But a question's term says nothing
 about reads that begin later. So it counts for this one question, and never in `read_only`.

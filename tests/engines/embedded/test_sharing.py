@@ -164,7 +164,7 @@ def test_a_host_that_stands_still_is_named_and_not_pushed_aside(start, folder, u
 
 
 def test_a_holder_without_a_socket_is_left_alone(folder, url, monkeypatch):
-    """Earlier releases and offline commands hold the lock like this."""
+    """Offline commands hold the lock like this."""
     monkeypatch.setattr(sharing, "SOCKET_S", 0.05)
     raftstate.connect(url).close()
     held = DataDirectory.open(folder / "data")

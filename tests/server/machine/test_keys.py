@@ -182,7 +182,7 @@ def test_a_range_delete_writes_the_same_rows_in_every_release() -> None:
     rig.write(grant(1, 7), *(put(n, key, lease=7 * (n % 3 == 0)) for n, key in enumerate(keys, 2)))
     rig.write(put(1, b"k3"), delete(2, b"k", b"l"), put(3, b"k3"), delete(4, b"k3", b"k4"), put(5, b"z"))
     rows = b"".join(key + row for table in rig.tables.dump().values() for key, row in sorted(table.items()))
-    # As the first release wrote them: nodes of all releases must agree.
+    # Stored logs must replay to these rows.
     assert (rig.machine.digest, xxh3_64_intdigest(rows)) == (7083549364156488855, 17655723098188209937)
 
 

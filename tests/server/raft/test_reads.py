@@ -142,7 +142,7 @@ def test_a_leader_that_is_no_voter_any_more_does_not_count_itself() -> None:
     assert not answers_at_once(node, 2)
 
 
-def test_a_question_of_an_older_release_or_of_another_term_gets_heartbeats() -> None:
+def test_a_question_without_a_term_or_of_another_term_gets_heartbeats() -> None:
     node = leading(stored((1,)))
     assert [answers_at_once(node, 2, term) for term in (0, 1, 2, 3)] == [False, False, True, False]
 

@@ -50,17 +50,6 @@ def test_a_status_arrives_as_it_was_sent() -> None:
     assert got.progress == (types.PeerProgress(1, 20, 22, "replicate", True, 1, 9, heard=True),)
 
 
-def test_an_older_leader_hears_the_members_that_are_active_or_have_a_lag() -> None:
-    given = [
-        {},
-        {"recently_active": True},
-        {"visibility_lag_ms": 0},
-        {"recently_active": True, "heard": False},
-    ]
-    progress = node_status("h", cluster_pb2.StatusResponse(progress=given)).progress
-    assert [peer.heard for peer in progress] == [False, True, True, False]
-
-
 async def test_a_status_can_wait_for_a_leader(served) -> None:
     served.node.leader_id = 0
     held = served.cluster.Status(cluster_pb2.StatusRequest(wait_for_leader_ms=600_000), timeout=600)

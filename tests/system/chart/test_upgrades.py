@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from chaos.live.released import RELEASE
 from tests.support.etcd_server import needs_etcd
 from tests.system.chart.helm import (
     CHART,
@@ -218,11 +219,9 @@ def test_a_reinstall_keeps_the_certificates_and_refuses_nodes_that_they_lack(rel
 
 
 @pytest.mark.slow
-def test_an_install_of_the_first_released_chart_upgrades_and_rolls_back(
-    release: Release, tmp_path: Path
-) -> None:
+def test_an_install_of_the_chart_of_0_8_0_upgrades_and_rolls_back(release: Release, tmp_path: Path) -> None:
     old = tmp_path / "chart.tgz"
-    command = ["git", "archive", "--prefix=raftstate/", f"--output={old}", "ef8d5cf5:docker/chart"]
+    command = ["git", "archive", "--prefix=raftstate/", f"--output={old}", f"{RELEASE}:docker/chart"]
     if subprocess.run(command, cwd=ROOT, check=False).returncode:
         pytest.skip("can't get the released chart from git")
     release.helm("install", old)

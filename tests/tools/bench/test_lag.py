@@ -141,12 +141,12 @@ def test_lag_returns_the_delays_of_each_system_under_each_load() -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 def test_lag_at_fixed_rates_compares_each_run_with_another_commit() -> None:
-    done = bench("lag", "--seconds", "0.2", "--rates", "100,300", "--against", "99c2b6cc", "--json", "-")
+    done = bench("lag", "--seconds", "0.2", "--rates", "100,300", "--against", "9e859e1d", "--json", "-")
     assert done.returncode == 0, done.stderr
     figures = json.loads(done.stdout)
     assert (figures["highest_per_s"], list(figures["pairs"])) == ({}, ["rate100", "rate300"])
     for load, compared in figures["pairs"].items():
-        rows = [figures["systems"][name][load] for name in ("raftstate", "99c2b6cc")]
+        rows = [figures["systems"][name][load] for name in ("raftstate", "9e859e1d")]
         assert compared["propagation_p99_ms"]["values"] == [[row["propagation_ms"]["p99"] for row in rows]]
         assert all(0 < row["load_per_s"] <= int(load.removeprefix("rate")) for row in rows)
 
@@ -155,9 +155,9 @@ def test_lag_at_fixed_rates_compares_each_run_with_another_commit() -> None:
 @pytest.mark.processes
 def test_compare_reports_each_pair_of_runs() -> None:
     sizes = "--seconds", "0.1", "--runs", "2", "--concurrency", "1", "--keys", "uniform:10"
-    done = bench("compare", *sizes, "--against", "99c2b6cc", "--json", "-")
+    done = bench("compare", *sizes, "--against", "9e859e1d", "--json", "-")
     assert done.returncode == 0, done.stderr
     figures = json.loads(done.stdout)
     of_each = zip(*figures["pairs"]["p50_ms"]["values"], strict=True)
-    for name, values in zip(("raftstate", "99c2b6cc"), of_each, strict=True):
+    for name, values in zip(("raftstate", "9e859e1d"), of_each, strict=True):
         assert figures["systems"][name]["spread"]["p50_ms"] == sorted(values)

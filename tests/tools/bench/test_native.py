@@ -43,8 +43,8 @@ def test_each_row_of_a_full_table_is_one_line_of_120_columns():
     its = [
         {case: dict.fromkeys(tables.FIGURES, value) for case in tables.CASES} for value in (10e3, 20e3, 22e3)
     ]
-    names = ("raftstate", "445a29ab", "raftstate_own", "etcd", "floor")
-    figures = native.figures_of(dict.fromkeys(names, its), "445a29ab")
+    names = ("raftstate", "9e859e1d", "raftstate_own", "etcd", "floor")
+    figures = native.figures_of(dict.fromkeys(names, its), "9e859e1d")
     printed = io.StringIO()
     native.print_figures(Console(file=printed, width=120), parse_arguments(["native"]), figures)
     lines = [" ".join(line.split()) for line in printed.getvalue().splitlines()]

@@ -1,7 +1,7 @@
 """Encodes the measurements that travel in heartbeats and their answers.
 
-They use fields of `Message` that the core ignores in these two types. So they cost no messages, and releases
-that don't know a measurement ignore it and send 0. The choice of fields is part of the peer protocol.
+They use fields of `Message` that the core ignores in these two types. So they cost no messages. The
+choice of fields is part of the peer protocol.
 
 `round_trips`, `lag`, `stalls` and `flow.lag_limit` take the measurements. Safety never depends on them.
 """
@@ -55,7 +55,7 @@ class HeartbeatAnswer(msgspec.Struct, gc=False):
     """False if the follower would decline leadership because of its health."""
     is_unasked: bool = False
     """Whether it follows a large entry, and no heartbeat (`flow.lag_limit`). It travels as a `late_ns`
-    without an echo, so older releases take it for a usual answer.
+    without an echo.
     """
 
     @classmethod

@@ -56,10 +56,7 @@ class Appends:
         self.by_peer = self._asked_ns, self._entries_ns, self._withheld
 
     def asked(self, peer: int) -> None:
-        """Take note that a follower has asked for a read index, and send it the withheld append.
-
-        A sole voter sends no heartbeat with its answer, and older releases take no commit index from that.
-        """
+        """Take note that a follower has asked for a read index, and send it the withheld append."""
         self._last_asked_ns = self._clock.monotonic_ns()
         self._asked_ns[peer] = self._last_asked_ns
         self._raw.announce_commits()

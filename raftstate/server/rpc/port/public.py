@@ -71,7 +71,7 @@ class PublicServices:
             f"/{reflection.SERVICE_NAME}/ServerReflectionInfo": partial(_serve, self._reflect),
         }
         """By the paths of their methods."""
-        if hasattr(health_pb2, "HealthListRequest"):  # old releases of the package lack this method
+        if hasattr(health_pb2, "HealthListRequest"):  # some supported versions of the package lack it
             self.handlers[f"/{health.SERVICE_NAME}/List"] = partial(_serve, self._list)
 
     def set_health(self, works: Mapping[str, bool]) -> None:

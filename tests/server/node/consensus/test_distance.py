@@ -173,7 +173,7 @@ def test_status_shows_the_round_trips_and_doctor_finds_a_node_that_answers_no_re
     play(80, act)
 
 
-def test_a_follower_of_an_older_release_has_an_unknown_round_trip_and_is_not_taken_for_far() -> None:
+def test_a_follower_without_echoes_has_an_unknown_round_trip_and_is_not_taken_for_far() -> None:
     cluster, leader = spread(15, 15, 15)
 
     def without_echo(_node: SimNode, _to: int, body: PeerBody) -> None:

@@ -87,7 +87,7 @@ def test_a_spike_stays_for_a_status_and_longer_for_a_scrape() -> None:
         (lambda cluster: cluster.nodes[3].driver.health.limit("state", "damaged", may_read=False), 0.1),
         (lambda cluster: setattr(cluster.nodes[3].driver.lag, "report", lambda _: None), 0.1),
     ],
-    ids=["dead", "cut off", "leader cut off", "paused", "refuses reads", "older release"],
+    ids=["dead", "cut off", "leader cut off", "paused", "refuses reads", "no reports"],
 )
 def test_the_lag_is_unknown_without_reports(fault: Callable[[SimCluster], None], within_s: float) -> None:
     cluster, leader = spread(0, 0, 0)

@@ -17,7 +17,7 @@ class Hold(StrEnum):
     APPLY_RATE = auto()
     """The log has room, but work would enter faster than the nodes can apply it."""
     FOLLOWER_LAG = "contention"
-    """See `lag_limit`. The label is that of earlier releases."""
+    """See `lag_limit`. Dashboards and alerts know it by this label."""
     GATHERING = auto()
     """Renewals wait for more of them."""
 

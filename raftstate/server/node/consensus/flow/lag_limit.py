@@ -15,7 +15,7 @@ One follower must not hold the cluster back:
 - The waits take at most `WAIT_SHARE` of the time. A follower that needs more falls behind, and so does a dead
   one. Then it is dropped. It counts again when it has caught up, or for another try after `RECENT_NS`.
 
-Older releases don't report, so nobody waits for them. Safety never depends on this rule.
+Safety never depends on this rule.
 """
 
 from __future__ import annotations
