@@ -40,6 +40,12 @@ async def act(url: str, action: str) -> None:
                 await JobDriver().run_async(store, order, skip=0)
 
 
+def results(url: str) -> dict[str, list[int | None]]:
+    """Return the result of each job."""
+    with raftstate.connect(url) as store:
+        return {job.id: job.result(0) for job in store.queue(order).jobs()}
+
+
 def main() -> None:
     """Call `act` with the command's arguments."""
     asyncio.run(act(*sys.argv[1:]))

@@ -1,8 +1,7 @@
-"""Stores and reads values that get notes. A release runs this, too; see `test_notes`."""
+"""Stores and reads values that get notes. 0.3.0 has run `begin`; see `make_jobs`."""
 
 from __future__ import annotations
 
-import sys
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -86,12 +85,3 @@ def check_results(url: str) -> None:
 def check_states(url: str) -> None:
     with raftstate.connect(url, timeout=60) as store:
         assert store.workflow("w").restore(type=Case).state == store.agent("a", type=Case).data() == CASE
-
-
-if __name__ == "__main__":
-    print(raftstate.__file__)
-    begun_by_others, imported, own = sys.argv[1:]
-    finish(begun_by_others)
-    check_states(begun_by_others)
-    finish(imported)
-    begin(own)

@@ -11,11 +11,16 @@ import pydantic
 import pytest
 
 import raftstate
+from raftstate.migrations.jobs import migrate_jobs
+from raftstate.models.queue.stored import rows
 from tests.compat import typed, with_typed
-from tests.compat.releases import UNORDERED, each_with
+from tests.compat.releases import NEWEST, each_with
 from tests.compat.stored import places
 from tests.compat.typed import Era, Receipt
 from tests.compat.waits import TIMEOUT_S
+from tests.migrations.stopping import stopping_after
+from tests.models.memory_store import StoppedError
+from tests.support.commands import Run
 
 
 def before(*steps: str) -> list[Receipt]:
@@ -26,6 +31,8 @@ def after(*steps: str) -> list[Receipt]:
     return [Receipt(step, Era.AFTER) for step in steps]
 
 
+FIRST = "99c2b6cc"
+"""The first release with typed jobs."""
 INVALID = ["ValidationError", [["int_parsing", "score"]]]
 DECLINED = ["DeclinedError", [7, {"retry": False}]]
 PAID = before("charge", "reserve", "box")
@@ -56,7 +63,7 @@ ENDS: dict[str, Any] = {
     "undoing": "cancelled",
     "crashed": ["whole before", "cut after"],
 }
-# An export drops the attributes of a dead job's error. These errors need them, so they become a
+# Its export drops the attributes of a dead job's error. These errors need them, so they become a
 # `JobFailedError`. "calling" gets its child's error only after the import, so its handler does not run.
 ENDS_OF_EXPORT = ENDS | dict.fromkeys(
     ["caught/knife", "caught/pack[1]", "caught/grade", "calling/grade", "calling"], "dead"
@@ -142,7 +149,7 @@ def check_stream(job: raftstate.Job, recorded: dict[str, Any]) -> None:
         assert list(job.events(after=old[-1].id)) == new
 
 
-@pytest.mark.parametrize("release", each_with("typed.json", quick=(UNORDERED,)))
+@pytest.mark.parametrize("release", each_with("typed.json", quick=(FIRST, NEWEST)))
 @places
 def test_typed_jobs_go_on_with_their_steps_errors_and_streams(
     release: Path, place: str, tmp_path: Path, request: pytest.FixtureRequest
@@ -159,9 +166,46 @@ def test_typed_jobs_go_on_with_their_steps_errors_and_streams(
         jobs = typed.jobs(store, programs)
         typed.unblock(jobs)
         ends = typed.work(url, programs.all, lambda: {label: end_of(jobs[label]) for label in ENDS})
-        assert ends == (ENDS_OF_EXPORT if place == "export" else ENDS)
+        assert ends == (ENDS_OF_EXPORT if (release.name, place) == (FIRST, "export") else ENDS)
 
         check_effects(old_effects, effects.read_text().splitlines()[len(old_effects) :])
         assert set(typed.jobs(store, programs)) == {*jobs, "not begun/box"}
         for label in STREAMS:
             check_stream(jobs[label], recorded["streams"][label])
+
+
+@pytest.mark.gate
+@pytest.mark.sqlite
+@pytest.mark.parametrize("release", each_with("typed.json", quick=(FIRST, NEWEST)))
+@pytest.mark.parametrize("way", ["killed migration", "restore", "restore into", "restore jobs"])
+def test_results_and_idempotency_keys_outlast_a_killed_migration_and_a_restore_of_old_rows(
+    release: Path, way: str, tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with with_typed.opened(release / "typed.tar.xz", "sqlite", tmp_path, None) as (url, effects):
+        programs, old_effects = typed.Programs(effects, Era.AFTER), effects.read_text().splitlines()
+        if way == "killed migration":
+            monkeypatch.setattr(rows, "_REWRITTEN_AT_ONCE", 1)
+            with raftstate.connect(url, timeout=60) as store, pytest.raises(StoppedError):
+                store._run(migrate_jobs(stopping_after(5, store._async), None))
+        else:
+            assert run("backup", tmp_path / "backup", "--url", url).code == 0
+            with raftstate.connect(url, timeout=60) as store:
+                tops = [
+                    f"{job.queue}:{job.id}" for job in typed.jobs(store, programs).values() if not job.parent
+                ]
+            url = f"embedded:{tmp_path / 'restored'}"
+            target = {
+                "restore": [tmp_path / "restored"],
+                "restore into": ["--into", url, "--prefix", ""],
+                "restore jobs": ["--into", url, *(f"--only=job:{each}" for each in tops)],
+            }[way]
+            restored = run("restore", tmp_path / "backup", *target)
+            assert restored.code == 0, restored.err
+
+        with raftstate.connect(url, timeout=60) as store:
+            jobs = typed.jobs(store, programs)
+            typed.unblock(jobs)
+            assert (
+                typed.work(url, programs.all, lambda: {label: end_of(jobs[label]) for label in ENDS}) == ENDS
+            )
+        check_effects(old_effects, effects.read_text().splitlines()[len(old_effects) :])

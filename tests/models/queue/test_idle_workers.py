@@ -16,7 +16,7 @@ from raftstate.models.agent.rows import TIMEOUT, AgentRows
 from raftstate.models.base.claim import duty
 from raftstate.models.base.records import now_ms
 from raftstate.models.queue.stored.record import JobRecord
-from raftstate.models.queue.stored.wait_record import HELD
+from raftstate.models.queue.stored.wait_record import HELD, NEVER_MS, WaitRecord
 from raftstate.models.queue.worker import agenda, finder, peers, store_speed
 from raftstate.models.queue.worker.finder import ON_DUTY
 from tests.models.queue import queues
@@ -150,7 +150,9 @@ async def test_the_last_worker_recovers_the_job_of_all_that_died(store, crowd, m
 
 async def test_a_death_makes_all_workers_look_at_a_held_job(store, crowd):
     await crowd.start(limit=5)
-    await store.put(store.queue("q")._rows.key("parked on", HELD, 1, "a"), b"")
+    rows, hold = store.queue("q")._rows, WaitRecord(name="held", kind="message", since_ms=1, topic=HELD)
+    await rows.commit(rows.change(None, JobRecord("a", data=b"\xc0", due_ms=NEVER_MS, waits=(hold,))))
+    await crowd.active()
     await crowd.kill(next(iter(crowd.runners)))
     await until_async(
         lambda: all(each.requests and not runner.held.is_outdated for runner, each in crowd.runners.items())
@@ -273,3 +275,37 @@ def test_a_full_agenda_still_looks_in_time_for_the_rows_that_it_has_dropped(monk
     for key in (b"1", b"2", b"3"):
         looks.remove(key)
     assert looks.next_s == 3
+
+
+@pytest.mark.parametrize(("kind", "places"), [("plain", 1), ("waits", 3), ("has a child", 4)])
+@pytest.mark.parametrize("settings", [{}, {"limit": 5, "fair": True}], ids=["free", "limits"])
+async def test_a_worker_gets_only_the_events_of_waiting_jobs(
+    crowd, store, settings, kind, places, monkeypatch
+):
+    """`places`: how often this job or its child enters the list of waiting jobs."""
+
+    async def function(job):
+        for number in range(10):
+            await job.step(f"step {number}", int)
+        if job.data == "waits":
+            await job.receive("go")
+        if job.data == "has a child":
+            await job.join("end", [await job.start("child", store.queue("q"), "child")])
+
+    def note(self, event, agenda):
+        events.append(self._rows.elements(event.key)[0])
+        return on_event(self, event, agenda)
+
+    events, on_event = [], finder.JobFinder._on_event
+    monkeypatch.setattr(finder.JobFinder, "_on_event", note)
+    for _ in range(4):
+        await crowd.add(function, **settings)
+    await crowd.active()
+    job = await store.queue("q").add(kind, owner="ann")
+    if kind == "waits":
+        await crowd.active()
+        await job.send("go")
+    await job.result(60)
+    await crowd.active()
+    assert set(events) == {"waiting"}
+    assert len(events) <= places * 2 * 4  # a put and a delete for each worker

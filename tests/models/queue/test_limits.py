@@ -36,7 +36,6 @@ async def test_a_limit_holds_over_all_workers_and_can_be_changed(store: raftstat
     queue, held = store.queue("q"), Held()
     for id in "bcd":
         await queue.add(id=id)
-    assert (await store.range(*queue._rows.span("waiting"))).kvs == ()  # where earlier releases look
     async with queue.worker(held, grace=0), store.queue("q").worker(held, grace=0):
         first, _ = await held.began.get(), await held.began.get()
         assert await offered(queue) == []

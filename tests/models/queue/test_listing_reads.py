@@ -155,7 +155,7 @@ async def test_upkeep_deletes_the_time_rows_of_jobs_that_were_deleted_or_added_a
     rows = queue._rows
     kept, deleted, anew = [job._record async for job in queue.jobs()]
     later = anew.with_times(anew.created_ms, anew.added_ms + 1)
-    for old, new in (deleted, None), (anew, None), (None, later):  # as an earlier release does it
+    for old, new in (deleted, None), (anew, None), (None, later):  # as a program that knows no time rows
         known = (each for each in rows.change(old, new).operations if unpack(each.key)[2] != "added")
         await store.txn().then(*known).commit()
     await store.upkeep()
@@ -182,6 +182,7 @@ async def test_children_with_all_their_rows_fill_a_commit_that_etcd_takes(store,
         return commit(rows, change, timeout)
 
     monkeypatch.setattr(JobRows, "commit", measure)
+    await store.queue(refund).set_limits(fair=True)
     await store.queue(order).add(owner="ann")
     await run(store, order)
     assert 120 <= max(sizes) <= 126

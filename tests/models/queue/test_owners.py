@@ -48,7 +48,7 @@ async def test_a_forget_takes_all_rows_of_a_job(sealed: raftstate.AsyncClient) -
     await queue.add(id="daily", cron="@daily", owner="ann")
     await sealed.forget("ann")
     left = [queue._rows.elements(row.key) for row in (await sealed.range(*queue._rows.span())).kvs]
-    assert left == [("workers", "limits")]
+    assert left == []
 
 
 @pytest.mark.gate

@@ -30,6 +30,8 @@ from itertools import groupby, islice, takewhile, zip_longest
 from typing import NamedTuple
 from zlib import crc32
 
+from msgspec.structs import replace
+
 from raftstate._util.tasks import cancel_all
 from raftstate.errors import DataLossError, OutOfRangeError
 from raftstate.models.base.change import Change
@@ -355,8 +357,11 @@ class JobFinder:
                     room = await self._room(limits, key_hash, count) if key_hash else count
                     if room:
                         turns.append(_Turn(start, room, list(rows_of_key)))
-        claimable = {row.key for row in self._claimable_rows([row for turn in turns for row in turn.rows])}
-        shares = [[row for row in turn.rows if row.key in claimable][: turn.room] for turn in turns]
+        ready = {row.key: self._as_ready_row(row) for turn in turns for row in turn.rows}
+        claimable = {row.key for row in self._claimable_rows(list(ready.values()))}
+        shares = [
+            [row for row in turn.rows if ready[row.key].key in claimable][: turn.room] for turn in turns
+        ]
         chosen: list[Row] = []
         for next_of_each_key in zip_longest(*shares):
             for turn, row in zip(turns, next_of_each_key, strict=True):
@@ -364,6 +369,10 @@ class JobFinder:
                     chosen.append(row)
                     self._next_key = turn.next_key
         return await self._decode_jobs(chosen)
+
+    def _as_ready_row(self, by_key: Row) -> Row:
+        """Return the same job's row in the list of ready jobs, whose key decides whose share it is."""
+        return replace(by_key, key=self._rows.key("waiting", "now", *self._rows.elements(by_key.key)[2:]))
 
     # ---- shares, and waiting
 

@@ -1,0 +1,115 @@
+"""Programs of the last release add, answer, delete and run jobs beside this code, and none is lost."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+
+import pytest
+
+from chaos.live.released import released_command
+from raftstate.errors import FailedPreconditionError
+from raftstate.models.base.tuples import prefix_range, unpack
+from raftstate.testing import JobDriver
+from tests.compat import messages
+from tests.compat.releases import NEWEST
+from tests.compat.with_models import ROOT
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.gate, pytest.mark.processes, pytest.mark.sqlite]
+limits = pytest.mark.parametrize("limits", [{}, {"limit": 2, "limit_per_key": 1}], ids=["free", "by key"])
+
+BEGIN = """
+import sys, raftstate
+assert "released" in raftstate.__file__
+store = raftstate.connect(sys.argv[1], timeout=60)
+queue = store.queue("q")
+"""
+ADD = """
+queue.add(id="plain")
+queue.add(id="owned", owner="ann")
+queue.add(id="keyed", key="k", delay=0.1)
+queue.add(id="first", group="g", owner="ann")
+queue.add(id="second", group="g", owner="ann")
+queue.send_or_add("sent", "event", "hello")
+"""
+IDS = "plain", "owned", "keyed", "first", "second"
+
+
+@pytest.fixture(scope="module")
+def python(tmp_path_factory):
+    try:
+        env, path, python, *_ = released_command(tmp_path_factory.mktemp("released") / NEWEST, NEWEST)
+    except FailedPreconditionError as error:
+        pytest.skip(error.message)  # a copy without the git history
+    return [env, f"{path}:{ROOT}", python, "-P", "-c"]
+
+
+@pytest.fixture
+def release(python, url):
+    """Runs some lines with the release's code."""
+    return lambda code: subprocess.run([*python, f"{BEGIN}{code}\nstore.close()", url], check=True)
+
+
+def answer(job):
+    return job.receive("event") if job.id in ("sent", "parked") else job.id
+
+
+def results(queue):
+    return {job.id: job.result(60) for job in queue.jobs()}
+
+
+def lists(store):
+    found = {unpack(row.key)[2] for row in store.range(*prefix_range(("queue", "q")), keys_only=True)}
+    return found - {"record", "of", "owner", "workers"}
+
+
+@limits
+def test_a_worker_that_is_running_takes_the_jobs_that_the_release_adds_and_wakes(store, release, limits):
+    queue = store.queue("q", **limits)
+    queue.add(id="parked", owner="bob")
+    with queue.worker(answer, ttl=2):
+        until(lambda: queue.job("parked").waiting_for)
+        release(f'{ADD}queue.send_or_add("parked", "event", "woken")')
+        assert results(queue) == {id: id for id in IDS} | {"sent": "hello", "parked": "woken"}
+    assert {job.tries for job in queue.jobs()} == {1}
+
+
+@limits
+def test_the_release_runs_the_jobs_of_this_code_and_upkeep_deletes_what_it_leaves(store, release, limits):
+    queue = store.queue("q", **limits)
+    exec(ADD)
+    for id in ("cancelled", "deleted"):
+        queue.add(id=id, owner="bob")
+    release("""
+queue.job("cancelled").cancel()
+queue.job("deleted").delete()
+queue.work(lambda job: job.receive("event") if job.id == "sent" else job.id, until_empty=True)
+""")
+    assert queue.job("cancelled").status == "cancelled"
+    queue.job("cancelled").delete()
+    assert results(queue) == {id: id for id in IDS} | {"sent": "hello"}
+    store.upkeep()
+    assert lists(store) == {"ended"}
+
+
+def test_this_code_runs_no_job_that_the_release_has_cancelled_under_limits_by_key(store, release):
+    queue = store.queue("q", fair=True)
+    for id in ("cancelled", "deleted", "stays"):
+        queue.add(id=id, owner="ann")
+    release('queue.job("cancelled").cancel(); queue.job("deleted").delete()')
+    JobDriver().run({queue: answer})
+    assert {job.id: job.status for job in queue.jobs()} == {"cancelled": "cancelled", "stays": "done"}
+    assert lists(store) == {"ended"}
+
+
+@pytest.mark.parametrize("sides", ["rnr", "rnn", "nnr", "nrn", "rrn"])
+def test_a_message_in_time_wins_and_is_read_once(release, url, sides):
+    for action, side in zip(("park", "send", "work"), sides, strict=True):
+        if side == "r":
+            release(
+                f"import asyncio, tests.compat.messages as m; asyncio.run(m.act(sys.argv[1], {action!r}))"
+            )
+        else:
+            asyncio.run(messages.act(url, action))
+    assert messages.results(url) == {id: [7, None] for id in messages.JOBS}
