@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from chaos.sim.run.events import KEYS, Event, how_it_ended, short
 from raftstate.pb.v1.pipeline_pb2 import Command, CommandBatch
 from raftstate.pb.v1.txn_pb2 import Compare
-from raftstate.server.machine.limits import KEY_BYTES_MAX, SHORT_KEY_BYTES_MAX
+from raftstate.server.machine.limits import KEY_BYTES_MAX
 from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.types import Answer, Batch, BatchResult, Cancelled, Code, Refused
 from raftstate.server.node.consensus.read_index import ReadDone
@@ -103,7 +103,7 @@ class Slot:
         if kind == 0:
             put.key = b""
         elif kind == 1:
-            put.key = bytes((KEY_BYTES_MAX if self._sim.long_keys.is_used else SHORT_KEY_BYTES_MAX) + 1)
+            put.key = bytes(KEY_BYTES_MAX + 1)
         elif kind == 2:
             put.MergeFromString(_UNKNOWN_FIELD)
         batch = CommandBatch(commands=[command])
