@@ -41,7 +41,6 @@ $(VENV)/.python:
 
 $(VENV)/.run: $(VENV)/.python pyproject.toml constraints.txt
 	@echo "installing raftstate into $(VENV)"
-	@rm -rf raftstate.egg-info  # left by installs of 0.6.0 and earlier, whose version Python would report
 	@$(PY) -m pip install $(PIP_FLAGS) -c constraints.txt -e .
 	@touch $@
 
@@ -150,7 +149,7 @@ years: $(VENV)/.all  ## [Prove] Pack years into repetitions on every engine, and
 
 .PHONY: replays
 replays: $(VENV)/.all  ## [Prove] Judge the ledgers of jobs under each edit and fault. Replay 3,000 random concurrent jobs on SQLite, and 200 each on three nodes and PostgreSQL (an hour).
-	@$(PY) -m tests.system.ledger --processes 2 --against 708c6cac
+	@$(PY) -m tests.system.ledger --processes 2 --against 9e859e1d
 	@$(PY) -m tests.system.replays --programs 3000 --store sqlite
 	@$(PY) -m tests.system.replays --programs 200 --store cluster --first-seed 3000
 	@$(PY) -m tests.system.replays --programs 200 --store postgres --first-seed 3200

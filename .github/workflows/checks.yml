@@ -24,7 +24,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # the tests run earlier releases from the history
+          fetch-depth: 0 # the tests run the last release from the history
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:

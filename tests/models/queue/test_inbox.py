@@ -168,7 +168,7 @@ async def test_an_answer_after_a_rival_s_deadline_is_refused(store, clock):  # n
 @pytest.mark.parametrize(("by", "struck"), [("send", "ship"), ("send_or_add", "receive")])
 @pytest.mark.parametrize("is_race", [False, True])
 @pytest.mark.parametrize("scope", ["call", "job"])
-async def test_a_tidy_cancel_after_a_message_lands_as_released(store, by, struck, is_race, scope):
+async def test_a_tidy_cancel_after_a_message_lands_in_the_right_call(store, by, struck, is_race, scope):
     seen = []
 
     @raftstate.job(cancel_scope=scope)
@@ -232,7 +232,7 @@ async def test_a_retry_from_a_step_puts_the_messages_of_send_or_add_back_in_orde
     await run(store, order)
     await queue.send_or_add("o", A, 4)
     job = await queue.job("o")
-    for at in () if has_numbers else range(3):  # as earlier releases store them
+    for at in () if has_numbers else range(3):  # stored waits may lack them
         key = job._rows.keys_of(job._record).named(StepRow.WAIT, f"part {at}")
         wait = codec.decode_row((await store.get(key)).value, WaitRecord, "a wait")
         await store.put(key, codec.encode_row(replace(wait, number=None)))

@@ -198,7 +198,7 @@ async def test_a_child_s_error_with_its_own_constructor_is_a_job_failed_error_to
             raise DeclinedError(Reason.NO_FUNDS)
         try:
             await job.join("paid", [await job.start("pay", queue)])
-        except raftstate.JobFailedError as error:  # as programs of earlier releases do
+        except raftstate.JobFailedError as error:
             seen.append(isinstance(error, DeclinedError) and "has failed for good" in error.message)
             await job.sleep("back off", DAY)
 

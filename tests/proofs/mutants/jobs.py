@@ -43,7 +43,11 @@ MUTANTS = (
     Mutant(
         198,
         "a sender ends the parked wait itself, so a deploy that renames the wait loses the message",
-        Edit(f"{_QUEUE}/inbox.py", "if _needs_hand_over(job, wait):", "if True:"),
+        Edit(
+            f"{_QUEUE}/inbox.py",
+            "change + _put_for_wait(keys, wait, number, data)",
+            "change + _put_wait(keys, replace(wait.ended(data, number), is_woken=True))",
+        ),
         caught_by="test_a_renamed_wait_loses_no_message",
     ),
     Mutant(

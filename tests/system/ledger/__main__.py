@@ -15,7 +15,6 @@ from pathlib import Path
 from raftstate.errors import FailedPreconditionError
 from tests.system.ledger.cases import Case, all_cases, quick_cases, sample
 from tests.system.ledger.judge import VERDICTS
-from tests.system.ledger.release import HAS_OPTION
 from tests.system.ledger.runner import Result, regressions, run_apart, run_here
 
 
@@ -44,9 +43,6 @@ def _arguments() -> argparse.Namespace:
 
 def _chosen(given: argparse.Namespace) -> list[Case]:
     cases = all_cases()
-    if not HAS_OPTION:
-        print("This release has no cancel_scope=, so the cases with the option are left out.")
-        cases = [case for case in cases if not case.has_option]
     named = [case for case in cases if case.name in given.match]
     cases = named or [case for case in cases if all(text in case.name for text in given.match)]
     return quick_cases(cases) if given.quick else sample(cases, given.one_in)

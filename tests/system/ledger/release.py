@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import datetime
@@ -15,9 +14,6 @@ import raftstate
 from tests.system.ledger.cases import verb_of
 from tests.system.ledger.shapes import order
 from tests.system.ledger.world import FLAKY, SOLD_OUT, World
-
-HAS_OPTION = "cancel_scope" in inspect.signature(raftstate.job).parameters
-"""Whether the installed release knows `cancel_scope=`."""
 
 
 class BugError(Exception):

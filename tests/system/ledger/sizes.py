@@ -1,6 +1,6 @@
 """More programs, each just past a limit in `raftstate.models.queue.run`. `shapes` explains their calls.
 
-The numbers are literal, so that these programs also run on earlier releases.
+The numbers are literal, so that these programs also run on the last release.
 """
 
 from __future__ import annotations

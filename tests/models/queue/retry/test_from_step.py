@@ -28,10 +28,10 @@ def queue(store: raftstate.AsyncClient) -> AsyncQueue:
     return store.queue("q", retries=0, wait=0)
 
 
-@pytest.fixture(params=["noted", "released", "clocks run backwards"])
+@pytest.fixture(params=["noted", "without notes", "clocks run backwards"])
 def order(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Stores the timeline as this release does, as earlier ones did, or with useless times."""
-    if request.param == "released":
+    """Stores the timeline with its notes, without them, or with useless times."""
+    if request.param == "without notes":
         monkeypatch.setattr(CallOrder, "with_notes", lambda _, entry: entry)
     elif request.param != "noted":
         monkeypatch.setattr(claim, "now_ms", count(1_700_000_000_000, -1_000).__next__)

@@ -91,7 +91,7 @@ async def test_a_step_that_has_run_again_gets_no_warning_even_if_a_retry_drops_i
     await assert_told(store, added, order, caplog, is_told=False)
 
 
-async def test_a_running_step_that_a_released_worker_has_left_in_an_earlier_round(store, caplog):
+async def test_a_running_step_that_is_left_of_an_earlier_round(store, caplog):
     @raftstate.job
     async def bill(job: AsyncJobContext, month: int) -> None:
         if month == 1:
