@@ -21,6 +21,7 @@ import msgspec
 from raftstate._util.shell import with_commands
 from raftstate.admin.follower_lag import lag_text
 from raftstate.admin.plural import counted
+from raftstate.admin.units import duration_text, size_text
 from raftstate.models import Wait
 from raftstate.models.queue.stored.wait_record import HELD, answers_to
 from raftstate.ui.events import as_json
@@ -64,22 +65,13 @@ def number(value: float | None) -> str:
 
 
 def size(size_bytes: int | None) -> str:
-    """Return a size in the unit that suits it."""
-    for unit, factor in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if size_bytes and size_bytes >= factor:
-            return f"{size_bytes / factor:,.1f} {unit}"
-    return number(None) if size_bytes is None else counted(size_bytes, "byte")
+    """Return a size, which may be unknown."""
+    return number(None) if size_bytes is None else size_text(size_bytes)
 
 
 def duration(seconds: float | None) -> str:
-    """Return a duration in the unit that suits it."""
-    if seconds is None:
-        return number(None)
-    for unit, factor in (("d", 86_400), ("h", 3_600), ("min", 60), ("s", 1)):
-        if seconds >= (1 if unit == "s" else 2) * factor:
-            count = seconds / factor
-            return f"{round(count, 1):g} {unit}" if count < 10 else f"{count:,.0f} {unit}"
-    return f"{seconds * 1_000:,.0f} ms"
+    """Return a duration, which may be unknown."""
+    return number(None) if seconds is None else duration_text(seconds)
 
 
 def utc(moment: datetime) -> str:

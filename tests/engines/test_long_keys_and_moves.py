@@ -17,6 +17,7 @@ from raftstate.client.api import kv
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.engines.postgres import schema as schemas
 from raftstate.protocol.operations import RaiseRevision
+from raftstate.ui.spans import span_of
 from tests.support.etcd_server import EtcdServer, needs_etcd
 from tests.support.postgres_server import ON_POSTGRES, marked
 
@@ -240,3 +241,16 @@ async def test_a_database_takes_revisions_up_to_its_limit_and_goes_on_above_it(s
         assert (await anext(watch)).value == b"2"
     with pytest.raises(raftstate.OutOfRangeError, match="future"):
         await store.get("a", revision=1 << 60)
+
+
+@pytest.mark.gate
+@on(ALL)
+def test_the_ui_s_span_of_all_keys_can_be_read_and_watched(url):
+    """It ends behind the longest key."""
+    keys = [b"a", b"\xfe"] if url.startswith("etcd") else [b"a", LAST_KEY]
+    start, end = span_of(b"")
+    with raftstate.connect(url, timeout=60) as store, store.watch(start, range_end=end) as watch:
+        for key in keys:
+            store.put(key, b"")
+        assert [pair.key for pair in store.range(start, end)] == keys
+        assert [next(watch).kv.key for _ in keys] == keys

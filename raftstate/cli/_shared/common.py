@@ -173,13 +173,11 @@ def raw_argument(argument: str) -> bytes:
 
 
 def parse_json(text: str, what: str) -> Any:
-    """Parse an argument. Raises the parser's `DecodeError`, or InvalidArgumentError if it is too deep."""
+    """Parse an argument. Raises `DecodeError`, `UnicodeDecodeError`, or InvalidArgumentError if too deep."""
     try:
         return msgspec.json.decode(raw_argument(text))
     except RecursionError:
         raise InvalidArgumentError(f"{what} is nested too deeply; keep it within 300 levels") from None
-    except UnicodeDecodeError as error:
-        raise msgspec.DecodeError(str(error)) from None
 
 
 def is_number(word: str) -> bool:
@@ -199,11 +197,6 @@ def interval_arguments(
         raise InvalidArgumentError("give START and END, or --prefix, not both", field="prefix")
     first, last, stem = (None if each is None else raw_argument(each) for each in (start, end, prefix))
     return first, last, stem
-
-
-def megabytes(size_bytes: int) -> str:
-    """Return a readable size."""
-    return f"{size_bytes / 1e6:,.1f} MB"
 
 
 def bytes_field(name: str, raw: bytes) -> dict[str, str]:

@@ -23,11 +23,11 @@ from raftstate.admin.backup.reader import select, time_text, verify
 from raftstate.admin.backup.status_notes import note_failure
 from raftstate.admin.backup.writer import STORE_S, Backup, PlaceInUseError, begin_backup
 from raftstate.admin.looking import allow_making, require_store
+from raftstate.admin.units import size_text
 from raftstate.cli import EXIT_INTERRUPTED
 from raftstate.cli._shared.common import (
     ProgressPrinter,
     interrupted_once,
-    megabytes,
     new_table,
     print_json,
     print_table,
@@ -224,7 +224,7 @@ def _run_backups(
     has_finished_one = False
 
     def progress(done: Progress) -> None:
-        print_progress(f"copied {done.keys:,} of {done.keys_total:,} keys, {megabytes(done.bytes)}")
+        print_progress(f"copied {done.keys:,} of {done.keys_total:,} keys, {size_text(done.bytes)}")
 
     async def run() -> None:
         nonlocal backup, has_finished_one
@@ -284,7 +284,7 @@ def _report(files: Files, chain: Chain, removed: int, *, json: bool) -> None:
     stored = sum(part.bytes for part in chain.parts)
     typer.echo(
         f"stored revision {point.revision:,} in {files.name}, with all changes since"
-        f" {chain.base_revision:,}: {megabytes(stored)}"
+        f" {chain.base_revision:,}: {size_text(stored)}"
     )
     sys.stdout.flush()
 
@@ -332,7 +332,7 @@ def _list(catalog: Catalog, *, json: bool) -> None:
         for point in chain.points:
             size = sum(part.bytes for part in chain.parts if part.first <= point.revision)
             table.add_row(
-                time_text(point.time_ms), f"{point.revision:,}", f"{chain.base_revision:,}", megabytes(size)
+                time_text(point.time_ms), f"{point.revision:,}", f"{chain.base_revision:,}", size_text(size)
             )
     print_table(table)
 

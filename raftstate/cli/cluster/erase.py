@@ -9,7 +9,8 @@ from typing import Annotated
 import msgspec
 import typer
 
-from raftstate.cli._shared.common import megabytes, print_json, print_text, raw_argument
+from raftstate.admin.units import size_text
+from raftstate.cli._shared.common import print_json, print_text, raw_argument
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client, MemberErase, NodeStatus
 from raftstate.client.connection.engine import POSTGRES, engine_of, require_history
@@ -128,7 +129,7 @@ def defragment(
             after = _await_rebuild(client, each)
             done.append({"node": name, "before_bytes": before_bytes, "after_bytes": after.state_bytes})
             if not options.json:
-                print_text(f"{name}: {megabytes(before_bytes)}, now {megabytes(after.state_bytes)}")
+                print_text(f"{name}: {size_text(before_bytes)}, now {size_text(after.state_bytes)}")
     if options.json:
         print_json({"nodes": done})
 

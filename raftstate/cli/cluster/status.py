@@ -22,10 +22,10 @@ from raftstate.admin.doctor.progress import disk_text
 from raftstate.admin.follower_lag import follower_lags_ms, lag_text
 from raftstate.admin.looking import missing_store
 from raftstate.admin.summary import Summary, summary
+from raftstate.admin.units import size_text
 from raftstate.cli._shared.common import (
     console,
     interrupted_once,
-    megabytes,
     new_table,
     print_json,
     print_table,
@@ -206,7 +206,7 @@ def _database_table(store: NodeStatus) -> Table:
     table = new_table("server", *numbers, right=numbers)
     clients = store.sessions if engine_of([store.endpoint]) is POSTGRES else "-"  # SQLite has no count
     counts = store.revision, store.compacted_revision, store.keys, store.leases, clients
-    size = megabytes(store.log_bytes + store.state_bytes)
+    size = size_text(store.log_bytes + store.state_bytes)
     table.add_row(store.version, *map(str, counts), size)
     return table
 
@@ -243,7 +243,7 @@ def _progress_table(nodes: list[NodeStatus]) -> Table:
             indexes = (node.commit_index, node.applied_index, node.durable_applied_index)
             contents = (node.compacted_revision, node.keys, node.leases, node.watches)
             sizes = (node.log_bytes, node.state_bytes)
-            table.add_row(node.name, *map(str, indexes + contents), *map(megabytes, sizes))
+            table.add_row(node.name, *map(str, indexes + contents), *map(size_text, sizes))
     return table
 
 
@@ -263,9 +263,9 @@ def _details_table(nodes: list[NodeStatus]) -> Table:
                 f"{node.digest:016x}",
                 node.metrics_address or "none",
                 f"{node.checkpoint_age_ms / 1_000:.1f} s",
-                megabytes(node.disk_free_bytes),
-                megabytes(node.log_map_bytes),
-                megabytes(node.state_map_bytes),
+                size_text(node.disk_free_bytes),
+                size_text(node.log_map_bytes),
+                size_text(node.state_map_bytes),
             )
     return table
 
@@ -303,10 +303,10 @@ def _notes(nodes: list[NodeStatus]) -> Iterator[Text]:
         if node.error:
             yield Text(f"{node.endpoint}: {node.error}", style="red")
         if node.rebuild:
-            copied = f"{megabytes(node.rebuild_done_bytes)} of {megabytes(node.rebuild_total_bytes)}"
+            copied = f"{size_text(node.rebuild_done_bytes)} of {size_text(node.rebuild_total_bytes)}"
             yield Text(f"{node.name}: rewriting its files ({node.rebuild}), {copied}")
         if node.snapshot:
-            done = f", {megabytes(node.snapshot_done_bytes)} of {megabytes(node.snapshot_total_bytes)}"
+            done = f", {size_text(node.snapshot_done_bytes)} of {size_text(node.snapshot_total_bytes)}"
             yield Text(f"{node.name}: {node.snapshot} a snapshot{done if node.snapshot_total_bytes else ''}")
         if node.erased_index < node.last_erase_index:
             yield Text(f"{node.name}: still has erased data in its files")

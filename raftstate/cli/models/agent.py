@@ -15,6 +15,7 @@ from prometheus_client.metrics_core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 from rich.text import Text
 
+from raftstate.admin.units import duration_text
 from raftstate.cli._shared.common import (
     cell,
     format_time,
@@ -269,7 +270,7 @@ def _not_found(name: str) -> NotFoundError:
 def _parse_data(data: str | None) -> object:
     try:
         return None if data is None else parse_json(data, "--data")
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidArgumentError(
             f"""--data takes JSON, such as '{{"number": 7}}': {error}""", field="data"
         ) from None
@@ -296,12 +297,7 @@ def _data_cell(data: object) -> Text:
 
 
 def _duration(seconds: float | None) -> str:
-    if seconds is None:
-        return ""
-    for unit, unit_s in (("d", 86_400), ("h", 3_600), ("min", 60)):
-        if seconds >= unit_s:
-            return f"{seconds / unit_s:,.1f} {unit}"
-    return f"{max(0, seconds):.1f} s"
+    return "" if seconds is None else duration_text(max(0, seconds))
 
 
 # ---- the figures of all agents, for Prometheus

@@ -27,7 +27,7 @@ def json_argument(data: str) -> Any:
     """Return the value of the argument DATA."""
     try:
         return parse_json(data, "DATA")
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise typer.BadParameter(
             f"""DATA must be JSON, such as true, '"text"' or '{{"to": "ann"}}': {error}"""
         ) from None

@@ -377,7 +377,7 @@ def _filters(metadata: list[str] | None, since: str | None, until: str | None) -
             raise InvalidArgumentError(f"--metadata takes KEY=VALUE, got {pair!r:.80}", field="metadata")
         try:
             wanted[key] = parse_json(text, "--metadata")
-        except msgspec.DecodeError:
+        except (msgspec.DecodeError, UnicodeDecodeError):
             wanted[key] = text
     return {"metadata": wanted, **period_of(since, until)._asdict()}
 

@@ -32,7 +32,8 @@ from rich.table import Table
 
 from raftstate._connect import connect
 from raftstate._util.lifeline import Lifeline
-from raftstate.cli._shared.common import console, interrupted_once, megabytes, print_json
+from raftstate.admin.units import size_text
+from raftstate.cli._shared.common import console, interrupted_once, print_json
 from raftstate.cli.run import demo_worker
 from raftstate.cli.run.demo_store import Replication, show_replication
 from raftstate.cli.run.demo_worker import Manifest, Report
@@ -375,7 +376,7 @@ def _show(output: Console, outcome: Outcome) -> None:
         "create p50 / p99", f"{outcome.create_ms['p50']:.1f} ms / {outcome.create_ms['p99']:.1f} ms"
     )
     share = outcome.stored_bytes / outcome.state_bytes
-    sizes = f"{megabytes(outcome.stored_bytes)} / {megabytes(outcome.state_bytes)} ({share:.1%})"
+    sizes = f"{size_text(outcome.stored_bytes)} / {size_text(outcome.state_bytes)} ({share:.1%})"
     table.add_row("stored / state", sizes)
     if outcome.failover_ms is not None:
         table.add_row(

@@ -42,9 +42,9 @@ def test_an_operator_finds_a_stuck_agent_and_steps_in(tmp_path, run, monkeypatch
     assert run("agent", "send", "a[b]", "paid").code == 1
     assert words("back", "a[b]", "1") == "back: idle -> busy"
     assert lines("hand-over", "a[b]", "b", "--context", "chat", "--event", "invoice")[0]["other"] == "b"
-    assert "paid busy -> idle 2.0 h bob by phone" in words("history", "a[b]")
+    assert "paid busy -> idle 2 h bob by phone" in words("history", "a[b]")
     assert "state busy context chat" in words("show", "b")
-    assert 'a[b] busy 0.0 s ann {"number": 7}' in words("list")
+    assert 'a[b] busy 0 ms ann {"number": 7}' in words("list")
     assert "class s1 current" in words("draw", "b")
     assert words("stats").endswith("idle invoice busy 2 refused: 1 by a state, 1 by a type")
     assert lines("stats", "b")[0]["transitions"] == [

@@ -73,14 +73,23 @@ def test_a_client_of_a_cluster_loads_grpc_before_its_first_call() -> None:
     assert loaded_by("raftstate://127.0.0.1:7001", "") & OF_NODES == {"grpc"}
 
 
+@pytest.mark.gate
+def test_help_and_a_folder_that_exists_load_no_library_for_rare_tasks(tmp_path: Path) -> None:
+    url = f"embedded:{tmp_path / 'store'}"
+    assert "tomlkit" in loaded_by(url, "store.put('k', b'v')")  # it has written node.toml
+    code = "import io, runpy; sys.argv[1:] = ['--help']; sys.stdout = io.StringIO()"
+    code += "\ntry: runpy.run_module('raftstate', run_name='__main__')"
+    code += "\nexcept SystemExit: sys.stdout = sys.__stdout__"
+    loaded = loaded_by(url, f"store.put('k', b'v'); {code}")
+    assert "raftstate.cli.data.lock" in loaded
+    assert loaded & {"jsonschema", "psutil", "tomlkit"} == set()
+
+
 def test_the_models_offer_what_type_checkers_see() -> None:
     package = importlib.import_module("raftstate.models")
-    (for_checkers,) = (
-        each for each in ast.parse(Path(package.__file__).read_text()).body if isinstance(each, ast.If)
-    )
     seen = {
-        alias.name: getattr(importlib.import_module(line.module), alias.name)
-        for line in for_checkers.body
+        alias.name: getattr(importlib.import_module(f"{package.__name__}.{line.module}"), alias.name)
+        for line in ast.parse(Path(package.__file__).with_suffix(".pyi").read_text()).body
         for alias in line.names
     }
     assert seen.keys() <= set(dir(package))
