@@ -44,7 +44,6 @@ nav:
   - coming-from.md
   - coming-from-etcd.md
   - upgrading.md
-  - upgrading-older.md
   - Models:
       - models/which.md
       - models/typed-jobs.md

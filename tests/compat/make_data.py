@@ -17,8 +17,10 @@ It writes these files into that folder:
     etcd.json          the rows of an etcd, where some of the same things are stored
     held.json          what the release itself reads from a copy of each
     frameworks.json    for each agent framework: what a program finds that continues on a copy of the embedded
-                       store, and the names that the release offers
-    offer.json         what the release offers to programs: names, commands, settings, ...
+                       store
+    offer.json         what the release offers to programs: names, commands, settings, ... Only the oldest
+                       release whose manual we keep to has this file
+    classes.json       the paths by which pickles find the public classes
     values.json        a pickle of each kind of value that programs get from a store or give to it
 
 `with_keys` makes the files that have wrapped keys, `with_models` those with data of every model,
@@ -107,18 +109,18 @@ def describe(target: Path, scratch: Path) -> None:
         with held.as_owner(announced["endpoints"][0], folder / "n1") as client:
             contents["cluster"] = held.read(client)
         node = held.unpack(target / "cluster.tar.xz", scratch / "stopped") / "n1"
-        ran = {"dev": runs.shape([announced]), "demo": runs.demo(), **runs.run_all(url, folder / "n1", node)}
+        ran = {"dev": runs.shape([announced]), **runs.run_all(url, folder / "n1", node)}
     (scratch / "etcd").mkdir()
     rows, contents["etcd"] = etcd_rows(scratch / "etcd")
     (target / "etcd.json").write_text(json.dumps(rows) + "\n")
     url = f"embedded:{held.unpack(target / 'embedded.tar.xz', scratch / 'continued')}"
-    continued = {
-        package: {"found": program(url), "offer": offer.integration(package)}
-        for package, program in frameworks.PROGRAMS.items()
-    }
+    continued = {package: {"found": program(url)} for package, program in frameworks.PROGRAMS.items()}
     (target / "frameworks.json").write_text(offer.as_text(continued) + "\n")
+    (target / "classes.json").write_text(offer.as_text(offer.classes()) + "\n")
     (target / "held.json").write_text(offer.as_text(contents) + "\n")
-    (target / "offer.json").write_text(offer.as_text({**offer.everything(), "runs": ran}) + "\n")
+    (target / "offer.json").write_text(
+        offer.as_text({**offer.everything(), "runs": ran, "demo": runs.demo()}) + "\n"
+    )
 
 
 def fill(client: raftstate.Client) -> None:

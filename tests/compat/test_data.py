@@ -17,13 +17,11 @@ import pytest
 
 import raftstate
 from raftstate.pb.v1 import kv_pb2
-from tests.compat import held, runs, with_keys
-from tests.compat.lost import check_kept
-from tests.compat.releases import each_with, with_file
+from tests.compat import held, offer, runs, with_keys
+from tests.compat.broken import check_offer
+from tests.compat.releases import NEWEST, each_with
 from tests.compat.stored import TIMEOUT_S, contents, releases
 from tests.support.etcd_server import EtcdServer, needs_etcd
-
-RELEASES = with_file("held.json")
 
 # A test may have to wait until another run of these tests ends: see `one_at_a_time`.
 pytestmark = pytest.mark.timeout(600)
@@ -34,9 +32,8 @@ def topics(found: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:
     return {topic: found[topic] for topic in before}
 
 
-def offered_runs(release: Path) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads((release / "offer.json").read_text())["runs"]
-    return found
+def failed_runs(found: dict[str, Any]) -> set[str]:
+    return {name for name, run in found.items() if run.get("exit code")}
 
 
 def goes_on(client: raftstate.Client, revision: int) -> None:
@@ -151,9 +148,11 @@ def test_commands_and_http_paths_give_the_same_fields_and_codes(cluster: Cluster
     command = [sys.executable, runs.__file__, ",".join(cluster.endpoints), cluster.folder / "n1", folder]
     now = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
     now["dev"] = runs.shape([cluster.announced])
-    before = offered_runs(cluster.release)
-    del before["demo"]
-    check_kept(cluster.release.name, before, now)
+    before = offer.recorded()["runs"]
+    if cluster.release.name == NEWEST:
+        check_offer("runs", before, now)
+    else:  # its store has fewer kinds of things, so the outputs have fewer fields
+        assert failed_runs(now) == failed_runs(before)
 
     recovered = contents(cluster.release, "cluster")
     with raftstate.connect(f"embedded:{folder}", timeout=TIMEOUT_S) as client:
@@ -164,6 +163,4 @@ def test_commands_and_http_paths_give_the_same_fields_and_codes(cluster: Cluster
 @pytest.mark.slow
 @pytest.mark.processes
 def test_the_demo_s_json_has_all_earlier_fields() -> None:
-    now = runs.demo()
-    for release in RELEASES:
-        check_kept(release.name, offered_runs(release)["demo"], now)
+    check_offer("demo", offer.recorded()["demo"], runs.demo())

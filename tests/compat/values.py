@@ -1,7 +1,4 @@
-"""Makes one value of each kind that programs get from a store or give to it, as programs pickle them.
-
-This module works with every release since 591387e.
-"""
+"""Makes one value of each kind that programs get from a store or give to it, as programs pickle them."""
 
 from __future__ import annotations
 
@@ -70,8 +67,6 @@ def _values(client: raftstate.Client) -> Iterator[Any]:
     first = workflow.checkpoint({"a": 1})
     yield first
     yield workflow.restore()
-    if not hasattr(workflow, "claim"):
-        return  # 591387e
     with workflow.claim() as run:
         run.step("one", int)
     yield workflow.steps()[0]
@@ -84,11 +79,10 @@ def _values(client: raftstate.Client) -> Iterator[Any]:
     yield client.erase(key)
     yield client.members()
     yield client.users()
-    if hasattr(client, "queue"):  # since 05b4839f
-        yield from _newer_values(client)
+    yield from _values_of_models(client)
 
 
-def _newer_values(client: raftstate.Client) -> Iterator[Any]:
+def _values_of_models(client: raftstate.Client) -> Iterator[Any]:
     from raftstate import models
 
     queue = client.queue("values")

@@ -14,10 +14,11 @@ import pytest
 
 import raftstate
 from raftstate.supervisor import free_ports
+from tests.system.docs.pages import EXAMPLES
 from tests.ui.browser import MISSING, chromium
 from tests.ui.serving import listens
 
-EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "agent_desk"
+EXAMPLE = EXAMPLES / "agent_desk"
 FRAMEWORKS = "with_pydantic_ai", "with_openai_agents"
 DRAFT = "Let me look.\n\nI will ask for a credit."
 ANSWER = "Answer 1: credited 19.90. Is there anything else that I can do for you today?"

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 from selenium.webdriver import ActionChains, Keys
 
@@ -12,6 +10,7 @@ from raftstate.supervisor import LocalCluster, free_ports
 from raftstate.ui.formats import link
 from raftstate.ui.views.lists import LOOKS_MAX
 from tests.support import threads
+from tests.system.docs.pages import EXAMPLES
 from tests.ui import large, shop
 from tests.ui.browser import MISSING, chromium
 from tests.ui.serving import TIMEOUT_S, close, serving
@@ -22,7 +21,6 @@ pytestmark = [
     pytest.mark.skipif(bool(MISSING), reason="needs Debian's chromium and chromium-driver"),
 ]
 
-EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 MARKUP = "\"'></title></pre></textarea><script>window.hit=1</script><img src=x id=hit>{{7*7}}"
 IN_MARKUP = MARKUP[-50:]
 """The name of a queue has at most 70 bytes."""

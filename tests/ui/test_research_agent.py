@@ -15,10 +15,11 @@ import httpx
 import pytest
 
 from raftstate.supervisor import free_ports
+from tests.system.docs.pages import EXAMPLES
 from tests.ui.browser import MISSING, chromium
 from tests.ui.serving import listens
 
-EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "research_agent"
+EXAMPLE = EXAMPLES / "research_agent"
 ANSWER = " ".join(f"w{number}" for number in range(30))
 
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import ast
 import re
+from pathlib import Path
 
-from tests.system.docs.pages import Block, blocks
+from tests.system.docs.pages import SHOWN, Block, blocks
 
 TIMEOUT_S = 60.0
 
@@ -20,7 +21,17 @@ def needs_a_framework(program: Block) -> bool:
     return "raftstate.integrations" in program.text or "from fastapi" in program.text
 
 
-PROGRAMS = [block for block in blocks("python") if not file_of(block)]
+def id_of(program: Block) -> str:
+    """Return the id of a program's test. `python -m tests.integrations` selects by the word at its end."""
+    return f"{program.id}-integrations" if needs_a_framework(program) else program.id
+
+
+def programs_in(root: Path) -> list[Block]:
+    """Return the Python blocks that run on their own."""
+    return [block for block in blocks("python", root) if not file_of(block)]
+
+
+PROGRAMS = programs_in(SHOWN)
 
 
 def checked(code: str) -> tuple[str, list[str], int]:

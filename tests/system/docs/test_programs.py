@@ -25,13 +25,7 @@ from raftstate.client.connection.url import URL_DEFAULT
 from raftstate.config.sources import load_settings
 from raftstate.supervisor import LocalCluster
 from tests.system.docs.pages import Block, blocks, commands, words_of
-from tests.system.docs.programs import PROGRAMS, TIMEOUT_S, checked, file_of, needs_a_framework
-
-
-def id_of(program: Block) -> str:
-    """Return the id of a program's test. `python -m tests.integrations` selects by the word at its end."""
-    return f"{program.id}-integrations" if needs_a_framework(program) else program.id
-
+from tests.system.docs.programs import PROGRAMS, TIMEOUT_S, checked, file_of, id_of, needs_a_framework
 
 GOES_ON = {"dev", "serve"}
 """These commands run until they are interrupted. tests/cli and tests/system/processes run them."""

@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 
 import raftstate
-
-EXAMPLES = Path(__file__).resolve().parents[3] / "examples"
+from tests.system.docs.pages import EXAMPLES
 
 PRINTED = {
     "transactions.py": ["accounts/ann", "total 200"],

@@ -1,0 +1,43 @@
+"""What we have broken on purpose of the manual of 0.8.0, each with its step in the changelog.
+
+To break something, write the step in CHANGELOG.md under "Before you upgrade", and run the tests of this
+folder. Each failure prints its lines. Paste them into `BROKEN`, under a few words of the step:
+
+    "Pass `tidy=False` to end a job at once": [
+        "python: raftstate.Job: cancel: the default of tidy was False, is True",
+        "examples: docs/models/waits.md:147",
+    ],
+
+A line that is listed here and works again fails its test, too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from tests.compat.lost import lost
+
+BROKEN: dict[str, list[str]] = {}
+"""Words of a step in the changelog -> what doesn't work without that step. Each begins with its topic."""
+
+
+def check_broken(topic: str, found: Iterable[str], details: str = "") -> None:
+    """Fail unless exactly those things of a topic are broken that `BROKEN` lists."""
+    broken = {f"{topic}: {line}" for line in found}
+    listed = {line for lines in BROKEN.values() for line in lines if line.startswith(f"{topic}: ")}
+    told = []
+    if broken - listed:
+        told += [
+            "Mend what worked in 0.8.0, or list it in tests/compat/broken.py:",
+            *sorted(broken - listed),
+        ]
+    if listed - broken:
+        told += ["This is listed in tests/compat/broken.py, but isn't broken:", *sorted(listed - broken)]
+    assert not told, "\n".join([*told, details])
+
+
+def check_offer(topic: str, before: Any, now: Any) -> None:
+    """Fail unless all that 0.8.0 has offered under a topic is still there, or is listed in `BROKEN`."""
+    assert before
+    check_broken(topic, lost(before, now))
