@@ -1,7 +1,9 @@
-"""Released workers and this code take turns on the same jobs, run by run, and no step is repeated.
+"""Workers of 0.8.0 and this code take turns on the same jobs, run by run, and no step is repeated.
 
 A *schedule* has a letter for each turn: "r" for the release, and "n" for this code. That side sends messages,
 cancels and retries, and then works. With a capital letter it only works, and the other side does the rest.
+
+The jobs of the releases before 0.8.0 come from stored samples; see `with_turns`.
 """
 
 from __future__ import annotations
@@ -18,26 +20,17 @@ from typing import Any
 import pytest
 
 import raftstate
-from chaos.live.released import released_command
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.queue.run import journal
 from raftstate.models.queue.run.journal.settling import Pacer
 from raftstate.models.queue.stored.wait_keys import StepRow, below
-from tests.compat import turns
-from tests.compat.releases import NEWEST, UNBOUNDED, UNHELD, UNORDERED, UNTIMED, UNTYPED
-from tests.compat.with_models import ROOT
+from tests.compat import held, turns, with_turns
+from tests.compat.releases import NEWEST, with_file
 from tests.support.commands import Run
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]
 
-KINDS = {
-    UNTYPED: ("plain",),
-    UNORDERED: ("plain", "typed", "strict"),
-    UNHELD: ("plain", "scoped", "typed", "strict"),
-    UNTIMED: ("plain", "scoped", "typed", "strict"),
-    UNBOUNDED: ("plain", "scoped", "typed", "strict"),
-    NEWEST: ("plain", "scoped", "typed", "strict"),
-}
+KINDS = "plain", "scoped", "typed", "strict"
 ORDERED = "gathers", "two_errors", "dies_in_gather"
 """The programs that note the order of their outcomes."""
 
@@ -76,23 +69,10 @@ def steps_of(label: str) -> Counter[str]:
     return Counter(EFFECTS[label].split(", "))
 
 
-def programs_for(release: str, kind: str) -> list[str]:
-    """Return the programs for the main tests. The others have tests of their own."""
-    left_out = {"changed", "other_way", "inserted", "swapped"}
-    if release == UNTYPED:
-        left_out |= {*turns.RETRY_FROM}
-    if kind == "plain":
-        left_out.add("refunds_and_fails")
-    if kind == "strict" and release == UNORDERED:
-        left_out.add("follows_order")  # the release replays it in another order, and then refuses it
-    return [label for label in EFFECTS if label not in left_out and "." not in label]
-
-
 @dataclass
 class Release:
     """A process with a release's code. `python`: the command that starts another."""
 
-    name: str
     python: list[str]
     process: subprocess.Popen[str]
 
@@ -104,27 +84,19 @@ class Release:
 
 
 @pytest.fixture(scope="module")
-def releases(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Release]]:
-    folder, found = tmp_path_factory.mktemp("released"), {}
+def release(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Release]:
+    folder = tmp_path_factory.mktemp("released") / NEWEST
     try:
-        for name in KINDS:
-            try:
-                env, path, python, *_ = released_command(folder / name, name)
-            except FailedPreconditionError as error:
-                pytest.skip(error.message)  # a copy without the git history
-            if name in (UNTYPED, UNORDERED):  # their exports import PyStemmer, which jobs don't need
-                (folder / name / "Stemmer.py").write_text("class Stemmer: ...\n")
-            command = [env, f"{path}:{ROOT}", python, "-P"]
-            program = [*command, "-c", "from tests.compat import turns; turns.main()"]
-            process = subprocess.Popen(program, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-            found[name] = Release(name, command, process)
-        for name, release in found.items():
-            assert release.process.stdout.readline().startswith(str(folder / name))
-        yield found
-    finally:
-        for release in found.values():
-            release.process.kill()
-            release.process.communicate()
+        command = with_turns.python_of(NEWEST, folder)
+    except FailedPreconditionError as error:
+        pytest.skip(error.message)  # a copy without the git history
+    program = [*command, "-c", "from tests.compat import turns; turns.main()"]
+    with subprocess.Popen(program, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout.readline().startswith(str(folder))
+            yield Release(command, process)
+        finally:
+            process.kill()
 
 
 @pytest.fixture(autouse=True)
@@ -149,7 +121,7 @@ def no_stall(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 class Table:
     """A store with jobs, and both sides. A queue's name is its kind and its schedule."""
 
-    release: Release
+    release: Release | None
     store: raftstate.Client
     folder: Path
     queues: list[str] = field(default_factory=list)
@@ -182,11 +154,19 @@ class Table:
                     seen = own | answer
         return seen
 
+    def go_on(self) -> None:
+        """Take the turns of a stored sample that are left, which are all this code's."""
+        schedules = {name: name.partition("-")[2] for name in self.queues}
+        for turn in range(max(map(len, schedules.values()))):
+            own = [name for name, schedule in schedules.items() if schedule[turn : turn + 1] == "n"]
+            for action in ("unblock", "work"):
+                turns.act(action, url_of(self.folder), str(self.folder / "effects"), turn, own)
+
     def command(self, run: Run, side: str, *arguments: Any) -> None:
         if side == "n":
             assert run(*arguments).code == 0
         else:
-            subprocess.run([*self.release.python, "-m", "raftstate.cli", *arguments], check=True)
+            subprocess.run([*self.release.python, "-m", "raftstate", *arguments], check=True)
 
     def topics(self, label: str) -> set[str | None]:
         """Return the topics that this job waits for, in any queue."""
@@ -229,21 +209,15 @@ def url_of(folder: Path) -> str:
 
 
 @pytest.fixture
-def table(release: str, releases: dict[str, Release], tmp_path: Path) -> Iterator[Table]:
+def table(release: Release, tmp_path: Path) -> Iterator[Table]:
     (tmp_path / "effects").mkdir()
     with raftstate.connect(url_of(tmp_path), timeout=60) as store:
-        yield Table(releases[release], store, tmp_path)
+        yield Table(release, store, tmp_path)
 
 
-each_release = pytest.mark.parametrize("release", KINDS)
-typed = pytest.mark.parametrize("release", [UNORDERED, UNHELD, UNTIMED, UNBOUNDED, NEWEST])
-ordered = pytest.mark.parametrize("release", [UNHELD, UNTIMED, UNBOUNDED, NEWEST])
-
-
-@each_release
-def test_jobs_repeat_no_step_while_workers_take_turns(release: str, table: Table) -> None:
-    for kind in KINDS[release]:
-        programs = programs_for(release, kind)
+def test_jobs_repeat_no_step_while_workers_take_turns(table: Table) -> None:
+    for kind in KINDS:
+        programs = with_turns.programs_for(NEWEST, kind)
         for schedule in ("rnrnr", "nrnrn"):
             table.add(kind, schedule, programs)
         for schedule in ("nRNRN", "rNRNR") if kind != "typed" else ():  # strict jobs are typed, too
@@ -252,13 +226,9 @@ def test_jobs_repeat_no_step_while_workers_take_turns(release: str, table: Table
     table.check()
     for queue in table.queues:
         for label in ORDERED:
-            orders = table.orders_seen(queue, label)
-            # Older releases record no order. This code then chooses one, and keeps it.
-            allowed = [{"ab"}, {"ba"}] if "-n" not in queue and release in (UNTYPED, UNORDERED) else [{"ba"}]
-            assert orders in allowed, (queue, label)
+            assert table.orders_seen(queue, label) == {"ba"}, (queue, label)
 
 
-@typed
 def test_strict_refuses_a_renamed_step_whoever_has_stored_it(table: Table) -> None:
     for schedule in ("rn", "nn", "nr"):
         table.add("strict", schedule, ["renamed"])
@@ -271,28 +241,23 @@ def test_strict_refuses_a_renamed_step_whoever_has_stored_it(table: Table) -> No
         assert table.effects(queue, "renamed") == [(0, "charge")]
 
 
-@each_release
-def test_the_release_reads_and_continues_a_job_whose_code_has_changed(release: str, table: Table) -> None:
-    for kind in KINDS[release]:
+def test_the_release_reads_and_continues_a_job_whose_code_has_changed(table: Table) -> None:
+    for kind in KINDS:
         table.add(kind, "nnrrr", ["changed"])
     for seen in table.play(0, 1, 2).values():
         *calls, note, attempt, _ = seen["changed"]["timeline"]
         assert calls == [["wait", "pause", "done"], ["step", "charge", "done"], ["wait", "charged", "done"]]
         assert attempt == ["attempt", "ship", "failed"]
-        if release == UNTYPED:
-            assert note == ["step", "", "failed"]  # it shows each kind that it doesn't know as unreadable
-        else:
-            assert note == ["message" if release == UNORDERED else "changed", "pause", "done"]
-            assert seen["changed"]["plan"] == [["ship"], ["pause", "charge", "charged"], []]
+        assert note == ["changed", "pause", "done"]
+        assert seen["changed"]["plan"] == [["ship"], ["pause", "charge", "charged"], []]
     table.play(3, 4)
     table.check(changed=("pause",))
 
 
-@each_release
 def test_jobs_go_on_after_an_export_by_one_side_and_an_import_by_the_other(
-    release: str, table: Table, run: Run, tmp_path: Path
+    table: Table, run: Run, tmp_path: Path
 ) -> None:
-    kind, programs = KINDS[release][-1], [*ORDERED, "task_group", "inner_steps", "children"]
+    kind, programs = KINDS[-1], [*ORDERED, "task_group", "inner_steps", "children"]
     begun_here = table.add(kind, "nnrn", programs)
     table.add(kind, "rnrn", programs)
     table.play(0)
@@ -309,7 +274,6 @@ def test_jobs_go_on_after_an_export_by_one_side_and_an_import_by_the_other(
             assert [copy.orders_seen(begun_here, label) for label in ORDERED] == [{"ba"}] * len(ORDERED)
 
 
-@each_release
 def test_code_is_not_blamed_if_the_release_has_repeated_a_step_whose_error_was_forgotten(
     table: Table,
 ) -> None:
@@ -318,20 +282,15 @@ def test_code_is_not_blamed_if_the_release_has_repeated_a_step_whose_error_was_f
     table.check(also=("ship",))  # in a plain job, only a wait keeps an error
 
 
-@typed
-def test_a_job_goes_on_if_the_release_has_gone_another_way_after_a_retry_from_a_step(
-    release: str, table: Table
-) -> None:
+def test_a_job_goes_on_if_the_release_has_gone_another_way_after_a_retry_from_a_step(table: Table) -> None:
     for schedule in ("nrnn", "nRnn"):
         table.add("typed", schedule, ["other_way"])
     table.play(*range(4))
-    # 99c2b6cc replaces results, and leaves their old order.
-    table.check(changed=("by air",) if release == UNORDERED else ())
+    table.check()
 
 
-@each_release
-def test_a_job_with_a_former_order_repeats_no_step(release: str, table: Table) -> None:
-    for kind in {*KINDS[release]} - {"strict", "scoped"}:
+def test_a_job_with_a_former_order_repeats_no_step(table: Table) -> None:
+    for kind in {*KINDS} - {"strict", "scoped"}:
         for schedule in ("nnrnrn", "nnrrnn", "nnnrnr", "nrnrnr"):
             table.add(kind, schedule, ["inserted"])
     table.play(0, 1)
@@ -344,10 +303,9 @@ def test_a_job_with_a_former_order_repeats_no_step(release: str, table: Table) -
         assert table.store.queue(queue).job("inserted").status == "done"
 
 
-@each_release
-def test_the_release_leaves_a_held_job_alone_until_it_is_answered(release: str, table: Table) -> None:
+def test_the_release_leaves_a_held_job_alone_until_it_is_answered(table: Table) -> None:
     for schedule in ("nrnrrrn", "nrnrNnr", "nrnrRrn"):  # the fingerprints outlast the release's turn
-        table.add(KINDS[release][-1], schedule, ["swapped"])
+        table.add(KINDS[-1], schedule, ["swapped"])
     table.play(0, 1, 2)
     for answer in None, False, "yes":
         for name in table.queues:
@@ -359,7 +317,6 @@ def test_the_release_leaves_a_held_job_alone_until_it_is_answered(release: str, 
     table.check()
 
 
-@ordered
 def test_a_child_keeps_its_keys_in_a_retry_and_gets_new_ones_when_it_is_dropped(table: Table) -> None:
     for schedule in ("nr", "rn", "nN", "nR"):
         table.add("typed", schedule, ["child_dies", "child_dropped"])
@@ -371,7 +328,6 @@ def test_a_child_keeps_its_keys_in_a_retry_and_gets_new_ones_when_it_is_dropped(
         assert [job.status for job in table.store.queue(queue).jobs()] == ["done"] * 5
 
 
-@typed
 def test_messages_holds_and_former_orders_outlast_the_other_side_s_export_and_import(
     table: Table, run: Run, tmp_path: Path
 ) -> None:
@@ -401,3 +357,52 @@ def test_messages_holds_and_former_orders_outlast_the_other_side_s_export_and_im
                 for job in store.queue(name).jobs():
                     program, label = job.data
                     assert (job.status, copy.steps(name, label)) == ("done", steps_of(program))
+
+
+stored = pytest.mark.parametrize("sample", with_file("turns.tar.xz"), ids=lambda path: path.name)
+
+
+def check_sample(sample: Path, store: raftstate.Client, folder: Path, queues: dict[str, list[str]]) -> None:
+    """Let the jobs that one release has begun go on, and check their ends and the order of their outcomes."""
+    table = Table(None, store, folder, [*queues])
+    table.go_on()
+    table.check()
+    # A job without a stored order gets one in its next replay, and keeps it.
+    allowed = [{"ab"}, {"ba"}] if sample.name in with_turns.UNORDERED else [{"ba"}]
+    for queue, programs in queues.items():
+        assert all(store.queue(queue).job(program) is not None for program in programs)
+        for label in ORDERED:
+            assert table.orders_seen(queue, label) in allowed, (queue, label)
+
+
+@stored
+def test_the_jobs_of_a_stored_sample_repeat_no_step(sample: Path, tmp_path: Path) -> None:
+    folder = held.unpack(sample / "turns.tar.xz", tmp_path)
+    with raftstate.connect(url_of(folder), timeout=60) as store:
+        check_sample(sample, store, folder, with_turns.begun_by(sample.name))
+
+
+@stored
+def test_the_jobs_of_a_stored_export_repeat_no_step(sample: Path, run: Run, tmp_path: Path) -> None:
+    folder = held.unpack(sample / "turns.tar.xz", tmp_path) / "exported"
+    assert run("import", folder / "jobs.jsonl", "--url", url_of(folder), "--timeout", "60").code == 0
+    with raftstate.connect(url_of(folder), timeout=60) as store:
+        check_sample(sample, store, folder, with_turns.exported_by(sample.name))
+
+
+@stored
+def test_stored_jobs_that_two_releases_have_run_repeat_no_step(sample: Path, tmp_path: Path) -> None:
+    folder = held.unpack(sample / "turns.tar.xz", tmp_path)
+    with raftstate.connect(url_of(folder), timeout=60) as store:
+        for queue, programs in with_turns.shared_by(sample.name).items():
+            table = Table(None, store, folder, [queue])
+            table.go_on()
+            if programs == ["inserted"]:
+                assert table.steps(queue, "inserted") == steps_of("inserted")
+                assert store.queue(queue).job("inserted").status == "done"
+            elif programs == ["refunds_and_fails"]:
+                table.check(also=("ship",))  # in a plain job, only a wait keeps an error
+            elif programs == ["other_way"] and sample.name in with_turns.UNORDERED:
+                table.check(changed=("by air",))  # it has replaced results, and left their old order
+            else:
+                table.check()

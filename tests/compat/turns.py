@@ -1,8 +1,9 @@
 """Jobs that get one run further in each turn, and a worker that takes such turns. Releases run this, too.
 
-So it uses only ef8d5cf5's API for plain jobs, and 99c2b6cc's for typed ones. A queue's name begins with its
-kind: "plain", "typed", "strict", or "scoped", which has `cancel_scope="job"` on the side that knows it.
-A job's data are the name of its program and a label.
+The stored samples of `with_turns` go on with these programs, so their steps must stay as they are.
+
+A queue's name begins with its kind: "plain", "typed", "strict", or "scoped", which has `cancel_scope="job"`
+on the side that knows it. A job's data are the name of its program and a label.
 
 `main` reads the arguments of `act` from stdin, as one line of JSON for each call, and answers each.
 """
@@ -29,6 +30,8 @@ RETRY_FROM = {
 }
 HELD = "raftstate.held"
 LONG = "x" * 100
+KEEP = dict.fromkeys(("keep", "keep_dead"), 90 * 365 * 86_400)
+"""The jobs of the stored samples must not expire."""
 
 
 class Programs:
@@ -303,14 +306,14 @@ async def _act(store: Any, action: str, name: str, effects: Path, turn: int) -> 
     if action == "unblock":
         await asyncio.gather(*[_unblock(job, seen) async for job in store.queue(name).jobs()])
     elif name.startswith("plain"):
-        await store.queue(name, retries=0).work(run_plain, until_empty=True)
+        await store.queue(name, retries=0, **KEEP).work(run_plain, until_empty=True)
     else:
         is_scoped = (
             name.startswith("scoped") and "cancel_scope" in inspect.signature(raftstate.job).parameters
         )
         scope: dict[str, Any] = {"cancel_scope": "job"} if is_scoped else {}
-        definition = raftstate.job(name=name, retries=0, strict=name.startswith("strict"), **scope)(run)
-        await store.work(definition, until_empty=True)
+        define = raftstate.job(name=name, retries=0, strict=name.startswith("strict"), **scope, **KEEP)
+        await store.work(define(run), until_empty=True)
     return seen
 
 
@@ -325,6 +328,14 @@ def act(action: str, url: str, effects: str, turn: int, queues: list[str]) -> di
             return await asyncio.gather(*(_act(store, action, name, Path(effects), turn) for name in queues))
 
     return dict(zip(queues, asyncio.run(act_on_all()), strict=True)) if queues else {}
+
+
+def add(url: str, queues: dict[str, list[str]]) -> None:
+    """Add to each queue a job for each of its programs."""
+    with raftstate.connect(url, timeout=60) as store:
+        for name, programs in queues.items():
+            for program in programs:
+                store.queue(name).add([program, program], id=program)
 
 
 def main() -> None:
