@@ -4,10 +4,14 @@ stale row may hold a copy of the owner's data.
 
 from __future__ import annotations
 
+from raftstate.migrations.conversations import migrate_conversations
 from raftstate.migrations.jobs import migrate_jobs
+from raftstate.migrations.langgraph_markers import migrate_markers
 from raftstate.models.base.store import Store, Timeout
 
 
 async def migrate_models(store: Store, timeout: Timeout) -> None:
     """Bring the rows of all models into today's form. `timeout`: for each request."""
     await migrate_jobs(store, timeout)
+    await migrate_conversations(store, timeout)
+    await migrate_markers(store, timeout)

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 import raftstate
-from tests.compat import models, with_models
+from tests.compat import held, models, with_models
 from tests.compat.lost import check_kept
+from tests.compat.releases import FOLDER
 from tests.compat.stored_models import forms, places, recorded, releases
 
 
@@ -54,3 +55,15 @@ def test_every_model_goes_on_with_what_a_release_has_stored(
 @releases
 def test_the_commands_of_the_models_give_the_same_fields_and_codes(release: Path, tmp_path: Path) -> None:
     check_kept(release.name, recorded(release, "commands"), with_models.commands(release, tmp_path))
+
+
+def test_upkeep_lists_the_conversations_that_have_no_index_row(tmp_path: Path) -> None:
+    folder = held.unpack(FOLDER / "316fe7e" / "embedded.tar.xz", tmp_path)
+    with raftstate.connect(f"embedded:{folder}", timeout=60) as store:
+        messages = store.conversation("chat").messages()
+        assert store.recent_conversations("ann") == []
+        store.upkeep()
+        listed = {each.name: each.updated_at for each in store.recent_conversations("ann")}
+        assert listed.keys() == {"chat", "other chat"}
+        assert listed["chat"] == messages[-1].created_at
+        assert store.conversation("chat").messages() == messages

@@ -1,4 +1,4 @@
-"""Writes as releases without `keep=` and lists did, and a clock for `keep=` that tests move."""
+"""Writes workflows and conversations without stamps and index rows. Also has a clock that tests move."""
 
 from __future__ import annotations
 

@@ -13,6 +13,7 @@ import pytest
 import raftstate
 from raftstate.client.api.models.models import ModelCalls
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
+from raftstate.migrations.models import migrate_models
 from raftstate.models import AsyncConversation, AsyncWorkflow
 from raftstate.models.things.upkeep import upkeep
 from raftstate.models.workflow import events
@@ -68,7 +69,7 @@ async def test_the_newest_read_nothing_of_other_conversations() -> None:
     assert set(gets[2:]) == {6}
 
 
-async def test_upkeep_enters_what_an_older_release_has_written_and_erased() -> None:
+async def test_upkeep_enters_what_was_written_and_erased_past_the_index() -> None:
     store = Store()
     for name, number in [("a", 1), ("b", 2), ("gone", 3)]:
         await AsyncConversation(store, name, "ann", title="secret" + name, now=days(number)).append("hi")
@@ -77,11 +78,13 @@ async def test_upkeep_enters_what_an_older_release_has_written_and_erased() -> N
     await OlderConversation(store, "gone").erase()
     assert not any(b"secretgone" in row.value for row in store.rows.values())
     assert await newest(store, 1) == ["b"]
+    await migrate_models(store, None)
     await upkeep(store, None)
     found = await store.recent_conversations("ann")
     assert [(each.name, each.updated_at) for each in found] == [("a", day(5)), ("b", day(2)), ("old", day(0))]
     assert found[0].title == "secreta"
     revision = store.revision
+    await migrate_models(store, None)
     await upkeep(store, None)
     assert store.revision == revision
     for each in found:
@@ -89,7 +92,7 @@ async def test_upkeep_enters_what_an_older_release_has_written_and_erased() -> N
     assert store.rows == {}
 
 
-async def test_a_name_that_an_older_release_gave_to_another_owner_is_not_listed() -> None:
+async def test_a_name_that_went_to_another_owner_past_the_index_is_not_listed() -> None:
     store = Store()
     await store.conversation("c", owner="ann").append("hi")
     await OlderConversation(store, "c").erase()

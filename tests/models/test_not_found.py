@@ -39,7 +39,7 @@ MISSING = {
 
 
 @pytest.mark.parametrize("thing", MISSING)
-def test_a_missing_thing_raises_a_subclass_of_the_released_error(store, thing) -> None:
+def test_a_missing_thing_raises_a_subclass_of_its_documented_error(store, thing) -> None:
     with pytest.raises(raftstate.OutOfRangeError) as raised:
         MISSING[thing](store)
     assert type(raised.value) is raftstate.NotFoundError

@@ -222,7 +222,7 @@ def _copy(checkpoint: _Checkpoint, source: Any, target: Any) -> None:
 def _versions_as_text(checkpoint: Any, before: Any) -> dict[str, Any]:
     """Return the versions of a checkpoint's channels as other savers have them: as text.
 
-    Threads that an older release began in a RaftSaver have numbers. Forks can have other values with the same
+    A thread in a RaftSaver may have numbers instead. Forks can have other values with the same
     number, and PostgresSaver stores one value for each version. So a new version gets digits of its own.
 
     Args:

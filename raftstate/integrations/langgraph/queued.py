@@ -49,7 +49,7 @@ class Queued:
     ) -> dict[str, Tree]:
         """Return the checkpoint's packed values as they were when it was queued. `fill`: reads chunks."""
         values: dict[str, Tree] = content.values
-        if not isinstance(parent.values, dict):  # an older release has encrypted them as a whole
+        if not isinstance(parent.values, dict):  # they are stored as one encrypted value
             return values
         kept = {each: parent.values[each] for each in self._unchanged & values.keys() & parent.values.keys()}
         kind = _type_of(content.checkpoint)

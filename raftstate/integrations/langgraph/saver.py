@@ -310,8 +310,8 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
     def get_next_version(self, current: Any, channel: None) -> Any:
         """Return the version of a channel after `current`. It is text, so other savers can continue a copy.
 
-        PostgresSaver stores one value for each version, so random digits tell forks apart. Threads of older
-        releases have numbers, and keep them.
+        PostgresSaver stores one value for each version, so random digits tell forks apart. A thread whose
+        versions are numbers keeps them.
         """
         if isinstance(current, int):
             return current + 1

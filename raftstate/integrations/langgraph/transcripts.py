@@ -75,7 +75,7 @@ def additions_of(values: Mapping[str, Any], new_versions: Mapping[str, Any], ser
 
     Raises InvalidArgumentError if one breaks a rule that doesn't depend on stored data.
     """
-    if not require(TRANSCRIPTS):  # older releases have no transcripts
+    if not require(TRANSCRIPTS):  # this version of LangGraph has no transcripts
         return []
     found: list[Addition] = []
     for channel, value in values.items():

@@ -174,7 +174,7 @@ def output_of(tool: Any, ctx: Any, result: ToolResult) -> Any:
 
 
 def _add_usage(usage: Any, added: Any) -> None:
-    """Add a tool's requests. Its totals may be higher than their sum; earlier releases have stored none."""
+    """Add a tool's requests. Its totals may be higher than their sum, or stored without any."""
     totals = {name: getattr(usage, name) + getattr(added, name) for name in _COUNTS}
     for each in added.request_usage_entries:
         usage.add(Usage(requests=1, **vars(each)))

@@ -59,7 +59,7 @@ class _Model(WrapperModel):
         run = self._run
         model = f"model {self._run.turns + 1}"
         name = run.numbered(f"{run.prefix}compaction before {model}")
-        # Earlier releases made no such step. A replay of their runs must not add one to the stored calls.
+        # A stored run may have the model's answer, but no such step before it. Its replay must not add one.
         is_past = await run.running.has_result(run.prefix + model)
         is_step = not is_past or await run.running.has_outcome(name)
         return RESPONSE.validate_json(await (run.job.step(name, compact) if is_step else compact()))[0]

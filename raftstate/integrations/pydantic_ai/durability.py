@@ -184,7 +184,7 @@ class _Journal:
 
     async def record(self, name: str, body: Callable[[], Any]) -> Any:
         """Run a step with exactly this name, and return its result."""
-        # A workflow may have begun with a release that did not store these steps.
+        # A workflow may have stored later steps, but not these.
         run = without_strict(self.run)
         last = last_step.get()
         try:

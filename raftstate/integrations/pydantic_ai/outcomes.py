@@ -37,9 +37,9 @@ class _Outcome:
         signal: the name of its exception in `_SIGNALS`, and the arguments.
         usage: that of the agents that it has run with `usage=ctx.usage`.
         enqueued: the messages of each `ctx.enqueue`, with their priority.
-        placements: the `placement` of each. Earlier releases have stored none.
+        placements: the `placement` of each. An outcome may be stored without them.
         cancelled: the whole outcome, if it has called `ctx.cancel()`. That may have neither a value nor a
-            signal. It is nested, so that a worker of 0.5.0 fails, and doesn't go on with the run.
+            signal. The other fields are then unused.
     """
 
     returned: ModelRequest | None = None

@@ -1,7 +1,7 @@
 """Finds the steps of `durable` after a deploy has changed their names.
 
-Those names are Pydantic AI's. They say whether a request was streamed, and which toolset has a tool. Released
-workers look for them, so they must stay. A step that is not stored under its name takes the next unused one
+Those names are Pydantic AI's. They say whether a request was streamed, and which toolset has a tool. Stored
+steps have them, so they must stay. A step that is not stored under its name takes the next unused one
 that differs only in these parts.
 """
 

@@ -72,9 +72,7 @@ class AgentRecord(Record, frozen=True, omit_defaults=True):
     refused: int = 0
     invalid: int = 0
     timeouts: dict[str, tuple[int, str]] = msgspec.field(default_factory=dict)
-    """State -> (idle time in ms, the event that the agent then gets). Earlier releases drop this field and
-    the next ones when they write.
-    """
+    """State -> (idle time in ms, the event that the agent then gets)."""
     starts: dict[str, str] = msgspec.field(default_factory=dict)
     wakes: dict[str, tuple[str, str, str]] = msgspec.field(default_factory=dict)
 

@@ -274,7 +274,7 @@ async def refuse_missing_keys(store: Store, timeout: Timeout) -> None:
 def new_lease(store: Store, ttl_s: float) -> Lease:
     """Return a lease for a worker or a claim. Raises `InvalidArgumentError` for a TTL over a day.
 
-    A longer lease would keep the store from going back to 0.7.0.
+    The lease is how long a dead program keeps its work, so a longer one is a mistake.
     """
     if isinstance(ttl_s, int | float) and ttl_s > limits.SHORT_LEASE_TTL_MS_MAX / 1_000:
         limits.ttl_ms(ttl_s)

@@ -1,12 +1,12 @@
-"""Stores a value's `type_notes` inside its MessagePack, in a way that earlier releases don't notice.
+"""Stores a value's `type_notes` inside its MessagePack, where a plain decoder doesn't notice them.
 
 The notes go into the value's first map, as an extra first entry. That entry has the same key as the second
 one, and a decoder keeps only the last entry of a key. So `{"a": 1}` is stored as `{"a": <notes>, "a": 1}`,
-and every release reads the same plain data. The notes are encrypted and copied with the value, and are gone
+and any decoder reads the same plain data. The notes are encrypted and copied with the value, and are gone
 once a program writes the value anew.
 
 A value without a map, such as a NamedTuple of numbers, has no such place. In memory, its notes come before
-it. No release could read that, so `apart` splits them off before the value is stored.
+it. That is not one MessagePack value, so `apart` splits them off before the value is stored.
 """
 
 from __future__ import annotations

@@ -4,9 +4,9 @@ A conversation has one if it has an owner or a `keep`. A second row puts it into
 conversations; see `keys`.
 
 Both are written in the transaction that stores a message. Neither holds any content: the title is in the
-log's label, and the last message is read from the log. So an older release, which doesn't know these rows,
-still erases all that was said. It leaves an index row that names a branch which no longer exists. Readers
-pass over such an index row, and `repair` deletes it.
+log's label, and the last message is read from the log. So the end of the log erases all that was said. An
+interrupted delete leaves an index row that names a branch which no longer exists. Readers pass over such an
+index row, and `repair` deletes it.
 
 As in `base.ttl`, a conversation has expired only if its index row is due and none of its rows is newer than
 that.
@@ -68,7 +68,7 @@ class Label(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Titled(Label, array_like=True, frozen=True, omit_defaults=True):
-    """The label of a conversation's log. Older releases keep it whole, and read what they know.
+    """The label of a conversation's log.
 
     `metadata`: encoded; empty: none.
     """
@@ -264,7 +264,7 @@ class ConversationIndex:
         )
 
     async def repair(self, timeout: Timeout) -> None:
-        """Make the index row fit the log, after an older release or an interrupted delete. This tries once:
+        """Make the index row fit the log, if it is missing, behind the log, or left over. This tries once:
         if somebody writes meanwhile, that write updates the index row.
         """
         index = ConversationIndex(self._store, self._name)

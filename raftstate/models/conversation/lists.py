@@ -23,7 +23,6 @@ from raftstate.models.conversation.details import details_of
 from raftstate.models.conversation.index import ConversationIndex, Label, last_entry
 from raftstate.models.conversation.keys import INDEX_ROWS, OWNED, PENDING, RECENT
 from raftstate.models.conversation.messages import Message, message_of
-from raftstate.models.conversation.notes import clear_notes
 
 
 class ConversationSummary(msgspec.Struct, frozen=True):
@@ -71,6 +70,11 @@ def selected(store: Store, named: AsyncIterator[str], selection: Selection) -> A
         return message_of(page[0]).created_at if page else None
 
     return selection.among(map_in_batches(named, last_at)) if selection.needs_times else named
+
+
+def owned_names(store: Store, timeout: Timeout) -> AsyncIterator[str]:
+    """Yield the names of all conversations that have an owner, even if they have expired."""
+    return _names(store, (OWNED,), None, timeout)
 
 
 async def _names(
@@ -146,9 +150,7 @@ async def _summary(store: Store, owner: str, row: Row, timeout: Timeout) -> Conv
 
 
 async def clear_conversations(store: Store, timeout: Timeout) -> int:
-    """Delete all conversations that have expired, and return how many there were. Bring the lists up to date
-    with what older releases have written and erased.
-    """
+    """Delete the expired conversations, and return how many there were. Repair the others' index rows."""
 
     async def clear_or_repair(name: str) -> bool:
         index_rows = ConversationIndex(store, name)
@@ -157,12 +159,4 @@ async def clear_conversations(store: Store, timeout: Timeout) -> int:
             await index_rows.repair(timeout)
         return is_cleared
 
-    async def add_missing_row(name: str) -> bool:
-        index_rows = ConversationIndex(store, name)
-        if await index_rows.refresh(timeout) is None:
-            await index_rows.repair(timeout)
-        return False
-
-    await clear_notes(store, timeout)
-    await clear_all(_names(store, (OWNED,), None, timeout), add_missing_row)
     return await clear_all(names(store, INDEX_ROWS, timeout=timeout), clear_or_repair)

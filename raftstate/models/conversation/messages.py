@@ -70,7 +70,7 @@ class Native(msgspec.Struct, frozen=True, omit_defaults=True):
         framework: the framework's name.
         question: the id of the message that has begun the turn.
         messages: all messages of the turn, also that one, as JSON.
-        shortened: what later turns begin with, if they ask for it. Release 0.4.0 ignores it.
+        shortened: what later turns begin with, if they ask for it.
     """
 
     framework: str
@@ -80,7 +80,7 @@ class Native(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Version(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
-    """One version of a message's content. Older releases read the first two fields.
+    """One version of a message's content.
 
     `at`: a datetime, see `checkpoints.CheckpointRecord`. `schema`: how many migrations the content has been
     through. `by`, `answers`: see `Message`. `native`: only the first version has it.

@@ -4,15 +4,12 @@ All keys begin with ("conversation notes", name, branch):
 
     ("answer", question)        an answer was begun, and is not finished
     ("claim", question)         its writer is alive; the row ends with the writer's lease
-    ("edit", position)          this message was edited, and when; older releases leave the row empty
+    ("edit", position)          this message was edited, and when; an empty row has no time
     ("summary", -position)      a summary of the messages up to this position
     ("text", question, end)     a part of an unfinished answer, which ends at this offset
 
 Each write of a note also writes the head of the log. So readers watch one key, and a compare of the head
 guards all notes. Only the end of a lease does not move the head.
-
-An older release that erases the conversation leaves these rows. They name a branch that is gone, so nobody
-reads them, and `upkeep` deletes them.
 """
 
 from __future__ import annotations
@@ -29,7 +26,7 @@ from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store, Timeout
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.models.codec.codec import decode_row, encode_row
-from raftstate.models.conversation.keys import NOTES, head_key
+from raftstate.models.conversation.keys import NOTES
 from raftstate.protocol.operations import Delete, Put
 
 _ID_BYTES_MAX = 100
@@ -91,7 +88,7 @@ class Unfinished(NamedTuple):
 
 
 class LastEdit(NamedTuple):
-    """The last edit of the message at a position. `at_us`: its time; 0: an older release has made it."""
+    """The last edit of the message at a position. `at_us`: its time; 0: its row has none."""
 
     revision: int
     position: int
@@ -197,17 +194,3 @@ def drop_all(name: Element) -> Delete:
     """Return the operation that deletes all notes of a conversation."""
     start, end = prefix_range((NOTES, name))
     return Delete(start, range_end=end)
-
-
-async def clear_notes(store: Store, timeout: Timeout) -> None:
-    """Delete the notes of conversations that an older release has erased."""
-    start, end = prefix_range((NOTES,))
-    while True:
-        page = await store.range(start, end, limit=1, keys_only=True, skip_count=True, timeout=timeout)
-        if not page.kvs:
-            return
-        _, name, branch, *_ = unpack(page.kvs[0].key)
-        first, start = prefix_range((NOTES, name, branch))
-        row = await store.get(head_key(name), timeout=timeout)
-        if row is None or decode_row(row.value, LogHead, "a conversation").branch != branch:
-            await store.txn().then(Delete(first, range_end=start)).commit(timeout=timeout)

@@ -103,7 +103,7 @@ class ConversationQuestions(ConversationDetails):
     ) -> dict[str, Unfinished]:
         """Return the unfinished answers to pending messages.
 
-        Other messages can have one, too: an older release doesn't delete it when it answers or acknowledges.
+        The rows of an unfinished answer may be left over for a message that is no longer pending.
         """
         begun = await self._notes(head).unfinished(revision, timeout)
         return {

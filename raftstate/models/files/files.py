@@ -101,7 +101,7 @@ def exists_already(name: str) -> FileExistsError:
 
 class _Heads(Records[FileRecord]):
     def of_row(self, row: Row) -> FileRecord:
-        """Return the head in a row. For older releases, only its encryption key names the owner."""
+        """Return the head in a row. If it is encrypted, its key names the owner."""
         head = self.decode(row.value, row.mod_revision)
         return replace(head, owner=str(row.owner)) if row.owner else head
 

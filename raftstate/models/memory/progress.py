@@ -106,8 +106,8 @@ async def last_shared(opened: Opened, chat: Chat, page: list[Message]) -> Messag
 
 
 async def read_in_parents(rows: MemoryRows, name: str) -> int:
-    """Return the last position of a fork that was read in its ancestors, according to their notes. Older
-    releases write these notes, but no batches.
+    """Return the last position of a fork that was read in its ancestors, according to their notes. An
+    ancestor may have such a note, but no batches.
     """
     try:
         head = await ConversationIndex(rows.store, name).log().head(timeout=rows.timeout)

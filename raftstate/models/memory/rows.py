@@ -67,7 +67,7 @@ class MemoryRecord(Record, frozen=True, omit_defaults=True, gc=False):
     """Unique among an owner's memories."""
     keep_ms: int = 0
     is_separate: bool = False
-    """Whether its metadata are part of the fact. An older release drops this when it writes the memory."""
+    """Whether its metadata are part of the fact. A stored record may lack this; see `separate_ids`."""
 
     def decoded_metadata(self) -> dict[str, Any]:
         """Return a copy of the metadata."""
@@ -214,7 +214,7 @@ class MemoryRows(Records[MemoryRecord]):
         return self.key("same", text_component(fact.decode(), self.owner, hash_key))
 
     async def separate_ids(self, head: MemoryHead) -> set[str]:
-        """Return the memories whose metadata are part of the fact, even if an older release has dropped
+        """Return the memories whose metadata are part of the fact, even if their records lack
         `is_separate`. Without that, a copy would state one fact twice.
         """
         stored = scan(self.store, *self.span("record"), timeout=self.timeout)

@@ -11,7 +11,7 @@ from typing import Any, Literal, cast
 import msgspec
 
 from raftstate.errors import DataLossError, InvalidArgumentError
-from raftstate.models.base.chain import Link, Packed, stored_bytes
+from raftstate.models.base.chain import Link, Packed
 from raftstate.models.base.tuples import unpack
 from raftstate.models.codec import codec
 from raftstate.models.codec.datetimes import is_datetime
@@ -65,7 +65,7 @@ class CheckpointRecord(msgspec.Struct, array_like=True, frozen=True, tag=1):
             the first row, and a test may have replaced it by then.
         size: bytes of the encoded state.
         checksum: the checksum of the encoded state.
-        chain_bytes: the size of all differences that a restore reads. Older releases read this.
+        chain_bytes: unused, but the fields are stored by position.
         metadata: encoded.
         payload: see `delta`, and `large_rows`.
         position: see `chain`.
@@ -214,7 +214,7 @@ def with_state(record: CheckpointRecord, packed: Packed, writer: str) -> Checkpo
         record,
         payload=packed.payload,
         base=packed.base,
-        chain_bytes=stored_bytes(packed.chain[1:]) + len(packed.payload) if packed.chain else 0,
+        chain_bytes=0,
         position=packed.position,
         bases=tuple(bases),
     )

@@ -3,7 +3,7 @@
 A position names the last row that the reader got: the revision that created it, and its number among the rows
 of that revision. Revisions start anew in another store, so two more numbers describe the rows up to there: a
 checksum of the steps' keys, and the highest sequence of a checkpoint. A prune doesn't contradict either.
-Earlier releases gave out only the first two numbers.
+A position with only the first two numbers is accepted, too.
 """
 
 from __future__ import annotations

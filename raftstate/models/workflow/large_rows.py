@@ -1,9 +1,8 @@
 """Checkpoints and results of steps whose payload does not fit into their row.
 
 The payload then goes into chunks among the workflow's own keys, and a reference takes its place in the row.
-Earlier releases can read the rest of such a row. They treat the payload as damaged: so they refuse to restore
-it, and their prunes keep what it depends on. They also delete rows without their chunks. That is why the note
-of each content stays, and `Chunks.collect_garbage` checks whether its row still exists.
+The note of each content stays, and `Chunks.collect_garbage` checks whether its row still exists. So it also
+finds chunks whose row was deleted without them.
 """
 
 from __future__ import annotations

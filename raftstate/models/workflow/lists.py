@@ -39,7 +39,7 @@ from raftstate.models.workflow.runs import OUTCOMES, Outcome, Runs, read_runs
 Status = Literal["running", "idle"]
 
 _STALE_MS = 60_000
-"""In a large store, `recent` may miss an earlier release's writes for this long. That is accepted because the
+"""In a large store, `recent` may miss writes past the index for this long. That is accepted because the
 web UI calls it repeatedly.
 """
 

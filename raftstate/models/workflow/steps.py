@@ -49,8 +49,8 @@ class Step(msgspec.Struct, frozen=True):
     """A step with a stored result.
 
     `size`: the size of the encoded result in bytes. `error`: the type of the exception that was stored as its
-    result, or None. `seconds`: how long it took in the run that finished it, with all retries; None if an
-    older release ran it.
+    result, or None. `seconds`: how long it took in the run that finished it, with all retries; None if
+    that was not stored.
     """
 
     name: str

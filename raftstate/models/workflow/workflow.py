@@ -39,7 +39,7 @@ from raftstate.models.workflow.owner import WorkflowOwner
 from raftstate.models.workflow.pruning import prune
 from raftstate.models.workflow.rows import CheckpointRows, Damaged, Loaded
 from raftstate.models.workflow.runs import Run, read_runs
-from raftstate.models.workflow.states import Restored as Restored  # pickles of earlier releases look here
+from raftstate.models.workflow.states import Restored as Restored  # some pickles name this module
 from raftstate.models.workflow.states import StateCalls
 from raftstate.models.workflow.steps import FailedAttempt, Step, copy_steps, list_attempts, list_steps
 

@@ -127,7 +127,7 @@ def test_threads_are_copied_with_history_subgraphs_and_open_questions(
 
 
 class _OldSaver(RaftSaver):
-    """A saver that numbers versions as older releases did."""
+    """A saver that has numbers as versions."""
 
     def get_next_version(self, current: Any, channel: None) -> Any:
         return (current or 0) + 1

@@ -73,13 +73,13 @@ def test_what_a_refused_worker_says_late_is_not_heard(
 @pytest.mark.parametrize(
     "metadata",
     [{"counters_since_delta_snapshot": {"said": [1, 1]}}, {"source": "update", "step": 0}, {"step": -2}],
-    ids=["of an earlier release", "made by update_state", "made for what follows"],
+    ids=["without a row of its worker", "made by update_state", "made for what follows"],
 )
 def test_what_two_runs_write_after_one_checkpoint_is_not_mixed(
     saver: RaftSaver, metadata: dict[str, Any]
 ) -> None:
     saver.put(thread(), empty_checkpoint(), metadata, {})
-    saver.client.delete(namespace_of("t", "").worker_key())  # earlier releases had no such row
+    saver.client.delete(namespace_of("t", "").worker_key())  # a stored thread may lack this row
     # LangGraph completes the config of a run.
     run = {"callbacks": None, "metadata": {}, "recursion_limit": 9, "tags": []}
     first, second = (saver.get_tuple(thread() | run).config | run for _ in range(2))

@@ -90,7 +90,7 @@ async def test_threads_are_listed_with_their_newest_checkpoint(async_store: raft
 
 
 @pytest.mark.gate
-def test_threads_are_listed_by_time_also_those_of_an_earlier_release(store: raftstate.Client) -> None:
+def test_threads_are_listed_by_time_also_those_without_an_index_entry(store: raftstate.Client) -> None:
     saver, since, own = RaftSaver(store), datetime.now(UTC), uuid4().hex
     a, b, c = (f"{own} {name}" for name in "abc")
 

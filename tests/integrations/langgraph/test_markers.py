@@ -46,7 +46,7 @@ def test_a_late_run_is_refused_on_day_29_and_nothing_is_left_on_day_30(store, cl
     assert [row.key for row in store.scan()] == [marker_of(other)]
 
 
-def test_the_marker_of_an_earlier_release_stays_for_30_days_after_it_is_found(store, clock):
+def test_a_marker_without_a_time_stays_for_30_days_after_it_is_found(store, clock):
     saver = RaftSaver(store)
     late = begin_and_delete(saver, "t")
     store.put(marker_of(late), b"")
@@ -85,8 +85,8 @@ def test_upkeep_reads_one_page_of_young_markers_and_all_pages_of_old_ones(store,
     monkeypatch.setattr(langgraph_markers, "_PAGE_ROWS", 5)
     store.txn().then(*(raftstate.Put(ended_key(str(n), "", "id"), b"") for n in range(60))).commit()
     store.upkeep()
-    checked, time_in = [], langgraph_markers._time_in
-    monkeypatch.setattr(langgraph_markers, "_time_in", lambda row: checked.append(row) or time_in(row))
+    checked, time_in = [], langgraph_markers.time_in
+    monkeypatch.setattr(langgraph_markers, "time_in", lambda row: checked.append(row) or time_in(row))
     store.upkeep()
     assert 5 <= len(checked) < 10
     assert len(markers(store)) == 60

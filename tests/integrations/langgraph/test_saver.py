@@ -237,7 +237,7 @@ STORED = {
     "07677261706800077400077700070006e0f21d0fffff9fff7fffffffffffffff00077461736b00": "AS2xX0HBirq;O$$Xpv|oI"
     "><$HZ}~0dynX=yO*+8^",
 }
-"""The rows of a checkpoint and of what a task wrote. Each release must read them."""
+"""The rows of a checkpoint and of what a task wrote. Stores have such rows, so they must stay readable."""
 
 
 def test_new_threads_have_versions_as_text_and_old_ones_keep_their_numbers(saver: RaftSaver) -> None:

@@ -43,7 +43,11 @@ discovered_tool_names in_durable_context instrumentation_version last_attempt lo
 max_retries metadata model_id model_settings output_tools partial_output prompt realtime realtime_session
 retries retry run_step tool_call_id tool_name tools trace_include_content usage_limits user_id
 validation_context""".split()  # noqa: SIM905
-READ += MEMBERS & {"attributed_capability_id", "model_request_parameters", "run_error"}  # of newer releases
+READ += MEMBERS & {
+    "attributed_capability_id",
+    "model_request_parameters",
+    "run_error",
+}  # if it has them
 OBJECTS = "agent durability instrumentation root_capability tool_manager tracer workspace".split()  # noqa: SIM905
 OLD_NAMES = "available_capability_ids capability_loaded"
 """The framework has deprecated them for two names in `READ`."""

@@ -153,7 +153,7 @@ async def test_a_refused_or_repeated_event_starts_no_job() -> None:
     assert [len([job async for job in store.queue(name).jobs()]) for name in ("mail", "other")] == [1, 1]
 
 
-async def test_a_timeout_that_an_earlier_release_has_dropped_leaves_no_row(
+async def test_a_timeout_that_its_record_lacks_leaves_no_row(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     store, clock = Store(), Clock(monkeypatch)

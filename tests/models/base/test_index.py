@@ -1,4 +1,4 @@
-"""Tests the index of workflows: what lists read, and what earlier releases write past it."""
+"""Tests the index of workflows: what lists read, and what is written past it."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ async def test_lists_and_upkeep_read_the_same_however_many_workflows_there_are(c
 
 
 @pytest.mark.gate
-async def test_what_an_earlier_release_writes_is_listed(store: raftstate.AsyncClient) -> None:
+async def test_what_is_written_past_the_index_is_listed(store: raftstate.AsyncClient) -> None:
     long = "b" * 300
     await store.workflow("a").checkpoint(1)
     await older_workflow(store, long).checkpoint(1)

@@ -1,4 +1,4 @@
-"""Tests `keep=` of workflows and conversations, also beside programs of older releases."""
+"""Tests `keep=` of workflows and conversations, also with rows that are newer than their stamp."""
 
 from __future__ import annotations
 
@@ -222,7 +222,7 @@ def count(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> An
 
 @pytest.mark.gate
 @pytest.mark.parametrize("what", WRITES)
-async def test_what_an_older_release_writes_at_any_moment_of_upkeep_stays(
+async def test_what_is_written_without_a_stamp_at_any_moment_of_upkeep_stays(
     what: str, count: int, clock: Clock
 ) -> None:
     full, (write, is_there) = await expired(clock, count), WRITES[what]
@@ -242,7 +242,7 @@ async def test_what_an_older_release_writes_at_any_moment_of_upkeep_stays(
 
 
 @pytest.mark.parametrize("what", ["checkpoint", "event", "message", "edit"])
-async def test_what_an_older_release_wrote_is_kept_from_when_upkeep_finds_it(what: str, clock: Clock) -> None:
+async def test_a_write_without_a_stamp_is_kept_from_when_upkeep_finds_it(what: str, clock: Clock) -> None:
     store, (write, is_there) = await expired(clock, 1), WRITES[what]
     await write(store)
     for seconds in (500, 59):

@@ -209,8 +209,8 @@ async def test_an_old_program_does_not_save_over_a_migrated_state() -> None:
     assert (await restored(program(rename, count)))[0] == {"paths": ["e", "f"], "count": 2}
 
 
-async def test_a_chain_from_the_first_release_can_be_continued() -> None:
-    """Its rows had fewer fields, and each delta was based on a whole state, never on another delta."""
+async def test_a_chain_of_rows_with_fewer_fields_can_be_continued() -> None:
+    """Each of its deltas is based on a whole state, never on another delta."""
     store = MemoryStore()
     old = writer(store)
     states = [conversation(turns) for turns in (30, 31, 32)]

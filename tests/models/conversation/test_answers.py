@@ -178,7 +178,7 @@ async def test_a_conversation_expires_whatever_its_last_write_was(store, clock, 
     assert (await chat.messages(), (await store.upkeep())["conversations"], await notes(store)) == ([], 1, ())
 
 
-async def test_an_answer_is_dropped_when_an_older_release_acknowledges_its_question(store, chat):
+async def test_an_answer_is_dropped_if_its_question_is_no_longer_pending(store, chat):
     follower, answer = chat.follow(after=1), await chat.answer("q").__aenter__()
     await take(follower, 1)
     await store.delete(pending_key(chat.name, "q"))  # it knows no other row

@@ -67,7 +67,7 @@ async def test_a_wrong_summary_is_refused(text, upto, error):
     assert await chat.summary() is None
 
 
-async def test_notes_that_an_older_release_left_are_not_read_and_upkeep_deletes_them(store):
+async def test_notes_that_an_erase_has_left_are_not_read_and_upkeep_deletes_them(store):
     chat = await talked(store)
     await chat.summarize("secret", upto=3)
     await Log(store, ("conversation", "c")).delete()

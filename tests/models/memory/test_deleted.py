@@ -78,7 +78,7 @@ async def test_a_fork_skips_several_pages_that_were_read_in_a_deleted_conversati
 
 
 @pytest.mark.parametrize(("after", "unread"), [(1, []), (2, []), (3, ["three"])])
-async def test_a_fork_skips_what_a_release_without_batches_has_read(after: int, unread: list[str]) -> None:
+async def test_a_fork_skips_what_was_read_without_batches(after: int, unread: list[str]) -> None:
     store = MemoryStore()
     memory, chat = AsyncMemory(store, "ann"), await chat_of(store, "one", "two")
     await memory.learn_from(chat, lambda _: [])

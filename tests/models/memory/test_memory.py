@@ -86,7 +86,7 @@ def test_without_merging_a_fact_is_kept_for_each_project(store: raftstate.Client
     assert (memory.add("uses tabs"), memory.count()) == (shop, 2)
 
 
-async def test_a_separate_fact_that_an_older_release_has_changed_can_be_added_again() -> None:
+async def test_a_separate_fact_with_a_stale_row_can_be_added_again() -> None:
     store = MemoryStore()
     memory = AsyncMemory(store, "ann")
     tabs = await memory.add("uses tabs", merge=False)

@@ -2,7 +2,7 @@
 
 A reader's position has the number of an entry, and a *mark* of the log's branch. The mark shows whether the
 log was deleted and created again since. A restore may take a log back, and keeps its branch. So the position
-also has a checksum of that entry's id; earlier releases gave out none.
+also has a checksum of that entry's id. A position without one is accepted, too.
 """
 
 from __future__ import annotations
