@@ -108,7 +108,7 @@ class Members(LoggedIn):
         except RpcFailure as failure:
             if failure.status is not StatusCode.PERMISSION_DENIED:
                 raise
-        # Some releases tell their status to root alone. Any user may ask for a lease that doesn't exist, and
+        # Some etcds tell their status to root alone. Any user may ask for a lease that doesn't exist, and
         # only the leader can answer that. It stays unknown who leads, so the member stands for it.
         found = await self.unary(address, TIME_TO_LIVE, _NO_LEASE, deadline_s - loop.time())
         return etcd.StatusResponse(header=found.header, leader=found.header.member_id)
