@@ -137,7 +137,7 @@ async def test_the_first_use_of_a_feature_names_each_missing_name(feature, tmp_p
     module = importlib.import_module(f"raftstate.{feature}")
     declared = declared_in(module)
     assert declared
-    for names in filter(require, declared):  # an older release may lack some
+    for names in filter(require, declared):  # a lower version of the package may lack some
         removals = [(remove_attribute, each) for each in names.attributes.split()]
         for remove, name in removals + [(remove_word, each) for each in names.words.split()]:
             private_names._check.cache_clear()
