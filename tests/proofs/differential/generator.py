@@ -5,7 +5,7 @@ of keys, and may or may not compact. So some segments build long histories, and 
 and leases.
 
 The first segments read, compare and delete long keys, but store none and take no long lease. So a node
-answers them at machine version 6.
+answers them from a state without the rows of long keys.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ LONG_KEYS = tuple(
     for length in (SHORT_KEY_BYTES_MAX, SHORT_KEY_BYTES_MAX + 1, 1_000, KEY_BYTES_MAX)
     for tail in (b"\x00", b"a", filler)
 )
-"""Many are prefixes of others. The shortest ones still fit machine version 6."""
+"""Many are prefixes of others. The shortest ones still count as short keys."""
 VALUES = (b"", b"a", b"b", b"aa", b"\x00", b"\xff", b"\x00" * 40, bytes(range(256)), b"v" * 5_000)
 LEASES = (1, 2, 3, 42, 127, 128, 1 << 31, 1 << 40, (1 << 62) + 5, (1 << 63) - 1)
 TTLS_S = (5_000, 40_000, 86_400)
