@@ -14,7 +14,7 @@ ALLOWED = {
     "root has all rights on files": "`.ci/run` runs these as an ordinary user",
     "no transcripts in": "etcd's transcripts are not part of this repository",
     "no recorded streams in": "the providers' recorded streams are not part of this repository",
-    "from git": "a source archive has no history, so it can't run an earlier release",
+    "from git": "a source archive has no history, so it can't run 0.8.0",
     "conda-forge has it in": "Debian lacks Helm, MinIO and others; `.ci/run` installs them if it can",
     "needs Go": "only a benchmark needs it; `.ci/tools --etcd-api` installs it",
     "a store without encryption": "these also run without `--with-keys`",

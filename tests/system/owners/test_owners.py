@@ -54,7 +54,7 @@ REQUESTS = {
         "get_delta_channel_history": (7, 7),
     },
 }
-"""The requests of each read at 23b75639, in an encrypted store: with the right owner, and without one."""
+"""The most requests of each read, in an encrypted store: with the right owner, and without one."""
 
 
 @pytest.fixture
