@@ -4,8 +4,11 @@ import asyncio
 
 import pytest
 
+from raftstate.models.base.tuples import unpack
+from raftstate.models.queue.stored import rows
 from raftstate.models.queue.stored.by_key import complete_list_by_key
 from raftstate.models.queue.stored.rows import JobRows
+from raftstate.models.queue.worker import turns
 from tests.models.queue.counting import Counting
 from tests.models.queue.queues import Held, order_of
 from tests.models.queue.settling import settle
@@ -15,8 +18,7 @@ BACKLOG = 30
 
 
 async def listed_by_key(queue):
-    rows = queue._rows
-    return [rows.elements(row.key)[-1] for row in await rows.store.range(*rows.span("by key"))]
+    return [unpack(row.key)[-1] for row in await queue._rows.store.range(*queue._rows.span("by key"))]
 
 
 async def add_backlog(queue):
@@ -43,6 +45,16 @@ async def test_a_job_from_before_the_limits_gets_its_turn_behind_a_backlog(store
     await add_backlog(store.queue("q"))
     await store.queue("q").add("other", key=key)
     assert (await order_of(store.queue("q", fair=True))).index("other") < 2
+
+
+async def test_a_backlog_that_is_too_long_for_one_poll_is_listed_while_the_worker_works(store, monkeypatch):
+    monkeypatch.setattr(rows, "_REWRITTEN_AT_ONCE", 5)
+    monkeypatch.setattr(turns, "_LISTED_FIRST", 5)
+    await add_backlog(store.queue("q"))
+    await store.queue("q").add(key="bob")
+    function = Held()
+    async with store.queue("q", limit_per_key=1).worker(function, ttl=600, grace=0):
+        assert [(await asyncio.wait_for(function.began.get(), 60)).key for _ in range(2)] == ["ann", "bob"]
 
 
 async def test_a_job_stays_listed_when_a_sender_wakes_it_that_has_not_read_the_limits(store):

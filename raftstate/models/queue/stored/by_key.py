@@ -7,14 +7,16 @@ limits, so workers add those.
 
 from __future__ import annotations
 
+import math
+
 from raftstate.models.base.scan import ListReader
 from raftstate.models.queue.stored.rows import JobRows
 
 
-async def complete_list_by_key(rows: JobRows) -> None:
-    """Add the missing jobs to the list by key. If none is missing, this reads no job."""
+async def complete_list_by_key(rows: JobRows, jobs_max: float = math.inf) -> None:
+    """Add the ready jobs to the list by key, or the first ones. If none is missing, this reads no job."""
     reader = ListReader(rows.store)
     spans = rows.span("waiting", "now"), rows.span("by key")
     ready, listed = [await reader.page(*span, 1, keys_only=True, skip_count=False) for span in spans]
     if ready.count > listed.count:
-        await rows.rewrite_list(*spans[0])
+        await rows.rewrite_list(*spans[0], jobs_max)

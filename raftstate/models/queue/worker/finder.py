@@ -26,11 +26,8 @@ import random
 from bisect import bisect_left
 from collections.abc import Collection
 from contextlib import suppress
-from itertools import groupby, islice, takewhile, zip_longest
-from typing import NamedTuple
+from itertools import islice, takewhile
 from zlib import crc32
-
-from msgspec.structs import replace
 
 from raftstate._util.tasks import cancel_all
 from raftstate.errors import DataLossError, OutOfRangeError
@@ -38,13 +35,13 @@ from raftstate.models.base.change import Change
 from raftstate.models.base.records import id_component, now_ms
 from raftstate.models.base.scan import has_keys, read_keys
 from raftstate.models.base.store import Event, Row, Watch
-from raftstate.models.base.tuples import Element, pack
-from raftstate.models.queue.stored.by_key import complete_list_by_key
+from raftstate.models.base.tuples import Element
 from raftstate.models.queue.stored.limits import NO_LIMITS, QueueLimits, Usage, takes_turns
 from raftstate.models.queue.stored.record import WHOLE_QUEUE, JobRecord
 from raftstate.models.queue.stored.rows import JOBS_AT_ONCE, JobRows, in_batches
 from raftstate.models.queue.worker.agenda import Agenda
 from raftstate.models.queue.worker.store_speed import Pace
+from raftstate.models.queue.worker.turns import Turns
 from raftstate.protocol.compare import where
 from raftstate.protocol.types import RangeResult
 
@@ -64,24 +61,8 @@ _TIMED_AHEAD = 100
 _POLLS_AHEAD = 4
 """A busy worker reads the jobs for about this many polls at once. It reads again after `TIMED_S`."""
 _NO_COMPARES = Change()
-_FIRST_KEY = b"\x01"
-"""The lower bound of a position in the list by key. A position is a store key without the list's prefix."""
-_LAST_KEY = b"\xff"
-"""The upper bound of such a position."""
 _MOVED_MAX = 5_000
 """How many due jobs a worker moves before it claims some."""
-
-
-class _Turn(NamedTuple):
-    """The waiting jobs of one key in a fair queue.
-
-    `next_key`: the position at which the round robin resumes after this turn. `room`: how many of the jobs
-    may start.
-    """
-
-    next_key: bytes
-    room: int
-    rows: list[Row]
 
 
 class JobFinder:
@@ -116,10 +97,7 @@ class JobFinder:
         """When a worker with no room for another job must next call `due_schedules`."""
         self._left_out: set[Element] = set()
         """The ids of the jobs that the last poll had to skip, as they appear in keys."""
-        self._next_key = _FIRST_KEY
-        """In a fair queue, the position at which the round robin over the jobs' keys goes on."""
-        self._completed_at = 0
-        """The revision of the limits for which this worker has completed the list by key."""
+        self.turns = Turns(rows, self._room, self._claimable_rows)
         self._upcoming: list[tuple[list[bytes], bool]] | None = None
         """For each timed list, the keys that were not due at the last poll, and whether more follow. None:
         that poll has not read these lists.
@@ -307,72 +285,25 @@ class JobFinder:
         self, limits: QueueLimits, count: int, page_size: int, schedules: list[Row], ready: list[Row]
     ) -> list[JobRecord]:
         """Return the due schedules, then up to `count` jobs that the queue's limits allow to start."""
-        room = 0 if limits.paused or not ready else await self._room(limits, WHOLE_QUEUE, count)
+        room = 0 if limits.paused or not ready else await self._room(WHOLE_QUEUE, count)
         self._is_full = limits.paused or (bool(ready) and not room)
         if room and takes_turns(limits):
-            await self._list_by_key(ready)
-            jobs = await self._take_in_turns(limits, room, page_size)
+            await self.turns.add_missing(ready, self.is_on_duty)
+            jobs = await self._decode_jobs(await self.turns.take(room, len(self.workers), page_size))
         else:
             jobs = await self._decode_jobs(self._claimable_rows(ready if room else []))
             jobs.sort(key=lambda job: job.order)
         return await self._decode_jobs(self._without_left_out(schedules)) + jobs[:room]
 
-    async def _room(self, limits: QueueLimits, key_hash: bytes, count: int) -> int:
+    async def _room(self, key_hash: bytes, count: int) -> int:
         """Return how many jobs of a key, or of `WHOLE_QUEUE`, may start now, up to `count`.
 
         If a rate limit is used up, this also schedules a poll for when it may allow the next start.
         """
-        usage = await Usage(self._rows, limits, key_hash).read()
+        usage = await Usage(self._rows, self._rows.limits, key_hash).read()
         if usage.wait_s < math.inf:
             self._used_rates[self._rows.key("starts", key_hash)] = usage
         return int(max(0, min(count, usage.room)))
-
-    async def _list_by_key(self, ready: list[Row]) -> None:
-        """Add the first ready jobs to the list by key if they are missing. Under new limits, add all."""
-        rows = self._rows
-        revision = rows.limits_revision
-        if self._completed_at != revision and self.is_on_duty:
-            await complete_list_by_key(rows)
-            self._completed_at = revision
-        else:
-            await rows.rewrite(ready)
-
-    async def _take_in_turns(self, limits: QueueLimits, count: int, page_size: int) -> list[JobRecord]:
-        """Return jobs of the next keys that have room: the first of each, then the second, and so on.
-
-        The jobs without a key take their turn like those of one key.
-        """
-        prefix = self._rows.key("by key")
-        wanted = count * len(self.workers)
-        turns: list[_Turn] = []
-        # Go once around the keys: from where the last poll stopped to the end, then from the beginning.
-        for start, stop in ((self._next_key, _LAST_KEY), (_FIRST_KEY, self._next_key)):
-            more = True
-            while more and start < stop and len(turns) < wanted:
-                page = await self._rows.page(prefix + start, prefix + stop, page_size)
-                more = page.more
-                for key_hash, rows_of_key in groupby(page.kvs, lambda row: self._rows.elements(row.key)[1]):
-                    assert isinstance(key_hash, bytes)
-                    start = pack((key_hash,)) + _LAST_KEY
-                    room = await self._room(limits, key_hash, count) if key_hash else count
-                    if room:
-                        turns.append(_Turn(start, room, list(rows_of_key)))
-        ready = {row.key: self._as_ready_row(row) for turn in turns for row in turn.rows}
-        claimable = {row.key for row in self._claimable_rows(list(ready.values()))}
-        shares = [
-            [row for row in turn.rows if ready[row.key].key in claimable][: turn.room] for turn in turns
-        ]
-        chosen: list[Row] = []
-        for next_of_each_key in zip_longest(*shares):
-            for turn, row in zip(turns, next_of_each_key, strict=True):
-                if row is not None and len(chosen) < count:
-                    chosen.append(row)
-                    self._next_key = turn.next_key
-        return await self._decode_jobs(chosen)
-
-    def _as_ready_row(self, by_key: Row) -> Row:
-        """Return the same job's row in the list of ready jobs, whose key decides whose share it is."""
-        return replace(by_key, key=self._rows.key("waiting", "now", *self._rows.elements(by_key.key)[2:]))
 
     # ---- shares, and waiting
 

@@ -20,9 +20,7 @@ from raftstate.migrations.jobs import migrate_queue
 from raftstate.models.base.scan import ListReader, scan
 from raftstate.models.base.store import Event, Row
 from raftstate.models.queue.cancelling import finish_cancels
-from raftstate.models.queue.stored.by_key import complete_list_by_key
 from raftstate.models.queue.stored.leftovers import clear_few_queues
-from raftstate.models.queue.stored.limits import takes_turns
 from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.worker.finder import ON_DUTY, JobFinder
@@ -168,8 +166,7 @@ class Peers:
                 continue
             await self.check()  # a restore silently brings claims of dead workers back
             await self.clean_up(rules)
-            if takes_turns(self._rows.limits):
-                await complete_list_by_key(self._rows)
+            self._finder.turns.may_lack_jobs.set()
 
     async def clear_other_queues(self) -> None:
         """Clear a few queues that have no workers, if this is the first worker of its own."""
