@@ -397,8 +397,8 @@ tests:
   - name: fire, after a day
     interval: 1m
     input_series:
-      - {series: 'raftstate_server_version{instance="n1:7201", job="raftstate-RaftstateVersionsDiffer", server_version="0.1.0"}', values: '1x3000'}
-      - {series: 'raftstate_server_version{instance="n2:7201", job="raftstate-RaftstateVersionsDiffer", server_version="0.2.0"}', values: '1x3000'}
+      - {series: 'raftstate_server_version{instance="n1:7201", job="raftstate-RaftstateVersionsDiffer", server_version="0.8.0"}', values: '1x3000'}
+      - {series: 'raftstate_server_version{instance="n2:7201", job="raftstate-RaftstateVersionsDiffer", server_version="0.9.0"}', values: '1x3000'}
       - {series: 'raftstate_server_backup_age_seconds{instance="n1:7201", job="raftstate-RaftstateBackupOld"}', values: '0+60x3000'}
       - {series: 'raftstate_server_backups_failed{instance="n1:7201", job="raftstate-RaftstateBackupMissing"}', values: '0x3000'}
     promql_expr_test:
@@ -417,8 +417,8 @@ tests:
   - name: quiet, after a day
     interval: 1m
     input_series:
-      - {series: 'raftstate_server_version{instance="n1:7201", job="raftstate-RaftstateVersionsDiffer", server_version="0.2.0"}', values: '1x3000'}
-      - {series: 'raftstate_server_version{instance="n2:7201", job="raftstate-RaftstateVersionsDiffer", server_version="0.2.0"}', values: '1x3000'}
+      - {series: 'raftstate_server_version{instance="n1:7201", job="raftstate-RaftstateVersionsDiffer", server_version="0.9.0"}', values: '1x3000'}
+      - {series: 'raftstate_server_version{instance="n2:7201", job="raftstate-RaftstateVersionsDiffer", server_version="0.9.0"}', values: '1x3000'}
       - {series: 'raftstate_server_backup_age_seconds{instance="n1:7201", job="raftstate-RaftstateBackupOld"}', values: '0+30x3000'}
       - {series: 'raftstate_server_backups_failed{instance="n1:7201", job="raftstate-RaftstateBackupMissing"}', values: '0x3000'}
       - {series: 'raftstate_server_backups_failed{instance="n2:7201", job="raftstate-RaftstateBackupMissing"}', values: '0x3000'}

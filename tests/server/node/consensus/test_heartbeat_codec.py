@@ -1,4 +1,4 @@
-"""The bytes of the measurements in heartbeats. Released nodes send and expect exactly these."""
+"""The bytes of the measurements in heartbeats. Nodes of 0.8.0 send and expect exactly these."""
 
 from __future__ import annotations
 
