@@ -33,7 +33,7 @@ def topics(found: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:
 
 
 def failed_runs(found: dict[str, Any]) -> set[str]:
-    return {name for name, run in found.items() if run.get("exit code")}
+    return {name for name, run in found.items() if isinstance(run, dict) and run.get("exit code")}
 
 
 def goes_on(client: raftstate.Client, revision: int) -> None:
