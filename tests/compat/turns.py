@@ -338,8 +338,26 @@ def add(url: str, queues: dict[str, list[str]]) -> None:
                 store.queue(name).add([program, program], id=program)
 
 
+def _end_beside_parked_jobs() -> None:
+    """Let `until_empty` of 0.8.0 end a turn although jobs that this code has parked wait for a message.
+
+    It takes those for delayed jobs, as `docs/upgrading.md` says. This changes nothing else of a worker.
+    """
+    from raftstate.models.queue.stored.rows import NEVER_MS, JobRows
+
+    released = inspect.getattr_static(JobRows, "busy_spans")
+
+    def busy_spans(rows: Any) -> list[tuple[bytes, bytes]]:
+        timed = rows.key("waiting", "later"), rows.key("waiting", "later", NEVER_MS)
+        _, *others = released.fget(rows)
+        return [timed, rows.span("waiting", "now"), *others]
+
+    JobRows.busy_spans = property(busy_spans)
+
+
 def main() -> None:
-    """Run as the module's docstring describes."""
+    """Run as the module's docstring describes, with 0.8.0."""
+    _end_beside_parked_jobs()
     print(raftstate.__file__, flush=True)
     for line in sys.stdin:
         print(json.dumps(act(*json.loads(line))), flush=True)
