@@ -12,6 +12,8 @@ import raftstate
 from raftstate import ConfigError, InvalidArgumentError
 from raftstate.encryption import keys, managing, migration
 from raftstate.models.base import records
+from raftstate.models.base.tuples import pack
+from raftstate.models.conversation.keys import NOTES
 from raftstate.models.things import forget_plain, kinds, things
 from tests.models.catalog import (
     MODELS,
@@ -160,9 +162,12 @@ def test_forgetting_in_clear_says_when_another_s_fork_would_keep_messages(url):
         chat.append(SECRET)
         chat.fork("hers").fork("his", owner="bob")
         store.memory("ann").add(SECRET)
+        left_summary = pack((NOTES, "erased", b"branch", "summary", -1))  # an old erase has left it
+        store.put(left_summary, SECRET.encode())
         for _ in range(2):
             with pytest.raises(raftstate.FailedPreconditionError, match="'his'"):
                 store.forget("ann", plain=True)
+        assert store.get(left_summary) is None
         assert (store.memory("ann").count(), store.conversation("his").length()) == (0, 1)
         store.conversation("his").delete()
         store.forget("ann", plain=True)
