@@ -283,6 +283,12 @@ def test_a_follower_is_judged_by_time_also_beside_a_dead_one(
     assert "disk" not in finding.advice
 
 
+def test_nodes_that_refuse_each_other_are_told_the_way_to_upgrade() -> None:
+    old = node(1, version="0.7.0"), node(2, version="0.7.0")
+    finding = judged(*old, node(3, version="0.9.0", leader_id=0))["node versions"]
+    assert "0.8.0" in finding.advice
+
+
 def test_without_a_leader_the_lag_is_unknown() -> None:
     finding = judged(node(2), node(3))["lag"]
     assert (finding.verdict, finding.found) == (Verdict.NOTE, "unknown, because no leader answers")
