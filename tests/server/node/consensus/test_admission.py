@@ -186,7 +186,7 @@ def test_a_sole_client_gets_larger_batches_until_a_follower_is_read():
     assert large / bulk.leader.driver.feedback.batch_operations == pytest.approx(24 / 9, rel=0.1)
 
 
-def test_released_nodes_and_new_ones_read_each_other_s_forwarded_writes():
+def test_nodes_with_fewer_fields_and_new_ones_read_each_other_s_forwarded_writes():
     class Released(msgspec.Struct, array_like=True, tag=1):
         id: int
         timeout_ms: int
