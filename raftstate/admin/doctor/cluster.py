@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
@@ -331,10 +332,18 @@ def _judge_alarms(nodes_up: Sequence[NodeStatus]) -> Finding:
     return failed("alarms", "; ".join(details), "each says what to do") if details else ok("alarms", "none")
 
 
+_BEFORE_THE_FLOOR = re.compile(r"0\.[0-7]\.")
+_AFTER_THE_FLOOR = re.compile(r"(?!0\.[0-8]\.)\d")
+"""Nodes of 0.8.0 work with both kinds, but these don't work with each other."""
+
+
 def _judge_versions(nodes_up: Sequence[NodeStatus]) -> Finding:
     versions = {node.version for node in nodes_up}
     machine = {node.machine_version for node in nodes_up}
     found = f"raftstate {', '.join(sorted(versions))}; machine {', '.join(map(str, sorted(machine)))}"
+    if any(map(_BEFORE_THE_FLOOR.match, versions)) and any(map(_AFTER_THE_FLOOR.match, versions)):
+        advice = "upgrade all nodes to 0.8.0 first, or stop all nodes and upgrade them together"
+        return failed("node versions", found, f"nodes after 0.8.0 refuse those before it: {advice}")
     if len(versions) > 1:
         return warning("node versions", found, "finish the upgrade: new rules wait for all nodes")
     return ok("node versions", found)

@@ -283,10 +283,13 @@ def test_a_follower_is_judged_by_time_also_beside_a_dead_one(
     assert "disk" not in finding.advice
 
 
-def test_nodes_that_refuse_each_other_are_told_the_way_to_upgrade() -> None:
-    old = node(1, version="0.7.0"), node(2, version="0.7.0")
-    finding = judged(*old, node(3, version="0.9.0", leader_id=0))["node versions"]
-    assert "0.8.0" in finding.advice
+@pytest.mark.parametrize(
+    ("minors", "verdict"), [((7, 9), "failed"), ((7, 8), "warning"), ((8, 10), "warning")]
+)
+def test_nodes_that_refuse_each_other_are_told_the_way_to_upgrade(minors, verdict) -> None:
+    old, new = (f"0.{minor}.0" for minor in minors)
+    finding = judged(node(1, version=old), node(2, version=old), node(3, version=new))["node versions"]
+    assert (finding.verdict, "to 0.8.0 first" in finding.advice) == (verdict, verdict == "failed")
 
 
 def test_without_a_leader_the_lag_is_unknown() -> None:
