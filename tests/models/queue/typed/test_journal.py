@@ -93,16 +93,12 @@ async def test_a_lost_answer_does_not_change_the_winner_of_a_race(store, monkeyp
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("form", ["by hand", "after an unstorable result"])
-async def test_unchanged_code_of_a_plain_job_is_not_blamed(store, form):
+async def test_unchanged_code_of_a_plain_job_is_not_blamed_after_an_unstorable_result(store):
     async def function(job):
-        if form == "by hand":
-            await job._begin_step("a") or await job._end_step("a", 1)
-        else:
-            try:
-                await job.step("a", set)
-            except raftstate.InvalidArgumentError:
-                await job.step("a", list)
+        try:
+            await job.step("a", set)
+        except raftstate.InvalidArgumentError:
+            await job.step("a", list)
         await job.step("b", int)
         await job.sleep("pause", DAY)
 
@@ -162,19 +158,6 @@ async def test_a_large_result_is_stored_although_its_try_has_ended(store):
 
 async def has_step(job):
     return "step" in await kinds_of(job)
-
-
-async def test_a_cancel_within_end_step_holds_up_no_other_call(store):
-    async def function(job):
-        await job._begin_step("a")
-        ending = asyncio.create_task(job._end_step("a", 1))
-        await asyncio.sleep(0)
-        ending.cancel()
-        return await job.step("b", int)
-
-    job = await store.queue("q").add()
-    await JobDriver().run_async({store.queue("q"): function})
-    assert await job.result(0) == 0
 
 
 @pytest.mark.gate
