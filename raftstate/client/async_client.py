@@ -435,9 +435,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
                 " plain=True deletes the owner's things"
             )
         with without_deadlines():
-            count = await forget_plain(self, owner, timeout)
-            await migrate_models(self, timeout)
-        return ForgetResult(False, 0, count)
+            await migrate_models(self, timeout)  # a stale row may hold a copy of the owner's data
+            return ForgetResult(False, 0, await forget_plain(self, owner, timeout))
 
     async def upkeep(self, *, timeout: Timeout = None) -> dict[str, int]:
         """Delete everything that has outlived its `keep`, in all models.
@@ -452,6 +451,9 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
 
         Returns:
             How many things of each kind were deleted.
+
+        Raises:
+            ConfigError: the store is encrypted, and the client has no keys.
         """
         from raftstate.migrations.models import migrate_models
         from raftstate.models.things.upkeep import upkeep

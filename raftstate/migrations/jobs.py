@@ -60,12 +60,19 @@ async def migrate_queue(rows: JobRows, rules: Rules | None) -> None:
 
 
 async def migrate_jobs(store: Store, timeout: Timeout) -> None:
-    """Migrate all queues, and delete their stale rows."""
+    """Migrate all queues, and delete their stale rows.
+
+    A job that can't be read keeps its rows, because it may only wait for `keys init --move`.
+    """
     async for name in queues(store, timeout):
         rows = JobRows(store, name)
-        with limiting_requests(timeout):
-            await migrate_queue(rows, None)
-            await _delete_stale_rows(rows)
+        rows.may_unlist = False
+        try:
+            with limiting_requests(timeout):
+                await migrate_queue(rows, None)
+                await _delete_stale_rows(rows)
+        except DataLossError as error:
+            log.error("queue %r is not migrated, until a worker starts or this is mended: %s", name, error)
 
 
 async def _families_in(rows: JobRows) -> list[str]:

@@ -83,7 +83,7 @@ def test_a_long_number_is_named_as_the_fault(run: Run) -> None:
         ('{"to": "ann",}', "trailing comma in object (byte 13)"),
         ("{to: 1}", "object keys must be strings (byte 1)"),
         ("yes", "invalid character (byte 0)"),
-        ('{"to": "ann"', "byte 12"),
+        ('{"to": "ann"', "truncated"),
         ('"\udcff"', "can't decode byte 0xff"),
     ],
 )

@@ -19,9 +19,12 @@ Only a backup with users has format 3, and only one with a long key has format 4
 
 Each release has a folder of samples, named after its commit; `docs/upgrading.md` has the versions. So have
 ec38c40 and 1e0f204, which lie between releases. The other folders have samples of one subject. The modules
-`make_*` and `with_*` say what each file holds, and how it was made.
+`make_*`, `with_*` and `compacted` say what each file holds, and how it was made.
 
-Tests of stored data use only checked-in files. Those that run the last release beside this code take it from
+`test_offer` and `test_manual` hold the names and the examples of the last release's manual. `broken` lists
+those that we have broken on purpose.
+
+Tests of stored data use only checked-in files. Those that need the last release's code or manual take it from
 the git history, and skip without that.
 
 **If a test fails**, mend the code, or add a migration. Never edit a release's files to make a test pass.

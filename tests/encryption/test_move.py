@@ -9,6 +9,8 @@ from msgspec.structs import replace
 
 import raftstate
 from raftstate.encryption import managing, migration
+from raftstate.models.base.records import Records
+from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.protocol.operations import Erase, Get
 from raftstate.testing import JobDriver
@@ -258,6 +260,27 @@ def test_a_restore_into_the_moved_store_says_that_it_wrote_values_in_clear(url, 
 
 
 @pytest.mark.slow
+def test_upkeep_keeps_the_lists_of_jobs_that_it_cannot_read(url, plain, store, raw, tmp_path, run):
+    """Without the keys it can't read any job. With them, it can't read those that were restored in clear."""
+    rows = plain.queue("q")._async._rows
+    for id in ("ready", "delayed"):
+        old = JobRecord(id, data=b"\xc0", due_ms=int(id == "delayed"), is_restricted=True)
+        plain._run(rows.commit(Records.change(rows, None, old)))
+    assert run("backup", tmp_path / "backup", "--url", url).code == 0
+    plain.delete("", prefix=True)
+    _init(store)
+    _move(store)
+    assert run("restore", tmp_path / "backup", "--into", url, "--prefix", "").code == 0
+    before = data_keys(raw)
+    with pytest.raises(raftstate.ConfigError, match="needs a client with its keys"):
+        plain.upkeep()
+    store.upkeep()
+    assert data_keys(raw) == before
+    _move(store)
+    store.queue("q").work(lambda job: job.id, until_empty=True)
+    assert sorted(job.result(0) for job in store.queue("q").jobs()) == ["delayed", "ready"]
+
+
 def test_keys_without_a_common_beginning_are_written_at_the_same_time(plain, store, raw):
     plain.put_many((f"{number * 7919:x}"[::-1], b"") for number in range(100))
     _init(store)
@@ -297,7 +320,7 @@ def test_what_forks_of_two_owners_share_is_not_forgotten_with_one_of_them(plain,
 
 
 @pytest.mark.gate
-def test_a_move_does_not_shorten_the_life_of_what_an_older_release_has_written(plain, store, monkeypatch):
+def test_a_move_does_not_shorten_the_life_of_what_was_written_without_its_stamp(plain, store, monkeypatch):
     clock = Clock(monkeypatch)
     plain.workflow("w", keep=100).checkpoint(1)
     clock.tick(90)
@@ -346,7 +369,7 @@ def test_an_owner_s_jobs_and_groups_are_whole_while_a_store_moves(plain, store):
 
 
 @pytest.mark.gate
-def test_a_move_ends_although_an_earlier_release_has_left_list_rows_of_a_job(plain, store, raw):
+def test_a_move_ends_although_list_rows_of_a_job_are_stale(plain, store, raw):
     def tell(progress):
         assert progress.passes < 5
 

@@ -212,7 +212,7 @@ async def test_backups_that_follow_an_idle_store_stop_writing_to_it(
 
 
 @pytest.mark.gate
-async def test_a_chain_of_an_earlier_release_is_replaced_and_stays_readable(
+async def test_a_chain_without_a_mark_is_replaced_and_stays_readable(
     client: AsyncClient, files: Files
 ) -> None:
     old = replace(await take(client, files), mark=None, base_keys=0)

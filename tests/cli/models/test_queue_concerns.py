@@ -144,7 +144,7 @@ def test_a_warning_survives_an_export_as_a_row(store, run: Run, tmp_path: Path) 
     assert (shown(run, "orders", "warned")["warning"], len(warned_rows(store))) == (WARNING, 1)
 
 
-def test_upkeep_deletes_the_rows_that_an_earlier_release_leaves_behind(store) -> None:
+def test_upkeep_deletes_stale_rows(store) -> None:
     retried, deleted, _ = (add_warned(store, id) for id in ("retried", "deleted", "kept"))
     rows, before = store.queue(order)._async._rows, warned_rows(store)
     retried.retry()

@@ -168,7 +168,7 @@ def test_a_deploy_may_add_a_field_and_a_renamed_one_is_told(monkeypatch: pytest.
         _ = caught.exception().value
 
 
-def test_earlier_releases_find_the_plain_form_and_theirs_is_read_as_before() -> None:
+def test_the_plain_form_is_stored_and_is_read_without_the_exact_one() -> None:
     caught = stored(declined([Reason.FRAUD]))
     assert repr(msgspec.structs.replace(caught, exact={}).exception().value) == "['fraud']"
 

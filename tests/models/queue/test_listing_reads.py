@@ -202,7 +202,7 @@ async def test_a_page_of_an_owner_s_large_tree_reads_only_its_own_keys(store, cl
 
 @pytest.mark.usefixtures("large_trees")
 @pytest.mark.parametrize(("deleted", "limit"), [(0, 4), (2, None)])
-async def test_a_child_that_an_earlier_release_deleted_hides_none_that_it_added(store, clock, deleted, limit):
+async def test_a_stale_time_row_hides_no_child_that_has_none(store, clock, deleted, limit):
     queue = store.queue(page)
     await add_book(store, clock, 6)
     jobs = [job._record async for job in queue.jobs(owner="ann")]

@@ -99,7 +99,7 @@ async def test_without_a_wait_only_a_kept_error_is_stored(
     assert (len(attempts), job.error) == (charges, "OSError")
 
 
-async def test_a_step_of_an_earlier_release_counts_and_new_ones_keep_its_form(
+async def test_a_step_in_the_bare_form_counts_and_new_ones_keep_its_form(
     store: raftstate.AsyncClient, queue: AsyncQueue
 ) -> None:
     async def run(job: AsyncJob) -> object:

@@ -240,7 +240,7 @@ def test_a_workflow_s_reader_starts_over_although_its_revision_is_in_use(stores,
 
 
 @pytest.mark.slow
-def test_ids_of_earlier_releases_resume_in_their_store_and_start_over_in_another(stores):
+def test_ids_in_the_short_form_resume_in_their_store_and_start_over_in_another(stores):
     """These had no checksums, and revisions in their place."""
     store = stores.first
     job = store.queue("q").add(id="j")

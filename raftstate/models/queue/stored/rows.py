@@ -131,6 +131,8 @@ class JobRows(Records[JobRecord]):
         self.limits_revision = 0
         self.same_limits = Change((unmoved(self.limits_key, None),))
         self._limits_read_at = 0
+        self.may_unlist = True
+        """Whether `repair` takes a job that it can't read out of the lists. Otherwise it raises."""
 
     @cached_property
     def group_locks(self) -> WeakValueDictionary[object, asyncio.Lock]:
@@ -314,6 +316,8 @@ class JobRows(Records[JobRecord]):
         try:
             job = await self._read(record_key, None)
         except DataLossError as error:
+            if not self.may_unlist:
+                raise
             log.error("queue %r: job %.200r can't run, and is unlisted: %s", self.name, path[-1], error)
             return bool(await self.commit(Change((row_unchanged,), (Delete(key),))))
         if job is None or path[:-1] not in lists_of(job):
