@@ -29,6 +29,7 @@ from raftstate.models.base.store import Store, Timeout
 from raftstate.models.base.tuples import unpack
 from raftstate.models.queue import mailbox
 from raftstate.models.queue.all_queues import queues
+from raftstate.models.queue.stored.by_key import repair_list_by_key
 from raftstate.models.queue.stored.former_lists import FAMILIES
 from raftstate.models.queue.stored.record import Rules
 from raftstate.models.queue.stored.rows import JobRows, log
@@ -102,28 +103,21 @@ async def _delete_stale_rows(rows: JobRows) -> None:
     store = rows.store
     async for row in scan(store, *rows.span("warned"), keys_only=True):
         await rows.repair([row.key])
-    if not any([await has_keys(store, *rows.span(name)) for name in ("by key", "added", "label")]):
+    if await has_keys(store, *rows.span("by key")):
+        await repair_list_by_key(rows)
+    if not any([await has_keys(store, *rows.span(name)) for name in ("added", "label")]):
         return
-    revisions = {}
-    created = {}
-    async for row in scan(store, *rows.span("record"), keys_only=True):
-        id = unpack(row.key)[-1]
-        revisions[id] = row.mod_revision
-        created[id] = row.create_revision
+    records = scan(store, *rows.span("record"), keys_only=True)
+    created = {unpack(row.key)[-1]: row.create_revision async for row in records}
     outdated = [
         [row.key]
         async for row in scan(store, *rows.span("added"), keys_only=True)
         if row.mod_revision < created.get(unpack(row.key)[-1], math.inf)
     ]
-    outdated += [
-        [row.key]
-        async for row in scan(store, *rows.span("by key"), keys_only=True)
-        if row.mod_revision != revisions.get(unpack(row.key)[-1])  # a copy has the revision of its record
-    ]
     await gather_in_batches(rows.repair, outdated)
     stale = [
         Change((unmoved(rows.key("record", id), None),), (Delete(row.key),))
         async for row in scan(store, *rows.span("label"), keys_only=True)
-        if (id := unpack(row.key)[-1]) not in revisions
+        if (id := unpack(row.key)[-1]) not in created
     ]
     await gather_in_batches(rows.commit, stale)

@@ -14,6 +14,7 @@ from raftstate.testing import JobDriver
 from tests.compat import messages
 from tests.compat.releases import NEWEST
 from tests.compat.with_models import ROOT
+from tests.models.queue.concerns import add_held
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.gate, pytest.mark.processes, pytest.mark.sqlite]
@@ -113,3 +114,23 @@ def test_a_message_in_time_wins_and_is_read_once(release, url, sides):
         else:
             asyncio.run(messages.act(url, action))
     assert messages.results(url) == {id: [7, None] for id in messages.JOBS}
+
+
+def test_a_rollback_to_the_release_frees_a_job_that_this_code_has_held(store, release):
+    """It takes the step of the manual: the release looks for held jobs only in a queue with stored limits."""
+    [job] = add_held(store, "j")
+    release("""
+import contextlib
+from tests.models.queue.concerns import invoice
+store.queue(invoice).resume()
+with store.worker(invoice), contextlib.suppress(raftstate.JobFailedError):
+    store.queue(invoice).job("j").result(60)
+""")
+    job.refresh()
+    assert (job.status, job.waiting_for) == ("cancelled", ())
+
+
+def test_a_forget_by_the_release_leaves_no_copy_of_a_job(store, release):
+    store.queue("q", fair=True).add("secret", owner="ann")
+    release('store.forget("ann", plain=True); store.upkeep()')
+    assert [unpack(row.key)[:3] for row in store.scan() if b"secret" in row.value] == []

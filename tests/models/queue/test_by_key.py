@@ -3,15 +3,17 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from raftstate.models.base.tuples import unpack
-from raftstate.models.queue.stored import rows
-from raftstate.models.queue.stored.by_key import complete_list_by_key
+from raftstate.models.queue.stored import by_key, rows
+from raftstate.models.queue.stored.by_key import repair_list_by_key
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.worker import turns
 from tests.models.queue.counting import Counting
-from tests.models.queue.queues import Held, order_of
+from tests.models.queue.queues import Held, order_of, queue_on
 from tests.models.queue.settling import settle
+from tests.support.waiting import until_async
 
 BACKLOG = 30
 """More jobs than a worker with one task reads at once."""
@@ -64,28 +66,73 @@ async def test_a_job_stays_listed_when_a_sender_wakes_it_that_has_not_read_the_l
     assert await listed_by_key(store.queue("q")) == ["j"]
 
 
-@pytest.mark.parametrize(("backlog", "ttl"), [(False, 600), pytest.param(True, 1, marks=pytest.mark.gate)])
-async def test_a_job_that_has_waited_since_before_the_limits_runs_beside_a_full_key(store, backlog, ttl):
-    await store.queue("q").add(id="parked")
-    await settle(store.queue("q"), lambda job: job.receive("go"))
+async def leave_stale_rows(queue, jobs):
+    """Delete jobs as 0.8.0 does, which doesn't know the list by key."""
+    rows = queue._rows
+    for job in jobs:
+        record = await rows.stored(job.id)
+        assert await rows.commit(rows.change(replace(record, is_listed_by_key=False), None))
+
+
+@pytest.mark.parametrize("how", ["message", "retry"])
+async def test_a_job_from_before_the_limits_starts_at_once_behind_the_backlog_of_a_full_key(store, how):
+    plain = store.queue("q", retries=0)
+    await plain.add(id="old", priority=-1)
+    await settle(plain, lambda job: job.receive("go") if how == "message" else 1 / 0)
     queue, function = store.queue("q", limit_per_key=1), Held()
-    await (add_backlog(queue) if backlog else queue.add(key="ann"))
-    async with queue.worker(function, tasks=2, ttl=ttl, grace=0):
+    await add_backlog(queue)
+    async with queue.worker(function, tasks=2, ttl=600, grace=0) as worker:
         await function.began.get()
-        await (await store.queue("q").job("parked")).send("go")
-        assert (await asyncio.wait_for(function.began.get(), 60)).id == "parked"
+        await until_async(lambda: worker._runners.each[0]._finder._wait_timeout)
+        job = await store.queue("q").job("old")
+        await (job.send("go") if how == "message" else job.retry())
+        assert (await asyncio.wait_for(function.began.get(), 60)).id == "old"
 
 
-async def test_a_damaged_row_of_the_list_is_written_again(store):
+async def test_a_repair_brings_a_lost_row_back(store):
     queue = store.queue("q", fair=True)
-    await queue.add("data", key="ann")
-    [row] = await store.range(*queue._rows.span("by key"))
-    await store.put(row.key, b"\xc1")
-    assert await order_of(queue) == ["data"]
+    await queue.add(id="j")
+    await store.delete(queue._rows.key("by key"), prefix=True)
+    await repair_list_by_key(queue._rows)
+    assert await listed_by_key(queue) == ["j"]
 
 
-async def test_a_complete_list_costs_two_reads(store):
+async def test_a_stale_row_hides_no_missing_one_from_a_repair(store):
+    await store.queue("q").add(id="missing")
+    queue = store.queue("q", fair=True)
+    await queue.add(id="listed")
+    await leave_stale_rows(queue, [await queue.add(id="stale")])
+    await repair_list_by_key(queue._rows)
+    assert await listed_by_key(queue) == ["missing", "listed"]
+
+
+@pytest.mark.gate
+async def test_a_worker_repairs_the_list_in_each_round(store):
+    queue, function = store.queue("q", limit_per_key=1), Held()
+    await add_backlog(queue)
+    async with queue.worker(function, tasks=1, ttl=1, grace=0):
+        await function.began.get()
+        await leave_stale_rows(queue, [await queue.add(id="stale")])
+
+        async def is_gone():
+            return "stale" not in await listed_by_key(queue)
+
+        await until_async(is_gone)
+
+
+async def test_a_long_list_that_is_complete_costs_two_reads(store, monkeypatch):
+    monkeypatch.setattr(by_key, "_COMPARED_MAX", BACKLOG - 1)
     await add_backlog(store.queue("q", fair=True))
     counting = Counting(store)
-    await complete_list_by_key(JobRows(counting, "q"))
+    await repair_list_by_key(JobRows(counting, "q"))
     assert counting.requests == 2
+
+
+async def test_a_worker_gets_past_stale_rows_without_claiming_each(store):
+    queue = store.queue("q", limit_per_key=4)
+    await leave_stale_rows(queue, [await queue.add(key="ann") for _ in range(200)])
+    await queue.add(key="ann")
+    counting, function = Counting(store), Held()
+    async with queue_on(counting, "q").worker(function, ttl=600, grace=0):
+        await asyncio.wait_for(function.began.get(), 60)
+        assert counting.requests < 400

@@ -4,7 +4,7 @@ Its lists are those of `rows`, but three of them are named after its *family*, "
 
     (family, ...)               in place of ("waiting", ...)
     (family + " with", ...)     in place of ("with", ...)
-    (family + " by key", ...)   in place of ("by key", ...), for each job that may run
+    (family + " by key", ...)   in place of ("by key", ...), with a copy of each job that may run
 
 Any write of the job moves it to the usual lists, and `migrations.jobs` writes all that wait. Until then, no
 worker sees it. But counts and listings must, and they write nothing.

@@ -103,7 +103,7 @@ workers would end jobs faster than expired ones are deleted.
 _REWRITTEN_AT_ONCE = 8 * JOBS_AT_ONCE
 _BYTES_PER_OPERATION = 10_000
 """Larger values count as several operations, so that a transaction stays below etcd's 1.5 MB."""
-COPIED = (*WAITING, *BY_KEY)
+COPIED = (*WAITING, *former_lists.BY_KEY)
 """The lists whose rows hold a copy of the job's record."""
 _QUEUES_KEPT = 256
 _packed = lru_cache(maxsize=256)(pack)
@@ -550,7 +550,7 @@ def in_batches(changes: list[Change]) -> list[Change]:
 
 def _weight(change: Change) -> int:
     size_bytes = sum(len(each.value) for each in change.operations if isinstance(each, Put))
-    return max(len(change.operations), size_bytes // _BYTES_PER_OPERATION)
+    return max(len(change.operations), len(change.compares), size_bytes // _BYTES_PER_OPERATION)
 
 
 async def are_empty(queues: Sequence[JobRows]) -> bool:

@@ -207,7 +207,7 @@ class JobFinder:
         # Choose among them.
         self.has_more = False
         if limits != NO_LIMITS:
-            return await self._jobs_within_limits(limits, count, page_size, due, ready)
+            return await self._jobs_within_limits(limits, count, page_size, due, ready_page)
         ready = self._claimable_rows([*due, *ready])
         jobs = await self._decode_jobs(ready)
         self.has_more = len(jobs) > count or ready_page.more
@@ -282,14 +282,19 @@ class JobFinder:
     # ---- under limits
 
     async def _jobs_within_limits(
-        self, limits: QueueLimits, count: int, page_size: int, schedules: list[Row], ready: list[Row]
+        self, limits: QueueLimits, count: int, page_size: int, schedules: list[Row], first: RangeResult
     ) -> list[JobRecord]:
-        """Return the due schedules, then up to `count` jobs that the queue's limits allow to start."""
+        """Return the due schedules, then up to `count` jobs that the queue's limits allow to start.
+
+        `first`: the first page of the ready jobs.
+        """
+        ready = list(first.kvs)
         room = 0 if limits.paused or not ready else await self._room(WHOLE_QUEUE, count)
         self._is_full = limits.paused or (bool(ready) and not room)
         if room and takes_turns(limits):
-            await self.turns.add_missing(ready, self.is_on_duty)
-            jobs = await self._decode_jobs(await self.turns.take(room, len(self.workers), page_size))
+            await self.turns.add_missing(first, self.is_on_duty)
+            jobs, must_look_again = await self.turns.take(room, len(self.workers), page_size)
+            self._is_woken |= must_look_again
         else:
             jobs = await self._decode_jobs(self._claimable_rows(ready if room else []))
             jobs.sort(key=lambda job: job.order)
@@ -475,9 +480,13 @@ class JobFinder:
             if rows.decode(event.value, event.revision).hold is not None:
                 self._has_no_holds = False
                 return [] if event.revision < self._left_at else None  # the watch of the workers was faster
-        elif rows.limits == NO_LIMITS and self._is_own(key):
-            return [rows.decode(event.value, event.revision)]
-        elif not self._is_full or self._is_own(key):
+        elif self._is_own(key):
+            job = rows.decode(event.value, event.revision)
+            if rows.limits == NO_LIMITS:
+                return [job]
+            self.turns.note_ready(key, job)
+            agenda.add(key, self._now_s())
+        elif not self._is_full:
             agenda.add(key, self._seen_at_s.setdefault(key, self._now_s()) + self._delay_s(key, 1))
         return None
 

@@ -166,7 +166,7 @@ class Peers:
                 continue
             await self.check()  # a restore silently brings claims of dead workers back
             await self.clean_up(rules)
-            self._finder.turns.may_lack_jobs.set()
+            self._finder.turns.needs_repair.set()
 
     async def clear_other_queues(self) -> None:
         """Clear a few queues that have no workers, if this is the first worker of its own."""

@@ -9,11 +9,14 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from raftstate.models.base.names import gather_in_batches
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import pack
-from raftstate.models.queue.stored.by_key import complete_list_by_key
+from raftstate.models.queue.stored.by_key import ready_key, repair_list_by_key
 from raftstate.models.queue.stored.limits import takes_turns
+from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
+from raftstate.protocol.types import RangeResult
 
 _FIRST_KEY = b"\x01"
 """The lower bound of a position in the list by key. A position is a store key without the list's prefix."""
@@ -56,32 +59,46 @@ class Turns:
         self._next_key = _FIRST_KEY
         self._listed_for = 0
         """The revision of the limits for which this worker has begun to complete the list."""
-        self.may_lack_jobs = asyncio.Event()
-        """Set it to let `keep_complete` look for jobs that are missing from the list."""
+        self._unlisted: set[bytes] = set()
+        """The keys of ready jobs that a watch has shown to be missing from the list."""
+        self.needs_repair = asyncio.Event()
+        """Set it to let `keep_repairing` compare the list with that of the ready jobs."""
 
-    async def add_missing(self, ready: list[Row], is_on_duty: bool) -> None:
+    def note_ready(self, key: bytes, job: JobRecord) -> None:
+        """Take note of a job that has become ready. A backlog may hide it from `add_missing`."""
+        if takes_turns(self._rows.limits) and not job.is_listed_by_key:
+            self._unlisted.add(key)
+
+    async def add_missing(self, ready: RangeResult, is_on_duty: bool) -> None:
         """Add the first ready jobs to the list if they are missing. Under new limits, begin to add all."""
         rows = self._rows
         revision = rows.limits_revision
-        if self._listed_for != revision and is_on_duty:
-            await complete_list_by_key(rows, _LISTED_FIRST)
+        unlisted, self._unlisted = self._unlisted, set()
+        await gather_in_batches(rows.repair, [[key] for key in unlisted])
+        if ready.more and is_on_duty and self._listed_for != revision:
+            await rows.rewrite_list(*rows.span("waiting", "now"), _LISTED_FIRST)
+            self.needs_repair.set()
             self._listed_for = revision
-            self.may_lack_jobs.set()
         else:
-            await rows.rewrite(ready)
+            await rows.rewrite(ready.kvs)
 
-    async def keep_complete(self) -> None:
-        """Complete the list on request. That takes long for a backlog, so it runs beside the polls."""
+    async def keep_repairing(self) -> None:
+        """Repair the list on request. That takes long for a backlog, so it runs beside the polls."""
         while True:
-            await self.may_lack_jobs.wait()
-            self.may_lack_jobs.clear()
+            await self.needs_repair.wait()
+            self.needs_repair.clear()
             if takes_turns(self._rows.limits):
-                await complete_list_by_key(self._rows)
+                await repair_list_by_key(self._rows)
 
-    async def take(self, count: int, workers: int, page_size: int) -> list[Row]:
-        """Return rows of the next keys that have room: the first job of each, then the second, and so on."""
+    async def take(self, count: int, workers: int, page_size: int) -> tuple[list[JobRecord], bool]:
+        """Return jobs of the next keys that have room: the first of each, then the second, and so on.
+
+        Also return whether some were gone, so that it is worth looking again at once.
+        """
+        rows = self._rows
         turns = await self._next_turns(count, count * workers, page_size)
-        ready = {row.key: self._as_ready_row(row) for turn in turns for row in turn.rows}
+        # A job's key in the list of ready jobs decides whose share it is.
+        ready = {row.key: replace(row, key=ready_key(rows, row.key)) for turn in turns for row in turn.rows}
         claimable = {row.key for row in self._claimable(list(ready.values()))}
         shares = [
             [row for row in turn.rows if ready[row.key].key in claimable][: turn.room] for turn in turns
@@ -92,7 +109,11 @@ class Turns:
                 if row is not None and len(chosen) < count:
                     chosen.append(row)
                     self._next_key = turn.next_key
-        return chosen
+        jobs = await rows.of(chosen)
+        is_short = len(jobs) < len(chosen)  # mostly because another worker was faster
+        if is_short and await rows.repair(row.key for row in chosen):
+            self.needs_repair.set()
+        return jobs, is_short
 
     async def _next_turns(self, count: int, wanted: int, page_size: int) -> list[_Turn]:
         rows = self._rows
@@ -111,7 +132,3 @@ class Turns:
                     if room:
                         turns.append(_Turn(start, room, list(rows_of_key)))
         return turns
-
-    def _as_ready_row(self, by_key: Row) -> Row:
-        """Return the same job's row in the list of ready jobs, whose key decides whose share it is."""
-        return replace(by_key, key=self._rows.key("waiting", "now", *self._rows.elements(by_key.key)[2:]))
