@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
@@ -55,14 +56,19 @@ def edit_toml(text: str, new_values: Mapping[str, object]) -> str:
 
 def read_toml(file: Path) -> dict[str, Any]:
     """Return the contents of a TOML file. Raises `ConfigError`."""
+    text = ""
     try:
-        return tomllib.loads(read_text(file))
+        text = read_text(file)
+        return tomllib.loads(text)
     except OSError as error:
         raise ConfigError(
             f"can't read the configuration file {file}: {error.strerror}", detail={"file": str(file)}
         ) from error
     except ValueError as error:
-        raise ConfigError(f"{file} is not valid TOML: {error}", detail={"file": str(file)}) from error
+        at = re.search(r"at line (\d+)", str(error))
+        line = "" if at is None else text.split("\n")[int(at[1]) - 1]
+        shown = f": {line!r:.200}" if line else ""
+        raise ConfigError(f"{file} is not valid TOML: {error}{shown}", detail={"file": str(file)}) from error
     except RecursionError:
         raise ConfigError(
             f"{file} is nested too deeply; check that it is the right file",

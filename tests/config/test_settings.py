@@ -307,7 +307,7 @@ def test_mistyped_variables_are_found_with_the_probable_name(monkeypatch: pytest
         ("id = 2", "id = 2\nlisten_client = 'h:1'", "here: listen_client belongs above the first [table]"),
         ("id = 2", "id = 2\nheartbeat_ms = 9", "here: heartbeat_ms belongs directly below [cluster]"),
         ("data_dir", "clusterid = 5\ndata_dir", "did you mean cluster_id, directly below [cluster]?"),
-        ("data_dir", "insecure = True\ndata_dir", "is not valid TOML: Invalid value (at line 3, column 12)"),
+        ("data_dir", "insecure = True\ndata_dir", "Invalid value (at line 3, column 12): 'insecure = True'"),
     ],
 )
 def test_the_error_about_a_slip_says_what_was_meant(file: Path, before: str, after: str, told: str) -> None:

@@ -9,7 +9,8 @@ from raftstate.cli._shared.remote import ClusterOptions
 def upkeep(options: ClusterOptions) -> None:
     """Delete everything whose `keep` time has run out, and print the counts. Run it from a timer.
 
-    It also fires the timeouts of agents that are due.
+    It also fires the timeouts of agents that are due, and migrates old rows. It counts neither. An encrypted
+    store needs its master keys.
     """
     with options.client() as client:
         deleted = client.upkeep()
