@@ -70,7 +70,7 @@ TESTS = (
     # jsonschema
     "tests/models/agent/test_schemas.py",
     # lazy-loader
-    "tests/models/test_annotations.py",
+    "tests/models/test_annotations.py::test_no_call_for_threads_loses_its_overloads",
     # psutil
     "tests/cli/data/test_lost_lock.py::test_a_process_that_has_got_the_id_of_a_descendant_is_left_alone",
     "tests/cli/data/test_lost_lock.py::test_a_process_is_found_with_its_parent_its_group_and_its_marks",
