@@ -272,7 +272,7 @@ def test_upkeep_keeps_the_lists_of_jobs_that_it_cannot_read(url, plain, store, r
     _move(store)
     assert run("restore", tmp_path / "backup", "--into", url, "--prefix", "").code == 0
     before = data_keys(raw)
-    with pytest.raises(raftstate.ConfigError, match="needs a client with its keys"):
+    with pytest.raises(raftstate.ConfigError, match="without keys"):
         plain.upkeep()
     store.upkeep()
     assert data_keys(raw) == before

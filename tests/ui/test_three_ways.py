@@ -105,7 +105,7 @@ class Desk:
         jobs = []
         for job in self.queue.jobs():
             record, id = job._async._record, re.sub(r"@.*", "@TIME", job.id)
-            stored = job._async._data, record.noted_result, record.family
+            stored = job._async._data, record.noted_result, record.has_mailbox
             jobs.append((id, job.status, job.tries, job.labels(), job.priority, job.group, job.key, stored))
         return sorted(jobs, key=repr), self.queue.limits()
 

@@ -266,7 +266,7 @@ async def refuse_missing_keys(store: Store, timeout: Timeout) -> None:
         with suppress(PermissionDeniedError):  # all roles of an encrypted store may read that row
             if await store.outside.get(REQUIRED, timeout=timeout) is not None:
                 raise ConfigError(
-                    f"this store is encrypted, and this call needs a client with its keys; {NO_KEYS}",
+                    f"this store is encrypted, and a client without keys can't do this; {NO_KEYS}",
                     field="keys",
                 )
 

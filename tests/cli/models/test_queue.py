@@ -192,7 +192,7 @@ def test_add_points_out_mistakes(run: Run) -> None:
     with raftstate.connect(timeout=60) as store, store.queue("served").worker(lambda job: None):
         store.queue("served").add().result(timeout=60)
         assert not run("queue", "add", "served").err
-    assert "double" in run("queue", "add", "send", "{to: ann}").err
+    assert "(byte 1)" in run("queue", "add", "send", "{to: ann}").err
 
 
 @pytest.mark.slow
