@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models import AsyncConversation
-from raftstate.models.base.steps.running import idempotency_key, log
+from raftstate.models.base.steps.running import log, step_key
 from raftstate.models.conversation.formats import field_of, role_of
 from raftstate.models.conversation.messages import Message, Native, Shortened
 from raftstate.models.interface.conversations import NativeConversation
@@ -149,7 +149,7 @@ class Chat:
             log.warning("%s was deleted, so the answer of %s is not added", chat.what, self._running.what)
             return
         answers = [question] if state == "pending" else None
-        await self._append({"role": "assistant", "content": content}, idempotency_key(), answers, start, turn)
+        await self._append({"role": "assistant", "content": content}, step_key(), answers, start, turn)
 
     async def keep_stopped(self, start: Start, id: str, turn: Turn) -> None:
         """Append what a stopped turn has done. Its question stays pending, for a later answer."""

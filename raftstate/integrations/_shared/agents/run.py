@@ -32,7 +32,7 @@ from raftstate.integrations._shared.agents.model_errors import is_passing, retry
 from raftstate.integrations._shared.agents.servers import NoEndMarkError, Server, needs_plain_request
 from raftstate.models import AsyncConversation
 from raftstate.models.base.names import gather_in_batches
-from raftstate.models.base.steps.running import FINISH_S, idempotency_key, log
+from raftstate.models.base.steps.running import FINISH_S, log, step_key
 from raftstate.models.conversation.drafts import Draft
 from raftstate.models.interface.running_job import RunningJob, misuse
 from raftstate.models.queue.definition import Topic
@@ -203,7 +203,7 @@ class AgentRun:
         # an earlier call with this id may still come.
         suffixes = dict.fromkeys(self._steps, f" in turn {number}")
         if self.running.is_repeated(name):
-            suffixes = {(it.tool, it.id): f" ({idempotency_key()[:8]})" for it in turn.calls}
+            suffixes = {(it.tool, it.id): f" ({step_key()[:8]})" for it in turn.calls}
         calls = (
             replace(it, step=self.name_of(it.tool, it.id) + suffixes.get((it.tool, it.id), ""))
             for it in turn.calls

@@ -33,7 +33,7 @@ from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.integrations._shared.agents.run import ask_all, shown
 from raftstate.integrations.langgraph.saver import AsyncRaftSaver
 from raftstate.integrations.langgraph.threads import Threads
-from raftstate.models.base.steps.running import OpenStep, RunningSteps, idempotency_key, open_steps
+from raftstate.models.base.steps.running import OpenStep, RunningSteps, open_steps, step_key
 from raftstate.models.base.ttl import Keep, keep_ms_of
 from raftstate.models.interface.running_job import RunningJob, misuse
 from raftstate.models.queue.definition import Topic
@@ -233,7 +233,7 @@ class Turn:
         """Choose the thread and the mark in a step, and return where the thread stood then."""
 
         async def choose() -> tuple[str, str, str | None]:
-            mark = idempotency_key()
+            mark = step_key()
             given = self._names.get("thread_id")
             thread = f"job {mark}" if given is None else str(given)
             head = await self._saver.aget_tuple(self._config(thread_id=thread))

@@ -116,6 +116,8 @@ class TimelineRow(msgspec.Struct, frozen=True, omit_defaults=True):
     """The number of the retry that has dropped the call."""
     dropped_row: bytes | None = None
     """What the row of the dropped step, wait, child or message held."""
+    is_keyless: bool = False
+    """For a step or an attempt: whether it is known not to have asked for its idempotency key."""
     is_change: bool = False
     remark: tuple[Literal["held", "warning"], str] | None = None
     """The kind and the text of an event. The row's own `kind` has no meaning then."""

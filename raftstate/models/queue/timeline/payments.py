@@ -1,0 +1,36 @@
+"""Finds a job's *payments*: its steps that have asked for their idempotency keys, and its children with one.
+
+A call's outcome records that it has none. So whatever lacks that record counts as a payment: a child that has
+not ended, and a step or a child that was stored without the mark.
+"""
+
+from __future__ import annotations
+
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Timeout
+from raftstate.models.base.tuples import unpack
+from raftstate.models.queue.stored.parents import outcome_in
+from raftstate.models.queue.stored.record import JobRecord
+from raftstate.models.queue.stored.rows import JobRows
+from raftstate.models.queue.stored.wait_keys import StepRow, below
+from raftstate.models.queue.timeline.history import Call, History
+
+
+async def payments_in(history: History, rows: JobRows, job: JobRecord, timeout: Timeout) -> list[Call]:
+    """Return the payments of a job's history, in the order in which they began.
+
+    A step that has only failed counts, too, because the service may have booked it.
+    """
+    calls = history.in_order()
+    keyless = set()
+    if any(call.last("child") for call in calls):
+        outcomes = scan(rows.store, *below(rows.keys_of(job).of_run(StepRow.CHILD_OUTCOME)), timeout=timeout)
+        keyless = {unpack(row.key)[-1] async for row in outcomes if outcome_in(row).is_keyless}
+    return [
+        call for call in calls if _has_used_key(call) or (call.last("child") and call.part not in keyless)
+    ]
+
+
+def _has_used_key(call: Call) -> bool:
+    entries = (each.entry for each in call.written)
+    return any(entry.kind in ("step", "attempt") and not entry.is_keyless for entry in entries)
