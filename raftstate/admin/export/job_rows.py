@@ -16,12 +16,12 @@ from raftstate.admin.export.lines import Count, Part
 from raftstate.admin.export.times import Moment, ms_of
 from raftstate.admin.export.values import Data
 from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.steps.caught import Caught
 from raftstate.models.base.tuples import Element
 from raftstate.models.codec import codec
 from raftstate.models.codec.note_bytes import detach
 from raftstate.models.queue.run.calls import QUESTION_BYTES_MAX
 from raftstate.models.queue.run.journal.order import Entry
-from raftstate.models.queue.stored.caught import Caught
 from raftstate.models.queue.stored.labels import LABELS_ROW, checked_labels
 from raftstate.models.queue.stored.log import line_of
 from raftstate.models.queue.stored.rounds import RoundEnd

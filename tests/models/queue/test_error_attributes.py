@@ -25,7 +25,7 @@ import pytest
 
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue
-from raftstate.models.queue.stored.caught import Caught
+from raftstate.models.base.steps.caught import Caught
 from tests.models.queue import queues
 from tests.models.queue.settling import DAY, fail, settle
 

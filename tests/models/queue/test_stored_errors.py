@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftstate.errors import JobFailedError
-from raftstate.models.queue.stored.caught import Caught
+from raftstate.models.base.steps.caught import Caught
 
 
 def stored_as(module: str, name: str) -> Caught:

@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 from raftstate.models.base.change import Change
 from raftstate.models.base.scan import has_keys, scan
+from raftstate.models.base.steps.caught import Caught
 from raftstate.models.base.steps.kept import UNSTORABLE
 from raftstate.models.base.store import Timeout
 from raftstate.models.codec import codec
-from raftstate.models.queue.stored.caught import Caught
 from raftstate.models.queue.stored.parents import link_in
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows

@@ -17,6 +17,7 @@ from raftstate.errors import DataLossError, JobCancelledError
 from raftstate.models.base.change import Change
 from raftstate.models.base.records import id_component
 from raftstate.models.base.scan import scan
+from raftstate.models.base.steps.caught import Caught
 from raftstate.models.base.steps.running import open_steps
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import Element, pack, unpack
@@ -24,7 +25,6 @@ from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.run.claim import JobClaim
 from raftstate.models.queue.run.journal.delivery import Journal
 from raftstate.models.queue.run.raised import Raised
-from raftstate.models.queue.stored.caught import Caught
 from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import Causes
 from raftstate.models.queue.timeline.history import History

@@ -10,9 +10,9 @@ from raftstate.errors import DataLossError, InvalidArgumentError, JobCancelledEr
 from raftstate.models.base import failures
 from raftstate.models.base.arguments import check_bytes
 from raftstate.models.base.failures import Failure, add_note, failure_of, loaded_class
+from raftstate.models.base.steps.caught import Caught
 from raftstate.models.base.steps.kept import is_final
 from raftstate.models.codec import codec
-from raftstate.models.queue.stored.caught import Caught
 
 RESULT_BYTES_MAX = 1_000_000
 """A result must fit into a transaction of any store."""

@@ -18,9 +18,9 @@ from msgspec.structs import replace
 from raftstate.errors import JobCancelledError, JobFailedError
 from raftstate.models.base import failures
 from raftstate.models.base.failures import Failure, add_note, escape_surrogates, failure_of, path_of, text_of
+from raftstate.models.base.steps.exact import PackError, pack, unpack
+from raftstate.models.base.steps.http_parts import Headers, HttpPart, StoredHttp, headers_in
 from raftstate.models.codec import codec
-from raftstate.models.queue.stored.exact import PackError, pack, unpack
-from raftstate.models.queue.stored.http_parts import Headers, HttpPart, StoredHttp, headers_in
 
 _BYTES_MAX = 100_000
 _DEPTH_MAX = 3

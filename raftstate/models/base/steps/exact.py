@@ -13,11 +13,11 @@ from pathlib import PurePath
 from typing import Any
 
 from raftstate.models.base.failures import loaded_class, path_of
+from raftstate.models.base.steps.http_parts import SECRET_HEADERS, Headers
 from raftstate.models.codec import codec
 from raftstate.models.codec.fields import fields, is_record_class, new_record
 from raftstate.models.codec.plain import DIRECT
 from raftstate.models.codec.pydantic_models import is_model_class
-from raftstate.models.queue.stored.http_parts import SECRET_HEADERS, Headers
 
 PackError = Callable[[Exception], bytes]
 
