@@ -23,6 +23,7 @@ from raftstate.admin.follower_lag import lag_text
 from raftstate.admin.plural import counted
 from raftstate.admin.units import duration_text, size_text
 from raftstate.models import Wait
+from raftstate.models.queue.stored.limits import describe_overrides
 from raftstate.models.queue.stored.wait_record import HELD, answers_to
 from raftstate.ui.events import as_json
 from raftstate.ui.status_poller import KEPT_S, Sample
@@ -289,6 +290,6 @@ def chart(samples: Sequence[Sample], field: str, limit: float = 0) -> Chart:
 
 FILTERS = (
     *(number, counted, size, duration, utc, cut, brief, pretty, reformatted, dump),
-    *(as_typed, calls_in, tool_arguments, lag_text, answers_to),
+    *(as_typed, describe_overrides, calls_in, tool_arguments, lag_text, answers_to),
     *(in_zone, is_future, asked, waiting_for, in_words, subgraph, with_commands, said, side_by_side, chart),
 )

@@ -38,9 +38,10 @@ from raftstate.client.sync_client import Client
 from raftstate.errors import NotFoundError
 from raftstate.models import Job, Queue, QueueLimits, Wait
 from raftstate.models.interface.job_lists import line_of
-from raftstate.models.interface.jobs import job_hints, repair_rates, wait_counts
+from raftstate.models.interface.jobs import job_hints, repair_rates, stored_limits, wait_counts
 from raftstate.models.queue.diagnosis.held import answer_commands
 from raftstate.models.queue.stats import QueueStats
+from raftstate.models.queue.stored.limits import describe_overrides
 from raftstate.models.queue.stored.wait_record import HELD
 from raftstate.models.queue.timeline.dialogue import ModelTurn
 
@@ -64,7 +65,9 @@ def list_queues(options: ClusterOptions) -> None:
 
     "waiting" jobs are ready for a worker, and "delayed" ones wait for a time, a message or children. With the
     running ones, they are "unfinished". "waiting for" counts a job once for each kind of wait that it has.
+    A line below the table names each limit that differs from the code's.
     """
+    notes = []
     numbers = *_COUNTS, "oldest", "mean time", "unfinished"
     with (
         options.listing("queue", *numbers, "waiting for", right=numbers) as add_row,
@@ -73,7 +76,13 @@ def list_queues(options: ClusterOptions) -> None:
         for name in client.queues():
             queue = client.queue(name)
             stats = queue.stats()
-            fields = {"name": name, **msgspec.structs.asdict(stats)}
+            stored = client._run(stored_limits(queue._async))
+            fields = {"name": name, **msgspec.structs.asdict(stats), "limits": plain(stored.in_force)}
+            fields["limits_in_code"] = stored.overridden
+            if stored.overridden:
+                reset = command(f"queue limits{options.url_option()} --reset", name)
+                differences = describe_overrides(stored, stored.overridden)
+                notes.append(f"queue {name!r} has an operator's {differences}; to go back: {reset}")
             counts = (f"{getattr(stats, each):,}" for each in _COUNTS)
             mean = "" if stats.mean_s is None else f"{stats.mean_s:,.3f} s"
             unfinished = f"{stats.waiting + stats.delayed + stats.running:,}"
@@ -86,6 +95,9 @@ def list_queues(options: ClusterOptions) -> None:
                 unfinished,
                 _describe_waits(queue, stats),
             )
+    if not options.json:
+        for note in notes:
+            print_text(one_line(note))
 
 
 def _describe_waits(queue: Queue, stats: QueueStats) -> str:
@@ -474,9 +486,12 @@ def limits(
     rate_per_key: Annotated[str | None, typer.Option(metavar="COUNT/SECONDS")] = None,
     fair: bool = False,
     clear: bool = False,
+    reset: bool = False,
     repair_rate: bool = False,
 ) -> None:
     """Show the limits of a queue, or change them for all its workers.
+
+    A limit that you set here wins over the code's until --reset, also when workers start or the code changes.
 
     Args:
         limit: How many jobs may run at once.
@@ -485,14 +500,20 @@ def limits(
         rate_per_key: Like --rate, but for each key or owner.
         fair: Let keys and owners take turns.
         clear: Remove the limits that are not given.
+        reset: Go back to the limits in the code, for those that are not given.
         repair_rate: Use this if a clock was ahead and the rate now holds jobs back. Earlier starts then count
             against the rate for at most one more period.
     """
     changes = limit or rate or limit_per_key or rate_per_key or fair or clear
-    with options.client() if changes or repair_rate else options.reader() as client:
+    if clear and reset:
+        raise typer.BadParameter("give --clear or --reset, not both")
+    with options.client() if changes or reset or repair_rate else options.reader() as client:
         queue = client.queue(name)
-        old = QueueLimits() if clear else queue.limits()
+        if reset and not changes:
+            queue.reset_limits()
         if changes:
+            before = client._run(stored_limits(queue._async))
+            old = QueueLimits() if clear else before.reset() if reset else before
             queue.set_limits(
                 limit=limit or old.limit,
                 rate=_parse_rate(rate) or old.rate,
@@ -502,8 +523,11 @@ def limits(
             )
         if repair_rate:
             client._run(repair_rates(queue._async))
-        fields = msgspec.structs.asdict(queue.limits())
-    options.report(fields, "\n".join(f"{field:<14} {json_text(value)}" for field, value in fields.items()))
+        stored = client._run(stored_limits(queue._async))
+    fields = msgspec.structs.asdict(stored.in_force)
+    in_code = {field: f"  (code: {json_text(value)})" for field, value in stored.overridden.items()}
+    lines = (f"{field:<14} {json_text(value)}{in_code.get(field, '')}" for field, value in fields.items())
+    options.report(fields | {"limits_in_code": stored.overridden}, "\n".join(lines))
 
 
 def _parse_rate(text: str | None) -> tuple[int, float] | None:

@@ -103,7 +103,7 @@ class Serving:
     async def _prepare(self) -> None:
         self._loop = asyncio.get_running_loop()
         for queue, definition in zip(self.queues, self._definitions, strict=True):
-            await queue._store_limits()
+            await queue._store_worker_limits()
             if self._has_schedules:
                 await _store_schedule(queue, definition)
 

@@ -11,7 +11,7 @@ from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.queue import AsyncQueue
 from raftstate.models.queue.stats import count_waits
 from raftstate.models.queue.stored.adding import encode_data
-from raftstate.models.queue.stored.limits import cut_starts
+from raftstate.models.queue.stored.limits import StoredLimits, cut_starts
 from raftstate.models.queue.stored.rounds import in_round
 
 
@@ -66,6 +66,11 @@ async def retry_if_dead(
 ) -> set[str]:
     """Retry these jobs as `AsyncQueue.retry_all` does, and return the ids of those that were retried."""
     return {job.id for job in await queue._retry_jobs(jobs, "dead", owner, from_step, None)}
+
+
+async def stored_limits(queue: AsyncQueue) -> StoredLimits:
+    """Return the limits of a queue, with those of its code."""
+    return await queue._rows.read_stored_limits()
 
 
 async def repair_rates(queue: AsyncQueue) -> None:

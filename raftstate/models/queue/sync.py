@@ -184,6 +184,7 @@ class Queue(SyncWrapper[AsyncQueue[In, Out]]):
     cancel_all = blocking(AsyncQueue.cancel_all)
     limits = blocking(AsyncQueue.limits)
     set_limits = blocking(AsyncQueue.set_limits)
+    reset_limits = blocking(AsyncQueue.reset_limits)
     pause = blocking(AsyncQueue.pause)
     resume = blocking(AsyncQueue.resume)
 

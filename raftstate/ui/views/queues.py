@@ -6,7 +6,7 @@ import asyncio
 import re
 import shlex
 from collections.abc import Awaitable, Callable
-from typing import Annotated, ClassVar, TypeVar, cast
+from typing import Annotated, Any, ClassVar, TypeVar, cast
 
 import msgspec
 from msgspec import Meta
@@ -17,7 +17,7 @@ from raftstate.models.base.scan import ListReader
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
 from raftstate.models.interface.job_lists import Concern, JobFilter, JobLine
-from raftstate.models.interface.jobs import dead_by_error, queue_hints
+from raftstate.models.interface.jobs import dead_by_error, queue_hints, stored_limits
 from raftstate.models.queue.diagnosis.dead import DeadGroup
 from raftstate.models.queue.diagnosis.hints import Hint
 from raftstate.models.queue.stored.labels import parse_labels
@@ -40,11 +40,15 @@ _HINTS_S = 2.0
 
 
 class Queue(msgspec.Struct, frozen=True):
-    """A queue with its figures. `limits` also says whether it is paused."""
+    """A queue with its figures. `limits` also says whether it is paused.
+
+    `limits_in_code`: the code's value of each limit for which an operator has set another.
+    """
 
     name: str
     stats: QueueStats
     limits: QueueLimits
+    limits_in_code: dict[str, Any]
 
 
 class Jobs(Page[JobLine], frozen=True):
@@ -86,7 +90,8 @@ async def _page_of_queues(
 
 async def _queue(visitor: Visitor, name: str) -> Queue:
     queue = visitor.client.queue(name)  # this refuses what is no name
-    return Queue(queue.name, *await asyncio.gather(queue.stats(), queue.limits()))
+    stats, limits = await asyncio.gather(queue.stats(), stored_limits(queue))
+    return Queue(queue.name, stats, limits.in_force, limits.overridden)
 
 
 def _queue_of(row: Row) -> str:

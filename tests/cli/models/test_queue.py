@@ -314,3 +314,24 @@ def test_a_job_with_several_waits_hides_no_kind_in_the_list(run: Run) -> None:
 
     asyncio.run(prepare())
     assert run("queue", "list").out.split()[-10:] == b"2 message 1 (question 1), sleep 1, due time 1".split()
+
+
+@pytest.mark.gate
+def test_a_limit_that_differs_from_the_code_is_shown_and_reset(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAFTSTATE_URL", f"sqlite:///{tmp_path / 'state.db'}")
+    with raftstate.connect(timeout=60) as store:
+        store.queue("ask", limit=50, rate=(10, 60)).add()
+    assert "limit          1  (code: 50)\n" in run("queue", "limits", "ask", "--limit", 1).out.decode()
+    assert (
+        "queue 'ask' has an operator's limit 1 (code: 50); to go back: raftstate"
+        in run("queue", "list").out.decode()
+    )
+    [listed] = lines(run, "list")
+    assert (listed["limits"]["limit"], listed["limits_in_code"]) == (1, {"limit": 50})
+    [limits] = lines(run, "limits", "ask", "--reset", "--rate", "5/60")
+    assert (limits["limit"], limits["limits_in_code"]) == (50, {"rate": [10, 60]})
+    [limits] = lines(run, "limits", "ask", "--reset")
+    assert (limits["rate"], limits["limits_in_code"]) == ([10, 60], {})
+    assert "operator" not in run("queue", "list").out.decode()

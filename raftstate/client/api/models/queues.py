@@ -84,7 +84,8 @@ class QueueCalls:
 
         The arguments from `retries` to `keep_dead` are not stored, so each worker uses the values that it was
         given. The limits, from `limit` to `fair`, hold for all workers together: the first `add` or worker of
-        this object stores those that are not None. Times are seconds, or a `timedelta`.
+        this object stores those that are not None, unless `AsyncQueue.set_limits` has set others. Times are
+        seconds, or a `timedelta`.
 
         If a worker dies, its jobs count towards a `limit` until the worker's `ttl` has passed. A `rate`
         counts retries, and needs clocks that agree. Jobs with neither a key nor an owner are exempt from the
@@ -134,7 +135,7 @@ class QueueCalls:
             return models.AsyncQueue(self, settings, partial(keep_firing, self))
         if limits or (retries, wait, timeout, keep, keep_dead, strict) != _DEFAULTS:
             raise InvalidArgumentError(f"job {name.name!r} has its settings; give them to @raftstate.job")
-        # Only workers store a definition's limits, so adding a job undoes no operator's change.
+        # Only workers store a definition's limits. A program that adds jobs may have older code.
         settings = name._checked()._replace(limits={})
         # Programs open such a queue for each job that they add. New rows would read its limits each time.
         # The client keeps no definition, because that may hold a request's objects.

@@ -12,7 +12,7 @@ import math
 from collections import Counter
 from collections.abc import Iterator
 from itertools import count, islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import replace
@@ -55,6 +55,70 @@ class QueueLimits(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 NO_LIMITS = QueueLimits()
+LIMIT_NAMES = "limit", "rate", "limit_per_key", "rate_per_key", "fair"
+
+
+class StoredLimits(QueueLimits, frozen=True):
+    """The row of the limits. `in_code`: the program's own limits, while an operator has set others."""
+
+    in_code: QueueLimits | None = None
+
+    @property
+    def in_force(self) -> QueueLimits:
+        """The limits that workers keep to."""
+        return QueueLimits(**_limits_of(self), paused=self.paused)
+
+    @property
+    def overridden(self) -> dict[str, Any]:
+        """The code's value of each limit for which an operator has set another."""
+        in_code = _limits_of(self.in_code or self)
+        return {name: value for name, value in in_code.items() if value != getattr(self, name)}
+
+    def set_by_operator(self, given: dict[str, Any]) -> StoredLimits:
+        """Return the row with these limits in force, and no others."""
+        return self._with(given, _limits_of(self.in_code or self))
+
+    def reset(self) -> StoredLimits:
+        """Return the row with the code's limits in force."""
+        return self.set_by_operator(_limits_of(self.in_code or self))
+
+    def set_by_code(self, given: dict[str, Any], *, is_complete: bool) -> StoredLimits:
+        """Return the row after a program has given its limits. `is_complete`: the code has no others.
+
+        An operator's value stays, whatever the code says: a deploy during an overload must not bring the load
+        back. But a limit that an operator has removed returns once the code has a new value for it.
+        """
+        in_force = _limits_of(self)
+        in_code = _limits_of(self.in_code or self)
+        overridden = self.overridden
+        for name, value in given.items():
+            if name not in overridden or (not in_force[name] and value != in_code[name]):
+                in_force[name] = value
+        if is_complete:
+            in_code |= {name: getattr(NO_LIMITS, name) for name in overridden}
+        return self._with(in_force, in_code | given)
+
+    def _with(self, in_force: dict[str, Any], in_code: dict[str, Any]) -> StoredLimits:
+        is_same = QueueLimits(**in_force) == QueueLimits(**in_code)
+        return StoredLimits(
+            **in_force, paused=self.paused, in_code=None if is_same else QueueLimits(**in_code)
+        )
+
+
+def _limits_of(limits: QueueLimits) -> dict[str, Any]:
+    return {name: getattr(limits, name) for name in LIMIT_NAMES}
+
+
+def describe_overrides(limits: QueueLimits, overridden: dict[str, Any]) -> str:
+    """Return a text such as "limit 1 (code: 50)". See `StoredLimits.overridden`."""
+    return ", ".join(
+        f"{name} {_describe(getattr(limits, name))} (code: {_describe(value)})"
+        for name, value in overridden.items()
+    )
+
+
+def _describe(value: object) -> str:
+    return f"{value[0]}/{value[1]:g}" if isinstance(value, tuple) else str(value).lower()
 
 
 def is_counted(limits: QueueLimits) -> bool:

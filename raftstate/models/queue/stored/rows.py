@@ -68,7 +68,7 @@ from raftstate.models.codec.codec import decode_row
 from raftstate.models.codec.note_bytes import apart, attach
 from raftstate.models.queue.stored import former_lists
 from raftstate.models.queue.stored.labels import unlist
-from raftstate.models.queue.stored.limits import NO_LIMITS, QueueLimits, starts_in, takes_turns
+from raftstate.models.queue.stored.limits import NO_LIMITS, QueueLimits, StoredLimits, starts_in, takes_turns
 from raftstate.models.queue.stored.parents import hand_over, notify_parent, withdraw_outcome
 from raftstate.models.queue.stored.record import (
     ENDED,
@@ -127,6 +127,7 @@ class JobRows(Records[JobRecord]):
         self.limits_key = self.key("workers", "limits")
         self.look_key = self.key("workers", "look")
         self.limits = NO_LIMITS
+        self.stored_limits = StoredLimits()
         """The limits as last read. Adds and claims compare `same_limits`, so they notice a change."""
         self.limits_revision = 0
         self.same_limits = Change((unmoved(self.limits_key, None),))
@@ -246,23 +247,29 @@ class JobRows(Records[JobRecord]):
         # And revisions go back when a PostgreSQL loses commits.
         is_overtaken = self._limits_read_at != known_at and revision < self._limits_read_at
         if not is_overtaken or self.store.outside is not self.store:
-            self.limits = self.limits_in(row)
+            self.stored_limits = self.limits_in(row)
+            self.limits = self.stored_limits.in_force
             self.limits_revision = row.mod_revision if row else 0
             self._limits_read_at = revision
             self.same_limits = Change((unmoved(key, row),))
         return self.limits
 
-    def limits_in(self, row: Row | None) -> QueueLimits:
+    def limits_in(self, row: Row | None) -> StoredLimits:
         """Return the limits in their row."""
         try:
-            return NO_LIMITS if row is None else decode_row(row.value, QueueLimits, "a queue's limits")
+            return StoredLimits() if row is None else decode_row(row.value, StoredLimits, "a queue's limits")
         except DataLossError as error:
             log.error("queue %r counts as paused; resume it, and set its limits again: %s", self.name, error)
-            return QueueLimits(paused=True)
+            return StoredLimits(paused=True)
 
-    async def change_limits(self, changed: Callable[[QueueLimits], QueueLimits], timeout: Timeout) -> None:
+    async def read_stored_limits(self, timeout: Timeout = None) -> StoredLimits:
+        """Read the limits, and return them with those of the code."""
+        await self.read_limits(timeout)
+        return self.stored_limits
+
+    async def change_limits(self, changed: Callable[[StoredLimits], StoredLimits], timeout: Timeout) -> None:
         """Replace the stored limits with `changed(limits)`."""
-        while (new := changed(await self.read_limits(timeout))) != self.limits:
+        while (new := changed(await self.read_stored_limits(timeout))) != self.stored_limits:
             put = Put(self.limits_key, msgspec.msgpack.encode(new))
             await self.commit(self.same_limits + Change((), (put,)), timeout)
 
@@ -514,6 +521,11 @@ class JobRows(Records[JobRecord]):
         start, end = self.span("record")
         has_jobs = await has_keys(self.store, start, end, timeout)
         if limits == NO_LIMITS and not has_starts and not has_jobs:
+            # While the queue has a worker, the row must still say that an operator has removed its limits.
+            if self.stored_limits.in_code is not None and await has_keys(
+                self.store, *self.live_workers, timeout
+            ):
+                return
             unused = Change((where(start, range_end=end).missing(),), (Delete(self.limits_key),))
             await self.commit(same_limits + unused, timeout)
 
