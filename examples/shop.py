@@ -72,7 +72,7 @@ def serve(store: raftstate.Client, port: int) -> None:
             try:
                 page, sid = handle(store, self.path, cookie and cookie.value, form)
             except (PermissionError, raftstate.RaftstateError) as error:
-                self.send_error(401 if isinstance(error, PermissionError) else 503, explain=str(error))
+                self.send_error(401 if isinstance(error, PermissionError) else 503)
                 return
             self.send_response(200)
             self.send_header("Set-Cookie", f"sid={sid}; HttpOnly; SameSite=Lax")

@@ -1,10 +1,12 @@
-"""`sse()` of a client for threads, in the hands of asyncio's web servers."""
+"""`sse()`: in the hands of asyncio's web servers, and what it keeps from a browser."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 import threading
 from collections.abc import Iterable
+from dataclasses import dataclass
 
 import anyio.to_thread
 import pytest
@@ -73,3 +75,44 @@ def test_a_wrong_keep_alive_is_refused_before_the_response_begins(store, wrong):
     for each in (follower, follower._async):
         with pytest.raises(raftstate.InvalidArgumentError, match="keep_alive"):
             each.sse(wrong)
+
+
+def errors_in(updates):
+    """Return the errors that Python gets, and those that a browser gets."""
+    failed = [each for each in updates if getattr(each.data, "error", None)]
+    sent = [json.loads(each.sse().partition("data: ")[2])["data"]["error"] for each in failed]
+    assert not any("bob@" in each.sse() for each in updates)
+    return {each.data.error for each in failed}, set(sent)
+
+
+def test_a_browser_learns_only_that_a_job_has_failed(sync_store):
+    def report(job):
+        raise ValueError("bob@example.com exists")
+
+    dead = sync_store.queue("dead").add()
+    sync_store.queue("dead", retries=0).work(report, until_empty=True)
+    expected = {"ValueError: bob@example.com exists"}, {"an error has occurred"}
+    assert errors_in([*dead.follow()]) == errors_in([*dead.events()]) == expected
+    assert "bob@" not in "".join([*dead.follow().sse(), *dead.events().sse()])
+
+
+def test_a_browser_learns_only_that_an_agent_has_refused_an_event(sync_store):
+    @dataclass
+    class Account:
+        email: str = ""
+
+        def __post_init__(self):
+            if self.email:
+                raise ValueError("bob@example.com has it")
+
+    agent = sync_store.agent("a", states={"open": {"edit": "open"}}, type=Account)
+    with pytest.raises(raftstate.InvalidArgumentError):
+        agent.send("edit", {"email": "x"})
+    follower = agent.follow()
+    [text], sent = errors_in([follower.next(60) for _ in agent.history()])
+    assert ("bob@" in text, sent) == (True, {"an error has occurred"})
+
+
+def test_a_programs_own_field_named_error_is_sent(sync_store):
+    sync_store.conversation("chat").append({"error": "sold out"})
+    assert "sold out" in sync_store.conversation("chat").follow().next(60).sse()

@@ -250,7 +250,7 @@ async def test_nothing_that_is_shown_of_a_job_has_a_secret(
     job = await queue.add()
     await settle(queue, run)
     await job.refresh()
-    events = [each async for each in job.events().sse()]
+    events = [each async for each in job.events()]
     for shown in (job.error, job.traceback, await job.attempts(), await job.timeline(), events, caplog.text):
         assert (KEY in str(shown), "/generate?key=***" in str(shown)) == (False, True), shown
 
