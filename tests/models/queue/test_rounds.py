@@ -117,10 +117,10 @@ async def test_a_message_id_goes_by_its_age_and_not_with_its_round(store, renew,
     loop = looping(keep_rounds=0)
     job = await store.queue(loop).add()
     await renew(loop, job, 1, 2)
-    clock.now_s += 86_000
+    clock.now_s += 6.9 * 86_400
     await renew(loop, job, 3)
     assert not await job.send(A, 1, id="month 1")
-    clock.now_s += 43_200
+    clock.now_s += 2 * 86_400
     await renew(loop, job, 4)
     assert not await job.send(A, 3, id="month 3")
     assert await job.send(A, 1, id="month 1")
