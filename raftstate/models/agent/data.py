@@ -27,6 +27,7 @@ from raftstate.models.codec.pydantic_models import by_names, is_model, is_model_
 from raftstate.models.codec.schemas import FORMATS, from_json, from_text, schema_of_class
 from raftstate.models.codec.type_notes import Note, Noted, after_change, split, with_noted_parts
 from raftstate.models.codec.typed import AmbiguousError, as_type
+from raftstate.models.codec.unions import check_members
 
 DATA_BYTES_MAX = 256_000
 """The limit of encoded data. A hand-over writes data five times, and etcd accepts 1.5 MB per request."""
@@ -49,6 +50,7 @@ def is_class(kind: Any) -> bool:
 def instance_of(data: object, kind: Any, refusals: Any = (TypeError, ValueError, AmbiguousError)) -> Any:
     """Return plain data as an instance of a class. Raises InvalidArgumentError in place of `refusals`."""
     try:
+        check_members(data, kind)
         return as_type(from_json(data, kind), kind)
     except refusals as error:  # msgspec's, and those of `__post_init__`
         raise _invalid(kind, error) from error

@@ -1,11 +1,11 @@
 """Encodes states as MessagePack, and only if they can be restored faithfully.
 
 These are saved as they are: None, bool, int (64 bits), float, str, bytes, list, dict (with str, int or bytes
-as keys), UUID and datetime. An aware datetime is restored as the same instant in UTC, a naive one unchanged.
-A tuple is restored as a list, as in JSON. A dataclass, attrs class or msgspec Struct is saved as a dict of
-its fields. It is restored as a dict, or as an instance if `decode` is given the type. Its fields may also
-hold types that msgspec can convert (sets, dates, Decimals). So is a Pydantic model; see
-`pydantic_models`. An enum, or a subclass of str, int, float, dict or list, is saved as its plain value.
+as keys), UUID and datetime. An aware datetime is restored as the same instant in UTC, unless a type restores
+it; a naive one unchanged. A tuple is restored as a list, as in JSON. A dataclass, attrs class or msgspec
+Struct is saved as a dict of its fields. It is restored as a dict, or as an instance if `decode` is given the
+type. Its fields may also hold types that msgspec can convert (sets, dates, Decimals). So is a Pydantic model;
+see `pydantic_models`. An enum, or a subclass of str, int, float, dict or list, is saved as its plain value.
 
 Everything else is refused when it is saved, with the path to it. That includes sets outside of typed fields,
 because their order is undefined and they would be restored as lists. Nothing is silently turned into None.
@@ -35,8 +35,9 @@ from raftstate.models.codec.plain import (
     plain_scalar,
 )
 from raftstate.models.codec.restorable import check
-from raftstate.models.codec.type_notes import Noted, note_of
+from raftstate.models.codec.type_notes import Noted, has_part, has_zone, note_of
 from raftstate.models.codec.typed import AmbiguousError, as_type
+from raftstate.models.codec.unions import check_members, with_marks
 
 T = TypeVar("T")
 
@@ -80,9 +81,19 @@ def encode(state: object, field: str = "state", *, is_typed: bool = False, as_fi
         raise InvalidArgumentError(str(error), field=field) from None
 
 
-def add_notes(value: object, encoded: bytes) -> bytes:
-    """Return an encoded value with its notes. Use `note_bytes.apart` before it is stored."""
-    return encoded if is_plain(value) else with_note(encoded, note_of(value, _DECODER.decode(encoded)))
+def add_notes(value: object, encoded: bytes, hint: Any = None) -> bytes:
+    """Return an encoded value with its notes. Use `note_bytes.apart` before it is stored.
+
+    `hint`: the value's annotation; None: its class.
+    """
+    note = None if is_plain(value) else note_of(value, _DECODER.decode(encoded))
+    return encoded if note is None else with_note(encoded, with_marks(note, hint or type(value)))
+
+
+def add_zones(value: object, encoded: bytes) -> bytes:
+    """Do as `add_notes`, but only for a value that has a time in a zone."""
+    note = None if is_plain(value) else note_of(value, _DECODER.decode(encoded))
+    return with_note(encoded, note) if note is not None and has_part(note, has_zone) else encoded
 
 
 @overload
@@ -126,6 +137,7 @@ def decode_noted(raw: bytes, keys: Collection[Key] | None = None) -> Any:
 def convert(state: object, type: type[T]) -> T:
     """Return a decoded state as an instance of a type. Raises InvalidArgumentError."""
     try:
+        check_members(state, type)
         return cast(T, as_type(state, type))
     except (msgspec.ValidationError, TypeError, AmbiguousError) as error:
         raise InvalidArgumentError(

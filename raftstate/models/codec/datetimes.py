@@ -7,7 +7,8 @@ has made.
 
 from __future__ import annotations
 
-from datetime import date, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
+from functools import lru_cache
 from operator import attrgetter
 from typing import Annotated, Any, TypeGuard
 from zoneinfo import ZoneInfo
@@ -23,20 +24,40 @@ _ARGUMENTS = attrgetter("year", "month", "day", "hour", "minute", "second", "mic
 
 
 class KeepZone:
-    """The datetime comes back in its own time zone. With the annotation `datetime`, it comes back in UTC."""
+    """The same as `datetime`, which keeps its time zone. Only for a value that was stored without its offset
+    is there a difference: it comes back in its zone with this annotation, and else in UTC.
+    """
 
 
 ZonedDatetime = Annotated[datetime, KeepZone()]
 
 
-def zone_name(value: datetime) -> str:
-    """Return the name of a datetime's zone, or else its offset in seconds."""
-    return getattr(value.tzinfo, "key", None) or str((value.utcoffset() or timedelta()).total_seconds())
+def zone_of(value: datetime) -> list[str]:
+    """Return the arguments of `in_zone` for a datetime; none if it is naive or in UTC."""
+    if value.tzinfo is UTC or (offset := value.utcoffset()) is None:
+        return []
+    offset_s = str(offset.total_seconds())
+    name = getattr(value.tzinfo, "key", None) or offset_s
+    return [] if name in ("UTC", "0.0") else [name, offset_s]
 
 
-def in_zone(value: datetime, name: str) -> datetime:
-    """Return the same instant in the zone of a `zone_name`."""
-    return value.astimezone(ZoneInfo(name) if name[0].isalpha() else timezone(timedelta(seconds=float(name))))
+def in_zone(value: datetime, name: str, offset_s: str | None = None) -> datetime:
+    """Return the same instant in a zone. `name`: the zone's key, or else its offset in seconds.
+
+    The offset tells an hour that the clocks have skipped, such as 02:30, from the same instant at 03:30.
+    """
+    zoned = value.astimezone(_zone(name))
+    if offset_s is None or zoned.utcoffset() == _zone(offset_s).utcoffset(None):
+        return zoned
+    on_clock = value.astimezone(_zone(offset_s))
+    readings = (on_clock.replace(tzinfo=zoned.tzinfo, fold=fold) for fold in (0, 1))
+    # None fits if the zone's rules have changed since. Then the instant counts.
+    return next((each for each in readings if each.utcoffset() == on_clock.utcoffset()), zoned)
+
+
+@lru_cache(maxsize=1_024)
+def _zone(name: str) -> tzinfo:
+    return ZoneInfo(name) if name[0].isalpha() else timezone(timedelta(seconds=float(name)))
 
 
 def is_datetime(value: object) -> TypeGuard[datetime]:

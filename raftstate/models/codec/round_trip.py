@@ -1,7 +1,8 @@
 """Compares a value with the one that came back from its stored form, or with its sketch; see `typed`.
 
 A job's result is refused only after its work is done. So harmless differences pass: a tuple for a list, an
-int for a float, the same instant in UTC, and plain data in place of the class that they describe.
+int for a float, the same instant if a class's serializer drops the zone, and plain data in place of the
+class that they describe.
 """
 
 from __future__ import annotations

@@ -14,12 +14,14 @@ from functools import cached_property, lru_cache
 from types import FunctionType
 from typing import Any
 from weakref import WeakKeyDictionary
+from zoneinfo import ZoneInfoNotFoundError
 
 import msgspec
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.codec import codec
 from raftstate.models.codec.annotation_checks import check_annotation
+from raftstate.models.codec.datetimes import is_datetime, zone_of
 from raftstate.models.codec.hints import name_of, unwrap_hint
 from raftstate.models.codec.input_schemas import input_schema
 from raftstate.models.codec.note_bytes import note_in, with_note
@@ -29,8 +31,9 @@ from raftstate.models.codec.restorable import certainly_comes_back
 from raftstate.models.codec.round_trip import compare
 from raftstate.models.codec.schemas import from_json
 from raftstate.models.codec.signatures import RESULT, annotation_of
-from raftstate.models.codec.type_notes import Note, split
+from raftstate.models.codec.type_notes import Note, split, with_zones
 from raftstate.models.codec.typed import AmbiguousError, as_hint, hint_of
+from raftstate.models.codec.unions import check_members
 
 
 class Shape:
@@ -81,7 +84,13 @@ class _Unannotated(Shape):
                 f" plain data. Convert it to a dict, or {advice}",
                 field=field,
             )
-        return raw
+        return codec.add_zones(value, raw)
+
+    def convert(self, plain: object, what: str) -> Any:
+        try:
+            return split(with_zones(plain))[0]
+        except ZoneInfoNotFoundError as error:
+            raise InvalidArgumentError(f"{what} can't be read: {_reason(error)}") from error
 
 
 _UNANNOTATED = _Unannotated()
@@ -103,9 +112,9 @@ class _Annotated(Shape):
         except Exception as error:  # a model's serializer may raise anything
             raise InvalidArgumentError(f"can't save {field}: {_reason(error)}", field=field) from error
         if type(value) in self._hint.direct:
-            return raw
+            return codec.add_zones(value, raw) if is_datetime(value) and zone_of(value) else raw
         try:
-            raw = codec.add_notes(value, raw)
+            raw = codec.add_notes(value, raw, self._hint.hint)
             if certainly_comes_back(value, self._hint.hint):
                 return raw
             try:
@@ -146,6 +155,7 @@ class _Annotated(Shape):
         return input_schema(self._hint.hint) or None
 
     def _convert(self, plain: object) -> Any:
+        check_members(plain, self._hint.hint)
         try:
             return as_hint(plain, self._hint)
         except msgspec.ValidationError:

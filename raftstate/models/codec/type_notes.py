@@ -15,13 +15,15 @@ from __future__ import annotations
 
 import enum
 from collections import deque
-from datetime import UTC
+from collections.abc import Callable
+from datetime import time
 from typing import Any, NamedTuple
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import msgspec
 
-from raftstate.models.codec.datetimes import is_datetime, zone_name
+from raftstate.models.codec.datetimes import in_zone, is_datetime, zone_of
 from raftstate.models.codec.fields import fields, is_record, saved_form
 from raftstate.models.codec.hints import bare_name, is_named_tuple
 from raftstate.models.codec.plain import DIRECT, is_plain, is_saved_alike, try_encode
@@ -30,6 +32,10 @@ from raftstate.models.codec.pydantic_models import is_model, values_of
 _CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 _ALL = None
 """A key in `Note.parts`. If all parts of a container have the same note, it is stored once, under this."""
+_ZONE_DETAILS = {"datetime": 2, "time": 1}
+"""The length of a `Note.detail` that holds a zone: its name, and for a datetime also its offset."""
+IN_UNION = "|"
+"""The last item of `Note.detail` if the value was one of several classes in a union; see `unions`."""
 
 
 class Note(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -37,7 +43,7 @@ class Note(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
 
     `name`: the name of the value's class. `parts`: the notes of its parts, by their keys or indexes in the
     plain form; parts that are plain data have none. `detail`: the unset fields of a Pydantic model, the field
-    names of a NamedTuple, or the zone of a datetime.
+    names of a NamedTuple, or the zone of a time or a datetime; see `has_zone`.
     """
 
     name: str
@@ -82,6 +88,55 @@ def with_noted_parts(saved: Any) -> Any:
         elif type(part) in (dict, list):
             parts[key] = Noted(part, Note(type(part).__name__))
     return parts
+
+
+def has_part(note: Note, is_wanted: Callable[[Note], bool]) -> bool:
+    """Return whether a note, or that of a part at any depth, is wanted."""
+    if is_wanted(note):
+        return True
+    for part in note.parts.values():  # noqa: SIM110 - `any` takes twice as long, and each read does this
+        if has_part(part, is_wanted):
+            return True
+    return False
+
+
+def has_zone(note: Note) -> bool:
+    """Return whether a note gives its value a time zone.
+
+    A datetime's note without an offset doesn't. Its job has seen the value in UTC, and may have made a step's
+    name or a payment's key from the date.
+    """
+    return len(note.detail) == _ZONE_DETAILS.get(note.name)
+
+
+def with_zones(saved: Any) -> Any:
+    """Return a saved value with each time in the zone that its note names, whatever the annotation is."""
+    if type(saved) is not Noted or not has_part(saved.note, has_zone):
+        return saved
+    return Noted(_in_zones(*saved), saved.note)
+
+
+def _in_zones(plain: Any, note: Note) -> Any:
+    if has_zone(note) and is_datetime(plain):
+        return in_zone(plain, *note.detail)
+    if has_zone(note) and type(plain) is str:
+        return time.fromisoformat(plain).replace(tzinfo=ZoneInfo(note.detail[0]))
+    if note.parts.keys() == {"root"} and not (type(plain) is dict and "root" in plain):  # a RootModel
+        return _in_zones(plain, note.parts["root"])
+    if not note.parts or type(plain) not in (dict, list):
+        return plain
+    parts = plain.copy()
+    for_all = note.parts.get(_ALL)
+    for key, part in plain.items() if type(plain) is dict else enumerate(plain):
+        if (found := note.parts.get(key, for_all)) is not None:
+            parts[key] = _in_zones(part, found)
+    return parts
+
+
+def without_marks(note: Note) -> Note:
+    """Return a note as `note_of` has made it, without `IN_UNION`."""
+    parts = {key: without_marks(part) for key, part in note.parts.items()}
+    return Note(note.name, parts, [each for each in note.detail if each != IN_UNION])
 
 
 def after_change(saved: Any, new: Any) -> Noted:
@@ -164,6 +219,9 @@ def _note_of_scalar(value: Any, saved: Any) -> Note | None:
     if not is_saved_alike(value, saved):
         return UNKNOWN
     if is_datetime(value):
-        return None if value.tzinfo in (None, UTC) else Note("datetime", {}, [zone_name(value)])
+        zone = zone_of(value)
+        return Note("datetime", {}, zone) if zone else None
+    if type(value) is time and isinstance(value.tzinfo, ZoneInfo) and value.tzinfo.key:
+        return Note("time", {}, [value.tzinfo.key])  # its text can hold an offset, but not a zone
     is_plain_enough = isinstance(value, str | int | float | UUID) and not isinstance(value, enum.Enum)
     return None if is_plain_enough else Note(bare_name(type(value)))

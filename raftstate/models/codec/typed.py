@@ -23,7 +23,7 @@ import operator
 import types
 import typing
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass
 from decimal import Decimal
@@ -51,7 +51,15 @@ from raftstate.models.codec.hints import (
     unwrap_hint,
 )
 from raftstate.models.codec.plain import DIRECT, is_api_class, is_saved_alike
-from raftstate.models.codec.type_notes import Note, Noted, note_of, split, with_noted_parts
+from raftstate.models.codec.type_notes import (
+    Note,
+    Noted,
+    note_of,
+    split,
+    with_noted_parts,
+    with_zones,
+    without_marks,
+)
 
 AS_THEY_ARE = (bytes, UUID, *DATETIMES)
 """The types that the codec decodes itself, so that msgspec need not parse them from strings."""
@@ -116,12 +124,12 @@ def as_type(saved: object, hint: Any) -> Any:
         TypeError: the type is not supported.
         AmbiguousError: no note says which member of a union it was.
     """
-    return _build(sketch_of(native_type(hint), saved))
+    return _build(sketch_of(native_type(hint), with_zones(saved)))
 
 
 def as_hint(saved: object, hint: Hint) -> Any:
     """Convert saved data as the field of a class would be. Raises as `as_type` does."""
-    return saved if type(saved) in hint.direct else _build(sketch_of(hint.native, saved))
+    return saved if type(saved) in hint.direct else _build(sketch_of(hint.native, with_zones(saved)))
 
 
 # ---- sketches and instances
@@ -350,7 +358,7 @@ def _read_fields(kind: Any, parts: dict[str, Any], note: Note) -> tuple[dict[str
 def _has_note(value: object, plain: object, note: Note | None) -> bool:
     """Return whether a value would be stored with this plain form and this note."""
     default = Note(type(plain).__name__)
-    return (note_of(value, plain) or default) == (note or default)
+    return (note_of(value, plain) or default) == without_marks(note or default)
 
 
 def _part(hint: Hint, saved: object, key: object) -> object:
@@ -426,28 +434,33 @@ def _is_guess(union: _StandIn, member: Hint, plain: Any, name: str) -> bool:
     identifies it: a `Literal` field, or msgspec's `tag`.
     """
     kinds = [(it, getattr(it.hint, "__origin__", it.hint)) for _, it in union.members]
-    classes = [(it, kind) for it, kind in kinds if isinstance(kind, enum.EnumType) or _has_fields(kind)]
+    classes = [(it, kind) for it, kind in kinds if isinstance(kind, enum.EnumType) or has_fields(kind)]
     own = next((kind for it, kind in classes if it is member), None)
     if own is None or len(classes) < 2 or name in map(bare_name, own.__subclasses__()):
         return False
-    if type(plain) is dict and _has_fields(own):
-        # A field proves it if it is a `Literal` in several classes, and only this class has its values.
-        for key in hints_of(own).keys() & plain.keys():
-            hints = [hints_of(kind).get(key, _ANY).hint for _, kind in classes if _has_fields(kind)]
-            tags = [it for it in hints if get_origin(it) is Literal]
-            if len(tags) > 1 and tags.count(hints_of(own)[key].hint) == 1:
-                return False
-    return getattr(getattr(own, "__struct_config__", None), "tag", None) is None
+    return not has_tag(own, [kind for _, kind in classes], plain if type(plain) is dict else ())
 
 
-def _has_fields(kind: Any) -> bool:
+def has_tag(own: Any, classes: list[Any], stored_keys: Container[object]) -> bool:
+    """Return whether msgspec's `tag`, or a stored `Literal` field, tells a class from the other ones."""
+    # A field proves it if it is a `Literal` in several classes, and only this class has its values.
+    for key, field in hints_of(own).items() if has_fields(own) else ():
+        hints = [hints_of(kind).get(key, _ANY).hint for kind in classes if has_fields(kind)]
+        tags = [it for it in hints if get_origin(it) is Literal]
+        if key in stored_keys and len(tags) > 1 and tags.count(field.hint) == 1:
+            return True
+    return getattr(getattr(own, "__struct_config__", None), "tag", None) is not None
+
+
+def has_fields(kind: Any) -> bool:
+    """Return whether this is a record class, a model or a named tuple."""
     return fields.is_record_class(kind) or models.is_model_class(kind) or is_named_tuple(kind)
 
 
 def _sketch_zoned(_: _StandIn, saved: Any) -> object:
-    """Convert a datetime with `KeepZone` to the time zone that its note names."""
+    """Convert a datetime with `KeepZone` to the time zone that its note names, even without an offset."""
     plain, note = split(saved)
-    return in_zone(plain, note.detail[0]) if note.name == "datetime" else sketch_of(DATETIMES[0], plain)
+    return in_zone(plain, *note.detail) if note.name == "datetime" else sketch_of(DATETIMES[0], plain)
 
 
 # ---- types
@@ -470,7 +483,7 @@ def native_type(hint: Any) -> Any:
         values = {type(each if origin else each.value) for each in _choices(hint)}
         is_supported = values <= {int, str, type(None)} if origin else values in ({int}, {str})
         return hint if is_supported else _stand_in(hint, _sketch_choice)
-    if _has_fields(kind) or is_typed_dict(kind):
+    if has_fields(kind) or is_typed_dict(kind):
         return _stand_in(hint, lambda _, saved: _sketch_class(hint, saved))
     # A type such as Pydantic's `FutureDate` only adds a check. Its values are plain dates or datetimes.
     if getattr(hint, "__module__", "") == "pydantic.types" and bare_name(hint).endswith(("Date", "Datetime")):

@@ -191,7 +191,7 @@ def test_a_time_that_occurs_twice_can_be_saved_in_a_class(fold: int, hour: int, 
     at = datetime(2008, 4, 6, 1, 30, tzinfo=ZoneInfo("Australia/Lord_Howe"), fold=fold)
     state = dataclasses.make_dataclass("Meeting", [("at", datetime), ("day", date)])(at, at.date())
     back = codec.decode(codec.encode(state, is_typed=True), type(state))
-    assert back.at == datetime(2008, 4, 5, hour, minute, tzinfo=UTC)
+    assert back.at.astimezone(UTC) == datetime(2008, 4, 5, hour, minute, tzinfo=UTC)
 
 
 def test_an_aware_datetime_comes_back_as_the_same_instant_in_utc() -> None:

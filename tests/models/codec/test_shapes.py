@@ -231,7 +231,7 @@ def test_nan_and_a_repeated_hour_of_another_zone_come_back():
         tuple[Hit, set[float], Decimal, datetime], (Hit("a", math.nan), {math.nan}, Decimal("NaN"), moment)
     )
     assert (math.isnan(hit.score), math.isnan(*numbers), price.is_nan()) == (True, True, True)
-    assert back == moment.astimezone(UTC)
+    assert repr(back) == repr(moment)
 
 
 @pytest.mark.parametrize("finish_reason", ["stop", "unknown to the SDK", None])

@@ -1,9 +1,8 @@
 """Notes keep what the plain form drops: in jobs, workflows, agents and exports, and through a deploy."""
 
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, timedelta, timezone
+from datetime import date
 from typing import Annotated, Any, NamedTuple
-from zoneinfo import ZoneInfo
 
 import msgpack
 import pydantic
@@ -187,14 +186,6 @@ def test_an_agent_validates_only_the_new_fields_if_its_class_refuses_or_changes_
     assert agent.data().model_dump() == {"hour": 1, "cents": 200, "card": "Hi"}
     with pytest.raises(InvalidArgumentError, match="it is past"):
         agent.send("set", {"hour": 2})
-
-
-@pytest.mark.parametrize("zone", [ZoneInfo("Europe/Berlin"), timezone(timedelta(hours=1)), UTC])
-def test_only_a_zoned_datetime_keeps_its_zone(zone):
-    kind = pydantic.create_model("Times", plain=(datetime, ...), zoned=(list[raftstate.ZonedDatetime], ...))
-    at, shape = datetime(2026, 1, 2, 0, 30, tzinfo=zone), shape_of(kind, "data")
-    back = shape.decode(shape.encode(kind(plain=at, zoned=[at]), "data"), "data")
-    assert (back.plain, back.plain.tzinfo, back.zoned[0], back.zoned[0].tzinfo) == (at, UTC, at, zone)
 
 
 @pytest.mark.parametrize("size", [1, 15, 16, 65_535, 65_536])

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import dataclasses
 from collections import namedtuple
+from datetime import UTC, datetime
 from decimal import Decimal
 from functools import reduce
 from operator import or_
 from random import Random
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import attrs
 import msgspec
@@ -29,10 +31,18 @@ _VALUES: dict[Any, list[Any]] = {
     str: ["", "5", "ann"],
     bool: [False, True],
     Decimal: [Decimal(5)],
+    datetime: [datetime(2026, 1, 1, 0, 30, tzinfo=zone) for zone in (UTC, ZoneInfo("Europe/Berlin"))],
 }
 HARMLESS = "gain a field", "reorder the fields", "gain a member", "reorder the members", "gain a validator"
 """The changes that the manual allows. After them, a value must be read."""
-_HARMFUL = "lose a field", "rename a field", "change a type", "need a new field", "swap the types"
+_HARMFUL = (
+    "lose a field",
+    "rename a field",
+    "change a type",
+    "need a new field",
+    "swap the types",
+    "lose a member",
+)
 
 
 @dataclasses.dataclass
@@ -54,12 +64,16 @@ class Class:
             return kind
         body = {"__annotations__": hints, "__module__": __name__, **defaults}
         if self.has_validator and self.style == "model":
-            body["double"] = pydantic.field_validator("*")(lambda value: value + value)
+            body["double"] = pydantic.field_validator("*")(_doubled)
         bases = {"model": (pydantic.BaseModel,), "struct": (msgspec.Struct,)}.get(self.style, ())
         kind = type(bases[0] if bases else object)(self.name, bases, body)
         return {"dataclass": dataclasses.dataclass, "attrs": attrs.define}.get(self.style, lambda it: it)(
             kind
         )
+
+
+def _doubled(value: Any) -> Any:
+    return value.astimezone(UTC) if isinstance(value, datetime) else value + value
 
 
 def _draw_class(name: str, style: str, random: Random) -> Class:
@@ -76,6 +90,8 @@ def _change(members: list[Class], kind: Class, change: str, random: Random) -> N
         random.shuffle(fields)
     elif change == "gain a member":
         members.insert(0, dataclasses.replace(kind, name="Escalate"))
+    elif change == "lose a member":
+        members[:] = [each for each in members if each is not kind] or members
     elif change == "reorder the members":
         members.reverse()
     elif change == "gain a validator":
@@ -143,9 +159,14 @@ def check_change(seed: int) -> tuple[str, str, str]:
     is_same = type(back).__name__ == chosen.name and (
         before == after or _as_numbers(before) == _as_numbers(after)
     )
+    is_same &= _zones_of(value, names) == _zones_of(back, names)
     if style == "model":
         is_same &= back.model_fields_set == given.keys()
     return change, "same" if is_same else "different", f"{story}: {back!r}"
+
+
+def _zones_of(value: object, names: list[str]) -> list[object]:
+    return [getattr(getattr(value, name, None), "tzinfo", None) for name in names]
 
 
 def _as_numbers(encoded: list[bytes]) -> list[object]:

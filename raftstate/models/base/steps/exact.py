@@ -85,4 +85,8 @@ def _form_of(kind: Any) -> tuple[Callable[[Any], Any], Callable[[Any], Any]]:
         return list, kind
     if issubclass(kind, str | PurePath):
         return str, kind
-    return lambda value: codec.encode(value, "it", as_fields=True), lambda raw: codec.decode(raw, kind)
+    return _encode_scalar, lambda raw: codec.decode(raw, kind)
+
+
+def _encode_scalar(value: object) -> bytes:
+    return codec.add_zones(value, codec.encode(value, "it", as_fields=True))
