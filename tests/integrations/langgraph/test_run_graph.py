@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import operator
 from collections import Counter
 from itertools import count
 from typing import Annotated, TypedDict
 
 import pytest
+import typing_extensions
 
 pytest.importorskip("langgraph.graph")
 
@@ -23,6 +25,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, Send, interrupt
 
 import raftstate
+from raftstate.admin.answers import check_answer
 from raftstate.client import AsyncClient
 from raftstate.integrations._shared import retry
 from raftstate.integrations.langgraph import AsyncRaftSaver, run_graph
@@ -57,6 +60,8 @@ async def echo(state):
 
 
 def job_of(graph, config=None, *, retries=0, **options):
+    options = {"answer_type": str} | options
+
     @raftstate.job(name="reply", retries=retries, wait=0)
     async def reply(job: raftstate.AsyncJobContext, text: str) -> list:
         return (await run_graph(job, graph, {"said": [text]}, config, **options))["said"]
@@ -311,7 +316,8 @@ async def test_again_and_two_graphs_have_their_own_threads_and_topics(async_stor
 
     @raftstate.job(retries=0)
     async def reply(job: raftstate.AsyncJobContext, text: str) -> list:
-        both = await asyncio.gather(*(run_graph(job, graph, {"said": [text]}, name=each) for each in "xy"))
+        runs = (run_graph(job, graph, {"said": [text]}, name=each, answer_type=str) for each in "xy")
+        both = await asyncio.gather(*runs)
         return both if text == "anew" else await job.again("anew")
 
     job = await start(async_store, reply)
@@ -340,6 +346,53 @@ async def test_a_retry_cannot_change_an_answer_that_was_taken_but_can_begin_anew
     await job.retry(from_step="graph begin")
     await work(async_store, reply, job)
     assert await answer_all(async_store, reply, job) == [["a"]]
+    assert await job.result(0) == ["hi", "A"]
+
+
+class Amount(typing_extensions.TypedDict):
+    cents: int
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(
+    ("schema", "answer_type", "answer"),
+    [(None, None, False), (None, int, 0), ({"type": "integer"}, None, 0), (Amount, str, {"cents": 5})],
+)
+async def test_the_text_no_is_no_answer(async_store, schema, answer_type, answer):
+    if schema and "response_schema" not in inspect.signature(interrupt).parameters:
+        pytest.skip("this version of LangGraph has no response_schema")
+
+    async def refund(state):
+        return {"said": [interrupt("Refund?", **({"response_schema": schema} if schema else {}))]}
+
+    reply = job_of(chain(refund), answer_type=answer_type)
+    job = await start(async_store, reply)
+    [wait] = job.waiting_for
+    with pytest.raises(raftstate.InvalidArgumentError, match="does not fit"):
+        check_answer(wait, "no")
+    await job.send(wait.topic, "no")
+    await work(async_store, reply, job)
+    assert job.status == "dead"
+    await job.retry(from_step=wait.name)
+    await job.send(wait.topic, answer)
+    await work(async_store, reply, job)
+    assert await job.result(0) == ["hi", answer]
+
+
+@pytest.mark.gate
+async def test_a_question_that_was_stored_without_a_type_takes_any_answer(async_store, monkeypatch):
+    reply = job_of(chain(ask), answer_type=None)
+    with monkeypatch.context() as earlier:
+        question = running.Turn._question
+
+        async def untyped(*arguments):
+            asked = await question(*arguments)
+            del asked.place["response_schema"]
+            return asked
+
+        earlier.setattr(running.Turn, "_question", untyped)
+        job = await start(async_store, reply)
+    await answer_all(async_store, reply, job)
     assert await job.result(0) == ["hi", "A"]
 
 

@@ -36,6 +36,7 @@ from raftstate.integrations.langgraph.threads import Threads
 from raftstate.models.base.steps.running import OpenStep, RunningSteps, open_steps, step_key
 from raftstate.models.base.ttl import Keep, keep_ms_of
 from raftstate.models.interface.running_job import RunningJob, misuse
+from raftstate.models.interface.schema_topics import topic_with_schema
 from raftstate.models.queue.definition import Topic
 from raftstate.models.queue.run.calls import NO_DEFAULT, Time
 from raftstate.models.queue.stream.tokens import Tokens
@@ -43,6 +44,7 @@ from raftstate.models.queue.typed.context import AsyncJobContext
 
 _BREAKPOINTS = "run_graph can't wait at interrupt_before or interrupt_after; call interrupt() in a node"
 _MARK = "raftstate_turn"
+_SCHEMA = "response_schema"
 _RESULT_BYTES_MAX = 500_000
 """A step stores a result up to this size, so that it outlasts its thread. Larger ones are read from there."""
 
@@ -55,7 +57,7 @@ async def run_graph(
     *,
     context: Any = None,
     name: str = "graph",
-    answer_type: object = Any,
+    answer_type: object = None,
     answer_timeout: Time | None = None,
     default_answer: object = NO_DEFAULT,
     keep: Keep = 365 * 86_400,
@@ -63,8 +65,8 @@ async def run_graph(
     """Run a graph to its end in a job, and return what `graph.ainvoke` returns.
 
     Each `interrupt` is a question of the job with its own topic, also in parallel nodes and subgraphs. So a
-    second click answers no other question. An interrupt's `response_schema` is not checked. The web UI shows
-    no dialogue for a graph.
+    second click answers no other question. An answer must fit the interrupt's `response_schema`, or else
+    `answer_type`. The web UI shows no dialogue for a graph.
 
     The text of chat models goes to the job's stream, with a source for each run of a node. A kill can cut off
     the last tokens, and a node's `retry_policy` adds the new text to the old. So take the final text from the
@@ -86,7 +88,8 @@ async def run_graph(
             which is deleted at the end. In a `RaftSaver` with keys, a new thread gets the job's owner.
         context: as for `ainvoke`.
         name: begins the names of its calls. A job that runs several graphs gives each run its own.
-        answer_type: the type of the answers, as for `Topic`. With `bool`, the web UI shows Yes and No.
+        answer_type: the type of the answers to interrupts without a `response_schema`, as for `Topic`. None:
+            `bool`, for which the web UI shows Yes and No.
         answer_timeout: how long to wait for each answer, as for `sleep`; None: for ever.
         default_answer: what `interrupt` returns after the timeout.
         keep: how long a private thread in the job's store lives after its last write, if the graph never ends
@@ -108,7 +111,7 @@ async def run_graph(
 
     async def ask(step: str, asked: Question) -> None:
         # The id differs from run to run, so a late answer can't reach a question after `again` or a retry.
-        topic = Topic(f"{step}: {asked.node} {asked.id[:12]}", answer_type)
+        topic = asked.topic(f"{step}: {asked.node} {asked.id[:12]}", answer_type)
         receive = partial(job.receive, topic, timeout=answer_timeout, default=default_answer)
         turn.answers[asked.key] = await receive(question=asked.shown)
 
@@ -131,7 +134,8 @@ class Question(msgspec.Struct, frozen=True):
         id: LangGraph's. Some versions give the same one to all interrupts of a task.
         node: the name of its node.
         shown: its value, as plain data.
-        place: names its checkpoint, which may be a subgraph's.
+        place: names its checkpoint, which may be a subgraph's. It also has the `response_schema`, as JSON or
+            "". A question that was stored without that key takes any answer by default.
         counts: for each task that waits for it, how many answers that task had taken.
     """
 
@@ -140,6 +144,14 @@ class Question(msgspec.Struct, frozen=True):
     shown: Any
     place: dict[str, str]
     counts: dict[str, int]
+
+    def topic(self, name: str, answer_type: object) -> Topic[Any]:
+        """Return the topic of its answer. Python would take the text "no" for true, so that has a type."""
+        schema = self.place.get(_SCHEMA)
+        if schema:
+            return topic_with_schema(name, schema)
+        default = Any if schema is None else bool
+        return Topic(name, default if answer_type is None else answer_type)
 
     @property
     def key(self) -> str:
@@ -356,6 +368,8 @@ class Turn:
             if channel == INTERRUPT and any(each.id == asked["id"] for each in interrupts)
         }
         text = to_json(node if asked["value"] is None else asked["value"], fallback=str, bytes_mode="base64")
+        schema = asked.get(_SCHEMA)
+        place[_SCHEMA] = "" if schema is None else to_json(schema).decode()
         return Question(asked["id"], node, shown(text.decode()), place, counts)
 
 
