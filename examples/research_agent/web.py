@@ -58,7 +58,7 @@ async def approve(id: str, approval: Approval) -> None:
 
 @app.delete("/runs/{id}")
 async def cancel(id: str) -> None:
-    await (await find(id)).cancel()
+    await (await find(id)).cancel(tidy=False)
 
 
 @app.get("/runs/{id}/events")

@@ -15,7 +15,8 @@ from pydantic import TypeAdapter
 from pydantic_core import to_jsonable_python
 from typing_extensions import TypeVar
 
-from raftstate.integrations._shared.agents.chat import PlainMessage, Turn
+from raftstate.integrations._shared.agents.calls import StoppedTurn
+from raftstate.integrations._shared.agents.chat import Part, Turn
 from raftstate.integrations._shared.agents.model_errors import causes_of
 from raftstate.integrations._shared.agents.run import MODEL_RETRIES, TIMED_OUT, AgentRun, History, ask_all
 from raftstate.integrations.openai_agents.steps import Steps
@@ -91,8 +92,8 @@ async def run_agent(
         context: for the tools. A replay doesn't repeat their changes to it.
         output_type: the type that `final_output` must have. It doesn't change what the model is asked for.
         chat: the conversation that has the history. It gets the prompt, the growing text, and the answer.
-        history: with "framework", the chat acts as a session of the SDK: it also keeps what a stopped turn
-            has done, and `session_input_callback` and `session_settings` shorten what the model gets.
+        history: with "framework", the chat acts as a session of the SDK: it keeps all items of a stopped
+            turn, and `session_input_callback` and `session_settings` shorten what the model gets.
         message_id: the id of the user's message in the chat. If there is none with this id, it is appended.
             None: the job's id, if such a message is pending.
         name: the run's name. A job that runs several agents gives each run its own.
@@ -182,11 +183,19 @@ def _turn(items: list[Any]) -> Turn:
     return Turn(json.dumps(to_jsonable_python(items)))
 
 
-def _items(message: str | PlainMessage) -> Any:
+def _items(message: Part) -> Any:
     """Return a part of the chat's history as the SDK's input items."""
-    return (
-        json.loads(message) if isinstance(message, str) else [{"role": message.role, "content": message.text}]
-    )
+    if isinstance(message, str):
+        return json.loads(message)
+    if not isinstance(message, StoppedTurn):
+        return [{"role": message.role, "content": message.text}]
+    items = [{"role": "user", "content": message.prompt}]
+    for call in message.calls:
+        items.append(
+            {"type": "function_call", "call_id": call.id, "name": call.tool, "arguments": call.arguments}
+        )
+        items.append({"type": "function_call_output", "call_id": call.id, "output": call.result})
+    return items
 
 
 async def _decided(result: Any, origins: dict[int, Any]) -> Any:

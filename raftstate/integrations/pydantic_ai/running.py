@@ -18,6 +18,8 @@ from pydantic_ai.messages import (
     SystemPromptPart,
     TextContent,
     TextPart,
+    ToolCallPart,
+    ToolReturnPart,
     UserContent,
     UserPromptPart,
     repair_messages,
@@ -25,7 +27,8 @@ from pydantic_ai.messages import (
 from pydantic_ai.output import OutputSpec
 from pydantic_core import to_jsonable_python
 
-from raftstate.integrations._shared.agents.chat import PlainMessage, Turn
+from raftstate.integrations._shared.agents.calls import StoppedTurn
+from raftstate.integrations._shared.agents.chat import Part, Turn
 from raftstate.integrations._shared.agents.run import MODEL_RETRIES, TIMED_OUT, AgentRun, History
 from raftstate.integrations.pydantic_ai.compactions import compactions_for
 from raftstate.integrations.pydantic_ai.steps import Steps, call_of
@@ -104,7 +107,7 @@ async def run_agent(
         prompt: the user's message.
         chat: the conversation that has the history. It gets the prompt, the growing text, and the answer.
         history: with "framework", the next turn begins with `all_messages()` of this one. So the chat keeps a
-            shortened history, and what a stopped turn has done.
+            shortened history, and all messages of a stopped turn instead of only its tool calls.
         message_id: the id of the user's message in the chat. If there is none with this id, it is appended.
             None: the job's id, if such a message is pending.
         name: the run's name. A job that runs several agents gives each run its own.
@@ -154,11 +157,11 @@ async def run_agent(
 
 
 async def _message_history(
-    earlier: list[str | PlainMessage], agent: AbstractAgent[Any, Any], prompt: Prompt, options: dict[str, Any]
+    earlier: list[Part], agent: AbstractAgent[Any, Any], prompt: Prompt, options: dict[str, Any]
 ) -> Any:
     """Return the chat's history as the framework's messages. `options`: those of `agent.run`."""
     messages = [message for each in earlier for message in _messages(each)]
-    if isinstance(earlier[0], PlainMessage):  # Pydantic AI adds a system prompt only to a first turn
+    if not isinstance(earlier[0], str):  # Pydantic AI adds a system prompt only to a first turn
         given = {key: options[key] for key in options.keys() & {"deps", "model"}}
         parts = await agent.system_prompt_parts(prompt=prompt, **given)
         if parts:
@@ -200,9 +203,15 @@ def _text_of(prompt: Prompt) -> str:
     return "\n".join(each for each in texts if isinstance(each, str))
 
 
-def _messages(item: str | PlainMessage) -> Any:
+def _messages(item: Part) -> Any:
     if isinstance(item, str):
         return ModelMessagesTypeAdapter.validate_json(item)
+    if isinstance(item, StoppedTurn):
+        messages: list[Any] = [ModelRequest([UserPromptPart(item.prompt)])]
+        for call in item.calls:
+            messages.append(ModelResponse([ToolCallPart(call.tool, call.arguments, call.id)]))
+            messages.append(ModelRequest([ToolReturnPart(call.tool, call.result, call.id)]))
+        return messages
     if item.role == "assistant":
         return [ModelResponse([TextPart(item.text)])]
     return [ModelRequest([(UserPromptPart if item.role == "user" else SystemPromptPart)(item.text)])]

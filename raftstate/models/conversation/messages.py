@@ -71,12 +71,14 @@ class Native(msgspec.Struct, frozen=True, omit_defaults=True):
         question: the id of the message that has begun the turn.
         messages: all messages of the turn, also that one, as JSON.
         shortened: what later turns begin with, if they ask for it.
+        run: the id of the agent's run. Its answer replaces what it has left when it stopped.
     """
 
     framework: str
     question: str
     messages: str
     shortened: Shortened | None = None
+    run: str = ""
 
 
 class Version(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):

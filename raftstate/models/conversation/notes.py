@@ -3,6 +3,7 @@
 All keys begin with ("conversation notes", name, branch):
 
     ("answer", question)        an answer was begun, and is not finished
+    ("calls", run)              the tool calls of an agent's turn; its end or the next turn removes them
     ("claim", question)         its writer is alive; the row ends with the writer's lease
     ("edit", position)          this message was edited, and when; an empty row has no time
     ("summary", -position)      a summary of the messages up to this position
@@ -105,6 +106,10 @@ class Notes:
     def key(self, kind: str, question: str, *rest: Element) -> bytes:
         """Return the key of a note about a question."""
         return pack((*self._prefix, kind, name_component(question, "message", _ID_BYTES_MAX), *rest))
+
+    def span(self, kind: str) -> tuple[bytes, bytes]:
+        """Return [start, end) of the notes of one kind."""
+        return prefix_range((*self._prefix, kind))
 
     async def unfinished(self, revision: int | None, timeout: Timeout) -> dict[str, Unfinished]:
         """Return the unfinished answers by their questions, at a revision of the store; None: now."""

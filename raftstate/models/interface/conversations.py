@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from typing import Literal
 
+from raftstate.errors import NotFoundError
+from raftstate.models.base.change import Change, commit
 from raftstate.models.base.ownership import unowned
+from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Store
 from raftstate.models.conversation.conversation import PAGE, AsyncConversation
 from raftstate.models.conversation.messages import Message, Native, message_of, versions_of
+from raftstate.protocol.operations import Delete, Put
 
 
 class NativeConversation:
@@ -46,6 +51,29 @@ class NativeConversation:
     ) -> None:
         """Append a message that also holds the framework's messages; see `AsyncConversation.append`."""
         await self.conversation._append(content, id, answers=answers, by=None, native=native, timeout=None)
+
+    async def note_calls(self, question: str, run: str, calls: bytes | None) -> None:
+        """Store the tool calls of a run so far, unless its question was deleted. None removes them."""
+        chat = self.conversation
+
+        async def prepare() -> Change:
+            seen, change = await chat._begin_write(timeout=None)
+            if calls is not None and await chat._log.find(question) is None:
+                return Change()
+            key = chat._notes(seen.head).key("calls", run)
+            write = Delete(key) if calls is None else Put(key, calls)
+            return change + chat._relabel(seen) + Change((), (write,))
+
+        with suppress(NotFoundError):
+            await commit(chat._store, prepare)
+
+    async def noted_calls(self) -> list[bytes]:
+        """Return what `note_calls` has stored for all runs."""
+        chat = self.conversation
+        head = await chat._head(None)
+        if head is None:
+            return []
+        return [row.value async for row in scan(chat._store, *chat._notes(head).span("calls"))]
 
     async def messages_up_to(self, length: int) -> AsyncIterator[tuple[Message, Native | None]]:
         """Yield the messages up to a position, each with the framework's messages that it holds."""

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from hashlib import blake2b
 
+from raftstate.errors import PermissionDeniedError
 from raftstate.models.base.outages import OutageProofStore
 from raftstate.models.base.scan import scan
 from raftstate.models.base.steps.running import log
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack
 from raftstate.models.queue.run.escaping import Escaping
+from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stream.tokens import Tokens
 from raftstate.models.queue.typed.context import AsyncJobContext
@@ -66,6 +69,13 @@ class RunningJob:
     def outage_proof(self, store: Store) -> Store:
         """Return a store whose requests wait out an outage until the job is stopped, as its calls do."""
         return OutageProofStore(store, self._run.claim.leave_if_stopped)
+
+    async def is_under_way(self, queue: str, id: str) -> bool:
+        """Return whether another job exists and has not ended, as far as this user may know."""
+        with suppress(PermissionDeniedError):
+            job = await JobRows(self._run.claim.rows.store, queue).stored(id)
+            return job is not None and job.is_under_way
+        return False
 
     def has_begun(self, step: str) -> bool:
         """Return whether this run has used the name."""

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 from secrets import token_hex
 
 import pytest
 
+import raftstate
 from raftstate.models.base.log import log
+from raftstate.models.base.tuples import pack, unpack
 from raftstate.testing import JobDriver
 from tests.integrations.dialogues.comparison import job_for, play, warnings_of
 from tests.integrations.dialogues.provider import Provider, call
@@ -14,6 +18,12 @@ from tests.integrations.dialogues.provider import Provider, call
 PILLS = "Take both pills only if your doctor agrees."
 PAY = [call("pay", cents=5)]
 each_api = pytest.mark.parametrize("api", ["chat", "responses"])
+each_history = pytest.mark.parametrize("history", ["chat", "framework"])
+
+
+async def notes_of_calls(store):
+    rows = store.scan(prefix=pack(("conversation notes",)))
+    return [row async for row in rows if unpack(row.key)[3] == "calls"]
 
 
 async def texts(store):
@@ -96,27 +106,82 @@ class BothFrameworks:
         assert [each["content"] for each in provider.bodies[-1]["messages"]] == ["Pay.", "Paid.", "Thanks."]
         assert ["too large" in each for each in await warnings_of(job)] == [True]
 
-    async def test_a_retry_finishes_a_stopped_turn_and_the_next_turn_sees_it_once(self, async_store):
+    @each_history
+    async def test_a_retry_finishes_a_stopped_turn_and_the_next_turn_sees_it_once(self, async_store, history):
         with Provider(PAY, 403, 403, ["Paid."]) as provider:
-            reply = self.reply(provider, retries=2, history="framework")
+            reply = self.reply(provider, retries=2, history=history)
             await play(async_store, reply, "Pay.")
             await play(async_store, reply, "Thanks.")
         assert (await texts(async_store), self.paid) == (["Pay.", "", "Paid.", "Thanks.", "Done."], [5])
         roles = [each["role"] for each in provider.bodies[-1]["messages"]]
         assert roles == ["user", "assistant", "tool", "assistant", "user"]
 
-    @pytest.mark.parametrize(("history", "is_seen"), [("chat", False), ("framework", True)])
-    async def test_the_next_turn_sees_what_a_cancelled_turn_has_done(self, async_store, history, is_seen):
+    @each_history
+    @each_api
+    async def test_the_next_turn_sees_what_a_dead_turn_has_done(self, async_store, history, api):
+        with Provider(PAY, 403) as provider:
+            reply = self.reply(provider, api, history=history)
+            assert (await play(async_store, reply, "Pay.")).status == "dead"
+            assert (await play(async_store, reply, "Again.")).status == "done"
+        assert json.dumps(provider.bodies[-1]).count('"paid"') == 1
+        assert await notes_of_calls(async_store) == []
+
+    @each_history
+    async def test_the_next_turn_sees_the_calls_of_a_turn_that_has_timed_out(self, async_store, history):
+        async def pay(cents: int) -> str:
+            await asyncio.sleep(3_600 if cents == 6 else 0)
+            return "paid"
+
+        with Provider([call("pay", cents=5), call("pay", cents=6)]) as provider:
+            agent = self.agent(provider, "chat", token_hex(4), pay)
+
+            @raftstate.job(retries=0, timeout=3)
+            async def reply(job: raftstate.AsyncJobContext, text: str) -> None:
+                await self.run(job, agent, text, chat=job.store.conversation("chat"), history=history)
+
+            for text in ("Pay.", "Again."):
+                await async_store.queue(reply).add(text)
+                await async_store.work(reply, until_empty=True)
+        results = [each["content"] for each in provider.bodies[-1]["messages"] if each["role"] == "tool"]
+        assert (len(results), results.count("paid")) == (2, 1)
+
+    async def test_another_job_that_answers_the_same_message_sees_the_calls(self, async_store):
+        with Provider(PAY, 403) as provider:
+            agent = self.agent(provider, "chat", token_hex(4), _pay)
+            reply = job_for(lambda job, text, chat: self.run(job, agent, text, chat=chat, message_id=text))
+            for text in ("Pay.", "Pay.", "Thanks."):
+                await play(async_store, reply, text)
+                assert json.dumps(provider.bodies[-1]).count('"paid"') == 1
+
+    async def test_a_turn_that_still_waits_is_not_taken_for_stopped(self, async_store):
+        with Provider(PAY, PAY) as provider:
+            reply = self.reply(provider, approves=True)
+            job = await async_store.queue(reply).add("Pay.")
+            await JobDriver().run_async(async_store, reply)
+            await job.send("approve pay call_0_0", True)
+            await JobDriver().run_async(async_store, reply)
+            await play(async_store, reply, "Hello?")
+            await job.send("approve pay call_1_0", True)
+            await JobDriver().run_async(async_store, reply)
+        assert "" not in await texts(async_store)
+        assert await notes_of_calls(async_store) == []
+
+    @each_history
+    @pytest.mark.parametrize("tidy", [True, False])
+    async def test_the_next_turn_sees_what_a_cancelled_turn_has_done(self, async_store, history, tidy):
         with Provider(PAY, PAY) as provider:
             reply = self.reply(provider, approves=True, history=history)
             job = await async_store.queue(reply).add("Pay.")
             await JobDriver().run_async(async_store, reply)
             await job.send("approve pay call_0_0", True)
             await JobDriver().run_async(async_store, reply)
-            await job.cancel(tidy=True)
+            await job.cancel(tidy=tidy)
             await JobDriver().run_async(async_store, reply)
+            await job.refresh()
+            assert (job.status, await warnings_of(job)) == ("cancelled", [])
             assert (await play(async_store, reply, "Again.")).status == "done"
-        assert ("paid" in [each["content"] for each in provider.bodies[-1]["messages"]]) == is_seen
+        assert [each["content"] for each in provider.bodies[-1]["messages"]].count("paid") == 1
+        assert await notes_of_calls(async_store) == []
 
     @pytest.mark.parametrize("options", [{"history": "all"}, {"history": "framework", "chat": None}])
     async def test_a_wrong_history_is_refused(self, async_store, options):

@@ -27,7 +27,8 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, RaftstateError
-from raftstate.integrations._shared.agents.chat import Chat, PlainMessage, Start, Turn
+from raftstate.integrations._shared.agents.calls import NO_RESULT, MadeCall
+from raftstate.integrations._shared.agents.chat import Chat, Part, Start, Turn
 from raftstate.integrations._shared.agents.model_errors import is_passing, retry_after_s
 from raftstate.integrations._shared.agents.servers import NoEndMarkError, Server, needs_plain_request
 from raftstate.models import AsyncConversation
@@ -126,7 +127,10 @@ class AgentRun:
         """The calls in the model's last answer."""
         self._ended_calls = 0
         self.turn_so_far: Callable[[], Turn] | None = None
-        """Returns what the chat keeps if the run stops. None: it keeps nothing."""
+        """Returns the framework's messages, for a run that stops. None: the chat keeps only the calls."""
+        self._prompt = ""
+        self.on_call = self._keep_call
+        """Gets each tool call. A nested run's go into the chat of the outer one."""
         self.stdio_servers: set[str] = set()
         """The names of the MCP servers that are child processes."""
         self._warned_servers: set[str] = set()
@@ -152,15 +156,17 @@ class AgentRun:
         """Return the run of an agent that answers a call. Its tools are siblings of this run's tools."""
         run = self._like_this(name=self.step_of(call))
         run._open_tools = self._open_tools
+        run.on_call = self.on_call
         run.stdio_servers = self.stdio_servers
         return run
 
     # ---- the chat
 
-    async def history(self, text: str, message_id: str | None) -> list[str | PlainMessage]:
+    async def history(self, text: str, message_id: str | None) -> list[Part]:
         """Begin the turn in the chat, and return what came before; see `Chat.history`."""
         if self._chat is None:
             return []
+        self._prompt = text
         self._start = await self.job.step(f"{self.prefix}chat question", self._chat.begin, text, message_id)
         self._draft = Draft(self._chat.conversation, self._start.question)
         return await self._chat.history(self._start)
@@ -176,9 +182,27 @@ class AgentRun:
 
     async def _keep_stopped_turn(self) -> None:
         # This must not be a step. A job stores an error if a step follows it, so each retry would fail alike.
-        if self._chat and self._start and self.turn_so_far and self.turns:
+        if self._chat is None or self._start is None:
+            return
+        turn = self.turn_so_far() if self.turn_so_far and self.turns else None
+        # A framework may drop all calls of an answer if one of them has not ended.
+        if turn is not None and all(each.id in turn.messages for each in self._chat.calls.values()):
             id = f"{self.id} stopped after {self.turns + self._ended_calls}"
-            await self._chat.keep_stopped(self._start, id, self.turn_so_far())
+            await self._chat.keep_stopped(self._start, id, turn)
+        else:
+            await self._chat.keep_calls(self._start, self._prompt)
+
+    async def _note_call(self, call: ToolCall, result: str, *, is_new: bool = True) -> None:
+        """Add a call to those that a stopped turn leaves in the chat. `is_new`: no earlier run has."""
+        asked = next((it for it in self._calls if (it.tool, it.id) == (call.tool, call.id)), call)
+        made = MadeCall.of(call.tool, call.id, asked.arguments, result)
+        await self.on_call(self.step_of(call), made, is_new)
+
+    async def _keep_call(self, step: str, call: MadeCall, is_new: bool) -> None:
+        if self._chat is not None and self._start is not None:
+            self._chat.calls[step] = call
+            if is_new:
+                await self._chat.note_calls(self._start, self._prompt)
 
     # ---- the model and the tools
 
@@ -271,8 +295,10 @@ class AgentRun:
 
     async def tool(self, call: ToolCall, function: Callable[[], Awaitable[ToolResult]]) -> ToolResult:
         """Call a tool in a step. If it fails, let its siblings finish first: frameworks would cancel them."""
+        has_run = False
 
         async def run() -> ToolResult:
+            nonlocal has_run
             # A deploy may have removed an approval that was asked for already.
             wait = APPROVAL + name
             if not self._uses[wait] and await self.running.has_waited(wait):
@@ -281,7 +307,9 @@ class AgentRun:
                     f" Let it ask again. To run the call without that, retry the job with from_step={wait!r}"
                 )
                 raise self.running.fail(error)  # a framework may pass an Exception to the model
+            await self._note_call(call, NO_RESULT)
             result = await function()
+            has_run = True
             return replace(result, text=result.text[:SHOWN_CHARACTERS_MAX])
 
         name = self.step_of(call)
@@ -290,6 +318,8 @@ class AgentRun:
         try:
             try:
                 result = await self.job.step(self.numbered(name), run)
+                # Only now, because a cancel must not come between the tool and its stored result.
+                await self._note_call(call, result.text, is_new=has_run)
             finally:
                 self._open_tools.remove(ended)
                 ended.set_result(None)
