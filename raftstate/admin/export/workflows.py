@@ -15,19 +15,21 @@ import msgspec
 
 from raftstate.admin.export.checks import require_new, require_size
 from raftstate.admin.export.lines import Count, Found, Line, Name, Part, ThingLine, Wanted, named
-from raftstate.admin.export.staging import BATCH_BYTES, Stamped, apply, stamp_fields
+from raftstate.admin.export.staging import BATCH_BYTES, Stamped, apply, sealed_for, stamp_fields
 from raftstate.admin.export.times import Moment, Seconds
 from raftstate.admin.export.values import NULL, Data, data_of, same_fields
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models.base import chain
 from raftstate.models.base.arguments import plain_owner
-from raftstate.models.base.change import Change
+from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.delta import STATE_BYTES_MAX
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.log.log import APPEND_MAX, ENTRY_BYTES_MAX
 from raftstate.models.base.names import names
 from raftstate.models.base.scan import scan
+from raftstate.models.base.steps.caught import Caught
 from raftstate.models.base.store import Store
+from raftstate.models.base.tuples import prefix_range
 from raftstate.models.codec import codec
 from raftstate.models.interface.workflow_events import append_new_events, encode_event, events_with_revisions
 from raftstate.models.workflow import lists, runs, steps
@@ -43,9 +45,11 @@ from raftstate.models.workflow.checkpoints import (
 )
 from raftstate.models.workflow.events import AsyncEvents, NewEvent
 from raftstate.models.workflow.expiry import WorkflowExpiry, owned_workflow
-from raftstate.models.workflow.keys import claim_key, ended_key, prefix_of, step_span
+from raftstate.models.workflow.keys import attempt_span, claim_key, ended_key, prefix_of, step_span
 from raftstate.models.workflow.large_rows import SMALL_BYTES_MAX, Planned
 from raftstate.models.workflow.owner import WorkflowOwner
+from raftstate.models.workflow.payments import lives
+from raftstate.models.workflow.payments.followed import FollowedError, followed_errors, put_error
 from raftstate.models.workflow.rows import CheckpointRows, Loaded
 from raftstate.models.workflow.workflow import AsyncWorkflow
 from raftstate.protocol.operations import Put
@@ -83,6 +87,15 @@ class StepLine(Part, frozen=True, kw_only=True, tag="step"):
     result: Data = NULL
     error: str | None = None
     seconds: Duration | None = None
+    mark: steps.Mark | None = None
+
+
+class ErrorLine(Part, frozen=True, kw_only=True, tag="followed error"):
+    """The error that the first `calls` of a step get in each run, because a payment has followed it."""
+
+    step: Name
+    calls: Count
+    error: Caught
 
 
 class AttemptLine(Part, frozen=True, kw_only=True, tag="attempt"):
@@ -94,6 +107,7 @@ class AttemptLine(Part, frozen=True, kw_only=True, tag="attempt"):
     ended_at: Moment
     error: str
     traceback: str = ""
+    mark: steps.Mark | None = None
 
 
 class EventLine(Part, frozen=True, kw_only=True, tag="event"):
@@ -119,18 +133,19 @@ class RunLine(Part, frozen=True, kw_only=True, tag="run"):
     traceback: str | None = None
 
 
-WorkflowPart = CheckpointLine | StepLine | AttemptLine | EventLine | RunLine
+WorkflowPart = CheckpointLine | StepLine | ErrorLine | AttemptLine | EventLine | RunLine
 
 
 class WorkflowLine(ThingLine, frozen=True, kw_only=True, tag="workflow"):
-    """A workflow."""
+    """A workflow. `life`: enters its idempotency keys, if its name was used before."""
 
-    PARTS = CheckpointLine, StepLine, AttemptLine, EventLine, RunLine
+    PARTS = CheckpointLine, StepLine, ErrorLine, AttemptLine, EventLine, RunLine
 
     name: Name
     owner: Name | None = None
     keep: Seconds | None = None
     expires_at: Moment | None = None
+    life: Count | None = None
 
     @classmethod
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
@@ -141,9 +156,15 @@ class WorkflowLine(ThingLine, frozen=True, kw_only=True, tag="workflow"):
         async for name in named(wanted, listed):
             expiry = WorkflowExpiry(store, name)
             found = await _find_workflow(store, expiry, name)
+            if found is None:
+                left = await _left_by_expired(store, expiry, name)
+                if left is not None and wanted.owner in (None, left.owner):
+                    yield DeletedWorkflowLine(name=name, owner=left.owner, life=left.number)
             if found is None or wanted.owner not in (None, found.owner):
                 continue
-            line: Line | None = cls(name=name, owner=found.owner, **stamp_fields(expiry.seen, store))
+            life, _ = await lives.life_of(store, prefix_of(name))
+            fields = stamp_fields(expiry.seen, store) | {"life": life and life.number}
+            line: Line | None = cls(name=name, owner=found.owner, **fields)
             async for part in _export_parts(CheckpointRows(store, name), expiry):
                 if line is not None:  # a workflow may have only a claim
                     yield line
@@ -165,6 +186,8 @@ class WorkflowLine(ThingLine, frozen=True, kw_only=True, tag="workflow"):
                     require_size(len(part.metadata.raw), ENTRY_BYTES_MAX, "the metadata")
                 case StepLine():
                     require_new(seen, ("step", part.name), f"step {part.name!r:.80}")
+                case ErrorLine():
+                    require_new(seen, ("error", part.step), f"the error of step {part.step!r:.80}")
                 case EventLine():
                     require_new(seen, ("event", part.id or object()), f"the event id {part.id!r:.80}")
                     require_size(len(part.data.raw), ENTRY_BYTES_MAX, "this event")
@@ -200,12 +223,65 @@ class WorkflowLine(ThingLine, frozen=True, kw_only=True, tag="workflow"):
         writer = _Writer(CheckpointRows(staged.store, self.name), expiry)
         # A program may have a checkpoint of the same id in memory. This row makes it read that again before
         # it saves a difference to it.
-        await staged.begin(expiry, Put(writer.rows.pruned_key, _encode(Pruned(self.name, 0))))
+        puts = [Put(writer.rows.pruned_key, _encode(Pruned(self.name, 0)))]
+        if self.life is not None:
+            puts.append(lives.put_own(prefix, lives.Life(self.name, self.life)))
+        await staged.begin(expiry, *puts)
         for part in parts:
             await writer.write(part)
         await writer.flush()
         await staged.finish(expiry, self)
         return True
+
+
+class DeletedWorkflowLine(ThingLine, frozen=True, kw_only=True, tag="deleted workflow"):
+    """What a deleted workflow has left: the `life` of the next workflow with its name."""
+
+    MERGES = True
+
+    name: Name
+    owner: Name | None = None
+    life: Count
+
+    @classmethod
+    async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
+        """See `ThingLine.export`."""
+        if wanted.name is not None:  # a user may have the rights to this one alone
+            key = lives.next_key(prefix_of(wanted.name))
+            span = key, key + b"\x00"
+        else:
+            span = prefix_range((lives.PLACE,))
+        async for row in scan(store, *span):
+            life = lives.life_in(row)
+            is_wanted = wanted.owner in (None, life.owner)
+            # The line of a workflow that has begun anew has the number.
+            if is_wanted and life.workflow and not await CheckpointRows(store, life.workflow).exists(None):
+                yield cls(name=life.workflow, owner=life.owner, life=life.number)
+
+    def check(self, parts: Iterable[Any], store: Store) -> None:
+        """See `ThingLine.check`."""
+
+    async def find(self, store: Store) -> Found | None:
+        """See `ThingLine.find`. The name's last owner doesn't matter."""
+        life = await lives.read_life(store, lives.next_key(prefix_of(self.name)))
+        return None if life is None else Found(self.owner)
+
+    async def write(self, parts: Iterable[Any], store: Store, *, replaces: bool) -> bool:
+        """See `ThingLine.write`. A later number stays, because a life may have used this one."""
+        key = lives.next_key(prefix_of(self.name))
+        row = await store.get(key)
+        if row is not None and lives.life_in(row).number >= self.life:
+            return False
+        put = Put(key, _encode(lives.Life(self.name, self.life, self.owner)))
+        change = Change((unmoved(key, row),), (put,))
+        await apply(store, change.owned_by(await sealed_for(store, self.owner)))
+        return True
+
+
+async def _left_by_expired(store: Store, expiry: WorkflowExpiry, name: str) -> lives.Life | None:
+    """Return what a workflow that has expired will leave when it is deleted."""
+    owner = plain_owner(await expiry.owner.stored(None))
+    return (await lives.prepare_end(store, prefix_of(name), name, owner, None))[0]
 
 
 async def _find_workflow(store: Store, expiry: WorkflowExpiry, name: str) -> Found | None:
@@ -228,9 +304,13 @@ async def _export_parts(rows: CheckpointRows, expiry: WorkflowExpiry) -> AsyncIt
     if await store.get(ended_key(rows.prefix)) is not None:
         return  # it is being deleted
     stored = [
-        _StoredPart((each.revision, 0), AttemptLine(of=name, **same_fields(each, *_ATTEMPT_FIELDS)))
-        for each in await steps.list_attempts(rows, None)
+        _StoredPart((revision, 0), ErrorLine(of=name, **same_fields(each, "step", "calls", "error")))
+        async for revision, each in followed_errors(rows)
     ]
+    async for row in scan(store, *attempt_span(rows.prefix)):
+        attempt = same_fields(steps.attempt_of(row), *_ATTEMPT_FIELDS)
+        line = AttemptLine(of=name, mark=steps.mark_of_attempt(row)[1], **attempt)
+        stored.append(_StoredPart((row.create_revision, 0), line))
     async for row in scan(store, *runs.run_span(rows)):
         run = same_fields(runs.decode_run(row.value), *_RUN_FIELDS)
         stored.append(_StoredPart((row.mod_revision, 2), RunLine(of=name, number=runs.number_of(row), **run)))
@@ -274,7 +354,7 @@ async def _step_line(rows: CheckpointRows, key: bytes) -> StepLine:
     record = await steps.get_step(rows, key, None)
     assert record is not None  # a snapshot does not change
     result = data_of(codec.encode(steps.result_in(record).value))
-    fields = same_fields(record, "name", "error", "seconds")
+    fields = same_fields(record, "name", "error", "seconds", "mark")
     return StepLine(of=rows.workflow, at=record.done_at, result=result, **fields)
 
 
@@ -314,18 +394,21 @@ class _Writer:
                 await self._checkpoint(part)
             case StepLine():
                 step = await steps.record_of(
-                    part.of, part.at, part.name, part.result.raw, part.error, part.seconds
+                    part.of, part.at, part.name, part.result.raw, part.error, part.seconds, part.mark
                 )
                 if len(step.payload) > SMALL_BYTES_MAX:
                     await steps.put_step(rows, step, None)
                 else:
                     put = Put(steps.step_key(rows, part.name), steps.step_row(step, step.payload))
                     self._waiting = Change((), (put,))
+            case ErrorLine():
+                error = FollowedError(part.of, part.step, part.calls, part.error)
+                self._waiting = Change((), (put_error(rows, error),))
             case AttemptLine():
                 seconds = (part.ended_at - part.started_at + _HALF_MS).total_seconds()
                 failure = Failure(part.error, part.traceback)
                 await steps.put_attempt(
-                    rows, part.step, part.number, part.ended_at + _HALF_MS, seconds, failure
+                    rows, part.step, part.number, part.ended_at + _HALF_MS, seconds, failure, part.mark
                 )
             case EventLine():
                 await self._event(part)

@@ -28,7 +28,7 @@ from raftstate.admin.export.left_out import CHATS, left_out
 from raftstate.admin.export.lines import LeftOut, ThingLine, Wanted, text_of
 from raftstate.admin.export.memories import MemoriesLine
 from raftstate.admin.export.sessions import SessionLine
-from raftstate.admin.export.workflows import WorkflowLine
+from raftstate.admin.export.workflows import DeletedWorkflowLine, WorkflowLine
 from raftstate.admin.looking import require_store
 from raftstate.admin.loss import check_for_loss
 from raftstate.cli._shared.common import (
@@ -61,7 +61,7 @@ MODELS: dict[str, tuple[type[ThingLine], ...]] = {
     "chats": (OpenAISessionLine, ClaudeTranscriptLine, PydanticConversationLine),
     "memories": (MemoriesLine,),
     "agents": (AgentLine,),
-    "workflows": (WorkflowLine,),
+    "workflows": (WorkflowLine, DeletedWorkflowLine),
     "files": (FileLine,),
     "sessions": (SessionLine,),
     "keys": (KeyLine,),
@@ -98,9 +98,10 @@ def export(
 
     Each thing has a line, and its parts follow. A conversation has `message` lines, an owner's memories
     `memory` and `learned`, an agent `transition`, and a file `content`. A workflow has `checkpoint`, `step`,
-    `attempt`, `event` and `run`. A thread has `thread value`, `thread transcript`, `thread checkpoint` and
-    `thread task`. A `queue` line has the limits, and a job has `log`, and `job row` for its steps, waits,
-    messages and children.
+    `attempt`, `followed error`, `event` and `run`. A `deleted workflow` gives the next one of its name new
+    idempotency keys. A thread has `thread value`, `thread transcript`, `thread checkpoint` and `thread task`.
+    A `queue` line has the limits, and a job has `log`, and `job row` for its steps, waits, messages and
+    children.
 
     A chat is an `openai session` with `openai item` lines, a `claude transcript` with `claude entry`, or a
     `pydantic-ai conversation` with `pydantic-ai entry`. The first two store only the hash of a long name,

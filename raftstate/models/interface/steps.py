@@ -11,6 +11,7 @@ from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.timeline.history import History
 from raftstate.models.queue.typed.context import AsyncJobContext
 from raftstate.models.workflow.run import AsyncWorkflowRun
+from raftstate.models.workflow.steps import list_steps
 
 Run = AsyncWorkflowRun | AsyncJob
 
@@ -64,7 +65,7 @@ def free_name(runner: StepRunner, name: str) -> None:
 async def stored_names(run: Run) -> list[str]:
     """Return the names of the calls that are stored, in their order."""
     if isinstance(run, AsyncWorkflowRun):
-        return [step.name for step in await run.steps()]
+        return [step.name for step in await list_steps(run._rows, None)]
     with run._run.calling():
         history = await History.read(run._run.claim.rows, run._run.claim.record, 0, None)
     return [call.name for call in history.in_order()]

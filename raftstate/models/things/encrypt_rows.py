@@ -44,6 +44,7 @@ from raftstate.models.things.kinds import Conversations, Workflows
 from raftstate.models.things.model import Names, RecordModel, ThingId
 from raftstate.models.things.things import Things
 from raftstate.models.workflow.expiry import INDEX as WORKFLOW_INDEX
+from raftstate.models.workflow.payments import lives
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
@@ -127,6 +128,8 @@ class Mover:
                 return owner
         if kind == WORKFLOW_INDEX and second != CHECKED:
             return await self._index_row_owner(row, second)
+        if kind == lives.PLACE:
+            return lives.life_in(row).owner
         if kind == "log" and third in ("entry", "id", "reads"):
             return await self._branch_owner(second, names[3])
         thing = self._things.thing_of(row.key)

@@ -18,16 +18,17 @@ from msgspec.structs import replace
 from raftstate.errors import DataLossError, PermissionDeniedError
 from raftstate.models.agent.agent import agents
 from raftstate.models.agent.rows import TIMEOUT, AgentRows, clear_agents
-from raftstate.models.base.arguments import name_component, owner_component
+from raftstate.models.base.arguments import name_component, owner_component, plain_owner
 from raftstate.models.base.change import Change, commit_all, unmoved
 from raftstate.models.base.index.rows import CHECKED
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.names import names_in
+from raftstate.models.base.ownership import owned
 from raftstate.models.base.records import Records
 from raftstate.models.base.scan import delete_in_batches, scan
 from raftstate.models.base.store import Row, Store, Timeout
 from raftstate.models.base.ttl import WRITTEN
-from raftstate.models.base.tuples import pack, unpack
+from raftstate.models.base.tuples import pack, prefix_range, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.conversation import index as chats
 from raftstate.models.conversation import keys as chat_keys
@@ -46,6 +47,7 @@ from raftstate.models.web_session.rows import SessionRows, clear_sessions
 from raftstate.models.workflow import expiry as workflows
 from raftstate.models.workflow import lists as workflow_lists
 from raftstate.models.workflow.owner import ABOUT, owner_named_in
+from raftstate.models.workflow.payments import lives
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.models.workflow.workflow import AsyncWorkflow
 from raftstate.protocol.compare import where
@@ -345,7 +347,19 @@ class Workflows(Model):
             store = workflows.owned_workflow(self.store, name, owner)
             expiry = workflows.WorkflowExpiry(store, name, owner=owner)
             await AsyncWorkflow(store, name, expiry=expiry).delete(timeout=timeout)
+        # A workflow's name may tell of its owner.
+        await lives.delete_left(self.store, lambda life: life.owner == owner, timeout)
         return len(names)
+
+    async def delete(self, path: Names) -> None:
+        name = path[0] if isinstance(path[0], str) else ""
+        prefix = (self.KIND, *path)
+        with suppress(DataLossError):  # a damaged workflow must go in any case
+            owner = plain_owner(await self.owner(path))
+            life, leave_number = await lives.prepare_end(self.store, prefix, name, owner, None)
+            if life is not None:
+                await commit_all(owned(self.store, prefix_range(prefix), follows=True), [leave_number])
+        await super().delete(path)
 
     async def repair_shared(self, paths: Collection[Names]) -> None:
         await _force_index_check(self.store, workflows.INDEX)

@@ -6,17 +6,24 @@ A partly deleted workflow must not look like one that still has work to do. So o
 checkpoints go first, and the newest can be restored until one transaction ends the workflow: it deletes the
 checkpoint, closes the log of events, and writes the row above. If the delete is interrupted after that, the
 next claim finishes it. Otherwise some steps would still have results, and others would be done again.
+
+The last transaction leaves a number for the name's next life; see `payments.lives`.
 """
 
 from __future__ import annotations
 
-from raftstate.models.base.change import Change, claim_ended, commit
+from functools import partial
+
+from raftstate.models.base.arguments import plain_owner
+from raftstate.models.base.change import Change, commit
 from raftstate.models.base.scan import delete_in_batches, has_many
 from raftstate.models.base.store import Timeout
 from raftstate.models.base.tuples import prefix_range
 from raftstate.models.codec.codec import encode_row
 from raftstate.models.workflow.events import AsyncEvents
-from raftstate.models.workflow.keys import attempt_span, ended_key, step_span
+from raftstate.models.workflow.keys import ended_key, steps_and_attempts
+from raftstate.models.workflow.owner import WorkflowOwner
+from raftstate.models.workflow.payments import lives
 from raftstate.models.workflow.pruning import delete_checkpoints
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.protocol.operations import Delete, Put
@@ -27,28 +34,35 @@ async def delete_workflow(rows: CheckpointRows, events: AsyncEvents, timeout: Ti
     if await has_many(rows.store, *rows.span, timeout):
         await delete_checkpoints(rows, (await rows.ids(timeout))[1:], timeout)
     start, end = prefix_range(rows.prefix)
-    everything = Delete(start, range_end=end)
+    everything = Change((), (Delete(start, range_end=end),))
+    owner = plain_owner(await WorkflowOwner(rows.store, rows.workflow, None).stored(timeout))
+    prepare_end = partial(lives.prepare_end, rows.store, rows.prefix, rows.workflow, owner, timeout)
     is_done = False
 
     async def prepare() -> Change:
         nonlocal is_done
         # Without events, nobody needs the right to delete them.
         has_events = await events._exist(timeout)
-        is_done = not has_events and not await has_many(rows.store, *_steps_and_attempts(rows), timeout)
+        next_life, leave_number = await prepare_end()
+        is_done = not has_events and not await has_many(rows.store, *steps_and_attempts(rows.prefix), timeout)
         if is_done:
-            return Change((events._missing(),), (everything,))
+            return Change((events._missing(),)) + everything + leave_number
         ended = Put(ended_key(rows.prefix), encode_row([1, rows.workflow]))
         spans = (prefix_range((*rows.prefix, kind)) for kind in ("checkpoint", "tag"))
         change = Change((), (ended, *(Delete(start, range_end=end) for start, end in spans)))
+        if next_life is not None:  # for the claim that finishes an interrupted delete
+            change += Change((), (lives.put_own(rows.prefix, next_life),))
         if has_events:
             return change + await events._prepare_delete(timeout)
         return change + Change((events._missing(),))
 
+    async def prepare_last() -> Change:
+        return everything + (await prepare_end())[1]
+
     await commit(rows.store, prepare, timeout=timeout)
     if not is_done:
         await _delete_rest(rows, events, timeout)
-        if not (await rows.store.txn().then(everything).commit(timeout=timeout)).succeeded:
-            raise claim_ended()
+        await commit(rows.store, prepare_last, timeout=timeout)
 
 
 async def finish_delete(rows: CheckpointRows, events: AsyncEvents) -> None:
@@ -64,9 +78,5 @@ async def finish_delete(rows: CheckpointRows, events: AsyncEvents) -> None:
 async def _delete_rest(rows: CheckpointRows, events: AsyncEvents, timeout: Timeout) -> None:
     if await events._exist(timeout):
         await events._clean(timeout)
-    await delete_in_batches(rows.store, *_steps_and_attempts(rows), timeout)
+    await delete_in_batches(rows.store, *steps_and_attempts(rows.prefix), timeout)
     await rows.chunks.collect_garbage(timeout)
-
-
-def _steps_and_attempts(rows: CheckpointRows) -> tuple[bytes, bytes]:
-    return step_span(rows.prefix)[0], attempt_span(rows.prefix)[1]

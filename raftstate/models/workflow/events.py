@@ -18,7 +18,7 @@ from typing import Any, Protocol, Required, TypedDict, TypeVar
 import msgspec
 
 from raftstate._util.sync_wrapper import SyncWrapper, blocking, opening
-from raftstate.errors import ConflictError, InvalidArgumentError
+from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError, PermissionDeniedError
 from raftstate.models.base.append_result import AppendResult
 from raftstate.models.base.arguments import check_whole
 from raftstate.models.base.change import Change, commit
@@ -271,6 +271,14 @@ class AsyncEvents:
             page = await self._log.read(head, min(part), max(part), timeout)
             found += filter(matches, map(self._event, page[:: part.step]))
         return found[:limit][:: positions.step]
+
+    async def _last_revision(self) -> int:
+        """Return the revision that has stored the last event; 0: there is none, or this user can't tell."""
+        try:
+            page = await self._log.page(before=OPEN, limit=1) if await self._exist(None) else []
+        except (PermissionDeniedError, DataLossError):  # then the program can't go on from them, either
+            return 0
+        return page[0].created if page else 0
 
     async def _last_at(self) -> datetime | None:
         """Return the time of the last event; None: there is none."""

@@ -34,6 +34,7 @@ from raftstate.models.workflow.deletion import delete_workflow
 from raftstate.models.workflow.events import AsyncEvents
 from raftstate.models.workflow.keys import claim_key, prefix_of
 from raftstate.models.workflow.owner import WorkflowOwner, owner_named_in
+from raftstate.models.workflow.payments.lives import clear_lives
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.models.workflow.runs import Run, decode_run, read_runs
 from raftstate.models.workflow.steps import last_done_at
@@ -291,7 +292,9 @@ def workflow_index(store: Store) -> Index:
 
 async def clear_workflows(store: Store, timeout: Timeout) -> int:
     """Delete all workflows that have expired, and return how many there were."""
-    return await workflow_index(store).clear(timeout)
+    count = await workflow_index(store).clear(timeout)
+    await clear_lives(store, timeout)
+    return count
 
 
 async def active_at(rows: CheckpointRows, run: Run | None) -> datetime | None:

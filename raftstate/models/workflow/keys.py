@@ -4,7 +4,7 @@
     ("workflow", name, "step", step)    a step's result; see `steps`
     ("workflow", name, "ended")         its deletion has begun; see `deletion`
 
-`rows` has the keys of checkpoints, and `runs` those of runs.
+`rows` has the keys of checkpoints, and `runs` those of runs. `payments` has some more.
 """
 
 from __future__ import annotations
@@ -33,6 +33,11 @@ def step_span(prefix: Prefix) -> tuple[bytes, bytes]:
 def attempt_span(prefix: Prefix) -> tuple[bytes, bytes]:
     """Return [start, end) of the failed attempts of a workflow's steps."""
     return prefix_range((*prefix, "step attempt"))
+
+
+def steps_and_attempts(prefix: Prefix) -> tuple[bytes, bytes]:
+    """Return [start, end) of all that a workflow's steps have stored."""
+    return step_span(prefix)[0], attempt_span(prefix)[1]
 
 
 def attempts_from(prefix: Prefix, ended_ms: int) -> bytes:

@@ -12,34 +12,40 @@ without one.
 from __future__ import annotations
 
 import asyncio
+import builtins
 import copy
-from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from types import TracebackType
 from typing import Any, Self
 
 from raftstate._util.sync_wrapper import same_arguments
-from raftstate.errors import ConflictError, FailedPreconditionError
+from raftstate.errors import ConflictError, FailedPreconditionError, RaftstateError, StepFailedError
 from raftstate.models.base.arguments import duration_s, plain_name
-from raftstate.models.base.change import Change, commit
+from raftstate.models.base.change import Change, commit, commit_all
 from raftstate.models.base.claim import Claim, FencedStore
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.sigterm import Sigterm
+from raftstate.models.base.steps.blocks import block
 from raftstate.models.base.steps.kept import StepResult
 from raftstate.models.base.steps.options import ErrorClasses, Options, RetryOn, RetryWait, warning_of_resets
-from raftstate.models.base.steps.runner import StepRunner, last_step
-from raftstate.models.base.steps.running import RunningSteps
+from raftstate.models.base.steps.runner import Arguments, StepRunner, last_step
+from raftstate.models.base.steps.running import RunningSteps, log
 from raftstate.models.base.steps.stored import StoredRows
+from raftstate.models.base.steps.threads import code_of
 from raftstate.models.base.store import Store, Timeout
 from raftstate.models.codec.migrations import Migrations
 from raftstate.models.workflow.deletion import finish_delete
 from raftstate.models.workflow.expiry import WorkflowExpiry
 from raftstate.models.workflow.keys import claim_key, prefix_of, step_span
+from raftstate.models.workflow.payments.guard import PaymentGuard
 from raftstate.models.workflow.recording import Recording
 from raftstate.models.workflow.reports import Listener
 from raftstate.models.workflow.rows import CheckpointRows, Loaded
 from raftstate.models.workflow.steps import (
+    Step,
+    list_steps,
     put_attempt,
     put_step,
     record_of,
@@ -111,6 +117,9 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
         expiry = expiry or WorkflowExpiry(store, name)
         super().__init__(fenced, name, migrations=migrations, on_checkpoint=on_checkpoint, expiry=expiry)
         self._recording = Recording(fenced, self._rows, expiry, self._clock) if record else None
+        self._payments = PaymentGuard(what, self._rows, self._running, self._active)
+        self._unstored_life: list[Change] = []
+        """What a run without a record must store before its first step. Copies of the run share the list."""
 
     @property
     def token(self) -> int:
@@ -120,6 +129,7 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
     async def __aenter__(self) -> Self:
         with limiting_requests(look_s(self._timeout_s) if self._timeout_s else None):
             await self._begin_run()
+        self._payments.main_flow = self.task
         last_step.set("")
         return self
 
@@ -134,9 +144,11 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
                 raise
         try:
             await finish_delete(self._rows, self.events)
+            life = await self._payments.begin(self.events)
             if self._recording:
-                await self._recording.start()
+                await self._recording.start(life)
             else:
+                self._unstored_life += [life] if life.operations else []
                 await self._expiry.update_entry(None)
         except BaseException:
             async with self._sigterm.closing_task():
@@ -151,6 +163,8 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
                 if error is None or isinstance(error, Exception):  # a cancel or Ctrl-C must not wait
                     await self._running.finish(self._has_claim)
                 await self._running.flush()
+                if not self._running.has_any:  # else a payment may still come
+                    await self._end_errors()
                 if error is None and self._pending_results:
                     with without_deadlines():
                         await commit(self._rows.store, self._prepare_pending)
@@ -163,6 +177,12 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
                         await self._recording.end(error)
                 finally:
                     await self._claim.release()
+
+    async def _end_errors(self) -> None:
+        try:
+            await self._payments.errors.end()
+        except RaftstateError as error:  # the program's own exception matters more
+            log.warning("failed steps of %s may not run again: %s", self._what, error)
 
     async def _prepare_pending(self) -> Change:
         return Change((), tuple(Put(*row) for row in self._pending_results.items()))
@@ -198,6 +218,12 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
         await super().delete(timeout=timeout)
         self._pending_results.clear()
         self._stored.clear()
+        self._payments.errors.clear()
+
+    async def steps(self, *, timeout: Timeout = None) -> builtins.list[Step]:
+        """Return the steps with a stored result. The run may then skip them, also the payments among them."""
+        self._payments.is_resuming = True
+        return await super().steps(timeout=timeout)
 
     def _open(self, name: str, store: Store | None = None, owner: str | None = None) -> AsyncWorkflow:
         return super()._open(name, store or self._unfenced, owner)
@@ -258,6 +284,49 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
     async def _before_attempt(self, name: str) -> None:
         if self._running.is_closed:
             raise ConflictError(f"the block that has claimed {self._what} has ended, so no more steps begin")
+        await self._payments.load(self._stored)
+        await commit_all(self._rows.store, self._unstored_life)
+        self._unstored_life.clear()
+
+    def _calling(self, name: str) -> AbstractContextManager[None]:
+        return self._payments.calling(name)
+
+    async def _begin(self, name: str, function: object) -> StepResult | int:
+        self._payments.errors.raise_kept(name, code_of(function))
+        return await super()._begin(name, function)
+
+    async def _begin_attempt(self, name: str) -> None:
+        errors = self._payments.errors
+        for inner in self._inner_names.get(name, ()):
+            del errors.calls[inner]
+        await super()._begin_attempt(name)
+        try:
+            await errors.before_attempt(name, self._payments.calls[name], self._code[name])
+        except BaseException:
+            self._running.attempts.pop(name, None)
+            raise
+
+    @block
+    def _attempting(self, name: str, arguments: Arguments) -> Generator[None]:
+        try:
+            with super()._attempting(name, arguments):
+                yield
+        except BaseException as error:
+            is_stored = isinstance(error, StepFailedError) and self.options.keep_errors
+            if not is_stored and not self._payments.refusals:
+                self._payments.errors.note(name, self._payments.calls[name], error)
+            raise
+
+    async def _next_attempt(self, name: str, attempt: int, error: Exception) -> float:
+        if self._payments.refusals:  # no retry would help, and `keep_errors` would outlast the repair
+            await self._note_attempt(name, attempt, error)
+            raise error
+        return await super()._next_attempt(name, attempt, error)
+
+    async def _end_step(self, name: str, result: object) -> StepResult:
+        if name in self._payments.refusals:  # its function has swallowed that, and has not paid
+            await self._next_attempt(name, 1, self._payments.refusals[name])
+        return await super()._end_step(name, result)
 
     async def _find_result(self, name: str) -> StepResult | None:
         row = await self._stored.get(self._rows.store, step_key(self._rows, name))
@@ -271,7 +340,8 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
     async def _store_result(
         self, name: str, encoded: bytes, error: str | None, seconds: float | None
     ) -> None:
-        record = await record_of(self.name, self._now(), name, encoded, error, seconds)
+        mark = self._payments.mark_of(name)
+        record = await record_of(self.name, self._now(), name, encoded, error, seconds, mark)
         if self.options.with_checkpoint and error is None:
             self._pending_results[step_key(self._rows, name)] = step_row(record, record.payload)
         else:
@@ -279,7 +349,9 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
                 await put_step(self._rows, record, None)
 
     async def _store_attempt(self, name: str, number: int, seconds: float, failure: Failure) -> None:
-        await put_attempt(self._rows, name, number, self._now(), seconds, failure)
+        await put_attempt(
+            self._rows, name, number, self._now(), seconds, failure, self._payments.mark_of(name)
+        )
 
     async def _check_order(self, name: str) -> None:
         """Raise `FailedPreconditionError` if there are stored results that the code has not asked for yet.
@@ -287,7 +359,7 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
         With `strict=True`, this is checked before each step that has no result.
         """
         if not self._earlier_steps:
-            self._earlier_steps.append({step.name for step in await self.steps()})
+            self._earlier_steps.append({step.name for step in await list_steps(self._rows, None)})
         skipped = sorted(self._earlier_steps[0] - self._begun.keys())
         if skipped:
             named = ", ".join(map(repr, skipped[:3])) + (", ..." if skipped[3:] else "")

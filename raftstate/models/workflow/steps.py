@@ -76,6 +76,22 @@ class FailedAttempt(msgspec.Struct, frozen=True):
     traceback: str
 
 
+class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Says whether a step was a payment, and how it was called; see `payments.missed`.
+
+    Attributes:
+        is_keyless: it has got no idempotency key.
+        outer: the steps around it.
+        is_concurrent: it ran beside other steps, or outside the task or thread of the claim's block.
+        missed: the payments because of which it was refused its key.
+    """
+
+    is_keyless: bool = False
+    outer: tuple[str, ...] = ()
+    is_concurrent: bool = False
+    missed: tuple[str, ...] = ()
+
+
 class _AttemptRecord(msgspec.Struct, array_like=True, frozen=True, tag=1):
     workflow: str
     step: str
@@ -83,6 +99,7 @@ class _AttemptRecord(msgspec.Struct, array_like=True, frozen=True, tag=1):
     ended_ms: int
     seconds: float
     failure: Failure
+    mark: Mark | None = None
 
 
 class StepRecord(msgspec.Struct, array_like=True, frozen=True, tag=1):
@@ -100,6 +117,7 @@ class StepRecord(msgspec.Struct, array_like=True, frozen=True, tag=1):
     payload: bytes
     error: str | None = None
     seconds: float | None = None
+    mark: Mark | None = None
 
 
 def step_key(rows: CheckpointRows, name: str) -> bytes:
@@ -108,7 +126,13 @@ def step_key(rows: CheckpointRows, name: str) -> bytes:
 
 
 async def record_of(
-    workflow: str, done_at: datetime, name: str, result: bytes, error: str | None, seconds: float | None
+    workflow: str,
+    done_at: datetime,
+    name: str,
+    result: bytes,
+    error: str | None,
+    seconds: float | None,
+    mark: Mark | None,
 ) -> StepRecord:
     """Return the record of a step whose result is encoded."""
     return StepRecord(
@@ -120,13 +144,14 @@ async def record_of(
         payload=await delta.in_thread(len(result), delta.compress, result),
         error=error,
         seconds=seconds,
+        mark=mark,
     )
 
 
 async def encode_step(workflow: str, done_at: datetime, step: StepResult) -> bytes:
     """Encode a step as one row. Raises InvalidArgumentError if it is too large."""
     result = codec.encode(step.value, "result")
-    record = await record_of(workflow, done_at, step.name, result, step.error, None)
+    record = await record_of(workflow, done_at, step.name, result, step.error, None, None)
     return step_row(record, record.payload)
 
 
@@ -206,11 +231,30 @@ def step_of(row: Row) -> Step:
     return Step(record.name, row.create_revision, record.done_at, record.size, record.error, record.seconds)
 
 
+def mark_of_step(row: Row) -> tuple[str, Mark | None]:
+    """Return the name and the mark in a step's row. Raises DataLossError."""
+    record = _decode(row.value)
+    return record.name, record.mark
+
+
+def mark_of_attempt(row: Row) -> tuple[str, Mark | None]:
+    """Return the step's name and the mark in an attempt's row. Raises DataLossError."""
+    record = _decode_attempt(row)
+    return record.step, record.mark
+
+
 async def put_attempt(
-    rows: CheckpointRows, step: str, number: int, ended_at: datetime, seconds: float, failure: Failure
+    rows: CheckpointRows,
+    step: str,
+    number: int,
+    ended_at: datetime,
+    seconds: float,
+    failure: Failure,
+    mark: Mark | None,
 ) -> None:
     """Store a failed attempt of a step."""
-    record = _AttemptRecord(rows.workflow, step, number, int(ended_at.timestamp() * 1_000), seconds, failure)
+    ended_ms = int(ended_at.timestamp() * 1_000)
+    record = _AttemptRecord(rows.workflow, step, number, ended_ms, seconds, failure, mark)
     key = attempts_from(rows.prefix, record.ended_ms) + pack((token_bytes(8),))
     await rows.store.put(key, encode_row(record))
 
@@ -218,11 +262,16 @@ async def put_attempt(
 async def list_attempts(rows: CheckpointRows, timeout: Timeout) -> list[FailedAttempt]:
     """Return the failed attempts of a workflow's steps, the oldest first."""
     stored = scan(rows.store, *attempt_span(rows.prefix), timeout=timeout)
-    return sorted([_attempt_of(row) async for row in stored], key=lambda each: (each.ended_at, each.revision))
+    return sorted([attempt_of(row) async for row in stored], key=lambda each: (each.ended_at, each.revision))
 
 
-def _attempt_of(row: Row) -> FailedAttempt:
-    record = codec.decode_row(row.value, _AttemptRecord, "a failed attempt of a step")
+def _decode_attempt(row: Row) -> _AttemptRecord:
+    return codec.decode_row(row.value, _AttemptRecord, "a failed attempt of a step")
+
+
+def attempt_of(row: Row) -> FailedAttempt:
+    """Return the failed attempt in a row. Raises DataLossError."""
+    record = _decode_attempt(row)
     times = time_of(record.ended_ms - int(record.seconds * 1_000)), time_of(record.ended_ms)
     details = record.failure.text, record.failure.traceback
     return FailedAttempt(record.step, record.number, row.create_revision, *times, *details)

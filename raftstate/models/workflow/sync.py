@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from datetime import datetime
-from typing import Any, ParamSpec, TypeVar, overload
+from typing import Any, ParamSpec, Self, TypeVar, overload
 
 from raftstate._util.sync_wrapper import Run, SyncWrapper, blocking, opening, same_arguments
 from raftstate.models.base.follow import Follower
@@ -14,6 +14,7 @@ from raftstate.models.base.store import Timeout
 from raftstate.models.codec.codec import Key
 from raftstate.models.workflow.autosave import Autosave
 from raftstate.models.workflow.events import Events
+from raftstate.models.workflow.payments.guard import current_flow
 from raftstate.models.workflow.run import AsyncWorkflowRun
 from raftstate.models.workflow.states import Restored
 from raftstate.models.workflow.workflow import AsyncWorkflow
@@ -106,6 +107,11 @@ class WorkflowRun(SyncBlock[AsyncWorkflowRun], Workflow):
     """
 
     _async: AsyncWorkflowRun
+
+    def __enter__(self) -> Self:
+        super().__enter__()
+        self._async._payments.main_flow = current_flow()
+        return self
 
     @property
     def token(self) -> int:

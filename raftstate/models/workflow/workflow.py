@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import builtins
 from collections.abc import AsyncIterator, Mapping
+from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
@@ -22,8 +23,10 @@ from raftstate.errors import (
     InvalidArgumentError,
     NotFoundError,
     OutOfRangeError,
+    PermissionDeniedError,
 )
 from raftstate.models.base.arguments import Choice, check_whole, duration_s
+from raftstate.models.base.change import Change, commit_all
 from raftstate.models.base.filters import Period, wanted_metadata
 from raftstate.models.base.follow import AsyncFollower
 from raftstate.models.base.store import Store, Timeout, clocks_of
@@ -36,6 +39,8 @@ from raftstate.models.workflow.keys import claim_key
 from raftstate.models.workflow.lists import checkpoints, find
 from raftstate.models.workflow.migrations import state_in
 from raftstate.models.workflow.owner import WorkflowOwner
+from raftstate.models.workflow.payments import lives
+from raftstate.models.workflow.payments.followed import followed_errors, put_error
 from raftstate.models.workflow.pruning import prune
 from raftstate.models.workflow.rows import CheckpointRows, Damaged, Loaded
 from raftstate.models.workflow.runs import Run, read_runs
@@ -200,6 +205,14 @@ class AsyncWorkflow(StateCalls):
             )
         fork = self._open(name, owner=await self._expiry.owner.stored(timeout))
         # The checkpoint is written last, so a fork that has it is complete.
+        life = None
+        with suppress(PermissionDeniedError):  # such a user gets no idempotency keys
+            life, _ = await lives.life_of(self._store, fork._rows.prefix)
+        if life is not None:  # with steps and no number, it would pass for a first life
+            await commit_all(fork._rows.store, [Change((), (lives.put_own(fork._rows.prefix, life),))])
+        async for revision, error in followed_errors(self._rows):
+            if revision <= source.checkpoint.revision:
+                await commit_all(fork._rows.store, [Change((), (put_error(fork._rows, error),))])
         await copy_steps(self._rows, fork._rows, source.checkpoint.revision, timeout)
         await self.events._share(fork.events, source.checkpoint.revision, timeout)
         metadata = source.record.metadata
@@ -324,7 +337,8 @@ class AsyncWorkflow(StateCalls):
     async def delete(self, *, timeout: Timeout = None) -> None:
         """Delete the workflow with its checkpoints, events and step results.
 
-        A worker that has claimed it can't write any more, so the workflow does not come back.
+        A worker that has claimed it can't write any more, so the workflow does not come back. If the name is
+        used again within 30 days, its steps get new idempotency keys.
 
         If this is interrupted, the workflow is either still restorable or has no checkpoint. Repeat the call,
         or let the next claim finish it.

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import json
 import stat
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+import raftstate
 from raftstate.admin.export.staging import apply
 from raftstate.admin.export.values import from_json, to_json
 from raftstate.cli.models.export import KINDS, MODELS
 from raftstate.errors import DeadlineError
+from raftstate.models.base import records
 from raftstate.models.base.tuples import pack
 from raftstate.models.codec import codec
 from tests.admin.export.conftest import Place
@@ -33,11 +36,41 @@ def test_plain_data_comes_back_from_json_unchanged() -> None:
 def test_files_of_the_first_format_and_of_the_manual_can_be_read(source: Place) -> None:
     sample = Path(__file__).with_name("format-1.jsonl").read_bytes()
     kinds = {kind.kind() for kind in KINDS if kind not in MODELS["chats"]}  # these have their own sample
-    assert {*source.take(sample, "--check")} == kinds - {"store item"}
+    assert {*source.take(sample, "--check")} == kinds - {"store item", "deleted workflow"}
     [shown] = [each.text for each in blocks("json") if each.page == "docs/operations/export.md"]
     assert source.take(shown.encode()) == {
         kind: {"imported": 1} for kind in ("conversation", "memories", "job")
     }
+
+
+@pytest.mark.gate
+def test_workflows_keep_their_keys_marks_and_errors(source: Place, target: Place, monkeypatch) -> None:
+    def order(store: raftstate.Client, name: str, ship=lambda: 1 / 0, **options) -> list[str]:
+        keys = []
+        with suppress(ConnectionError), store.workflow(name, **options).claim() as run:
+            with pytest.raises(ZeroDivisionError):
+                run.step("ship", ship)
+            run.step("mail", str)
+            run.step("refund", lambda: keys.append(raftstate.idempotency_key()) or _lose_answer())
+        return keys
+
+    names = "second", "deleted", "expired"
+    first = {name: order(source.store, name, keep=60 if name == "expired" else None) for name in names}
+    for name in names[:2]:
+        source.store.workflow(name).delete()
+    second = order(source.store, "second")
+    clock = records.earlier_ms
+    monkeypatch.setattr(records, "earlier_ms", lambda store: clock(store) + 100_000)
+    target.take(source.export())
+    refused = pytest.raises(raftstate.FailedPreconditionError, match="payment 'refund' of")
+    with refused, target.store.workflow("second").claim() as run:
+        run.step("renamed", raftstate.idempotency_key)
+    assert order(target.store, "second", ship=str) == second
+    assert all(order(target.store, name) != first[name] for name in names)
+
+
+def _lose_answer() -> None:
+    raise ConnectionError
 
 
 @pytest.mark.gate

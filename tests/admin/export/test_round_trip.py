@@ -48,6 +48,8 @@ def in_order(lines: list[dict[str, Any]]) -> list[str]:
 def test_every_model_comes_back_from_a_file_that_windows_has_saved(source: Place, target: Place) -> None:
     session = fill(source.store, "ann")
     threads.store(source.url, "t")
+    with source.store.workflow("deleted").claim() as run:
+        run.delete()
     source.store.put(b"\xffkey", b"\xfe")
     source.store.queue("ann", limit=3).pause()
     source.take([{"type": "store item", "namespace": ["ann"], "name": "k", "value": {}, "keep": 3_600}])

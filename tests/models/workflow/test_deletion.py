@@ -56,9 +56,9 @@ async def test_a_delete_that_dies_at_any_request_leaves_nothing_half_alive(
         else:
             assert (found.state["steps"], *left) == (steps - 1, steps, events)
         await workflow.delete()
-        assert store.rows == {}
+        assert [*store.rows] == [pack(("workflow life", "w"))]
     assert requests > 2
-    assert store.rows == {}
+    assert [*store.rows] == [pack(("workflow life", "w"))]
 
 
 @pytest.mark.gate

@@ -10,6 +10,7 @@ import pytest
 import raftstate
 from raftstate.errors import InvalidArgumentError
 from raftstate.models import AsyncWorkflow, Event, names
+from raftstate.models.base.tuples import pack
 from tests.models.memory_store import MemoryStore, StoppedError
 
 NOON = datetime(2024, 5, 1, 12, tzinfo=UTC)
@@ -112,7 +113,7 @@ def test_appending_an_event_fails_if_the_workflow_was_deleted(url: str) -> None:
         store.workflow("w").delete()
         with pytest.raises(raftstate.ConflictError, match="the claim of this worker has ended"):
             run.events.append("late")
-        assert store.range(prefix="").kvs == ()
+        assert [row.key for row in store.range(prefix="").kvs] == [pack(("workflow life", "w"))]
 
 
 async def test_a_checkpoint_and_its_events_are_stored_atomically() -> None:

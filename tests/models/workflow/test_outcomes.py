@@ -55,7 +55,9 @@ async def test_a_failed_run_keeps_its_error_until_another_succeeds(store: raftst
     assert await outcomes(store) == ["done", "failed"]
     assert await listed(store, outcome="done") == await listed(store, owner="ann") == ["w"]
     await store.workflow("w").delete()
-    assert [row.key async for row in store.scan(prefix=b"\x07workflow")] == []
+    assert [row.key async for row in store.scan(prefix=b"\x07workflow")] == [
+        b"\x07workflow life\x00\x07w\x00"
+    ]
 
 
 async def test_a_run_that_lost_its_claim_or_was_cancelled_is_abandoned(store: raftstate.AsyncClient) -> None:

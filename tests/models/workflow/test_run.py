@@ -20,7 +20,7 @@ import pytest
 import raftstate
 from raftstate.models.base.claim import Claim
 from raftstate.models.base.tuples import pack
-from raftstate.models.workflow.run import AsyncWorkflowRun
+from raftstate.models.workflow.steps import list_steps
 
 
 def test_finished_steps_are_not_repeated_after_a_failure(store: raftstate.Client) -> None:
@@ -100,7 +100,7 @@ def test_deleting_the_workflow_discards_results_that_wait_for_a_checkpoint(
     with store.workflow("w").claim() as run:
         run.with_options(with_checkpoint=True).step("a", lambda: 1)
         run.delete()
-    assert store.range(prefix="").kvs == ()
+    assert [row.key for row in store.range(prefix="").kvs] == [pack(("workflow life", "w"))]
 
 
 def test_results_that_wait_for_a_checkpoint_are_refused_after_the_end_of_the_claim(
@@ -113,7 +113,7 @@ def test_results_that_wait_for_a_checkpoint_are_refused_after_the_end_of_the_cla
 
     with pytest.raises(raftstate.ConflictError, match="the claim of this worker has ended"):
         work()
-    assert store.range(prefix="").kvs == ()
+    assert [row.key for row in store.range(prefix="").kvs] == [pack(("workflow life", "w"))]
 
 
 def test_a_second_worker_waits_for_the_claim_of_the_first(store: raftstate.Client) -> None:
@@ -393,8 +393,8 @@ def test_a_strict_run_refuses_to_repeat_a_renamed_step(store: raftstate.Client) 
 async def test_a_strict_run_lists_the_stored_steps_once_whatever_options_it_gets(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    listed = Mock(side_effect=AsyncWorkflowRun.steps)
-    monkeypatch.setattr(AsyncWorkflowRun, "steps", lambda run: listed(run))
+    listed = Mock(side_effect=list_steps)
+    monkeypatch.setattr("raftstate.models.workflow.run.list_steps", listed)
     async with raftstate.connect_async(url) as store, store.workflow("w").claim(strict=True) as run:
         for number in range(3):
             await run.with_options(retries=1).step(f"{number}", max, 1, 2)

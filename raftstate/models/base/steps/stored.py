@@ -36,7 +36,7 @@ class StoredRows:
         self._is_only_writer = is_only_writer
         self._lock = LoopLock()
         self._rows: dict[bytes, Row] | None = None
-        self._has_read_all = False
+        self.has_read_all = False
         self._requested: set[bytes] = set()
         self.complete: dict[bytes, Row] = {}
         """The rows that no `get` has taken, if all were read ahead. Otherwise none."""
@@ -46,7 +46,7 @@ class StoredRows:
     async def get(self, store: Store, key: bytes) -> Row | None:
         """Return a row, or None."""
         row = (await self.ahead(store) if self._rows is None else self._rows).pop(key, None)
-        is_known_missing = self._has_read_all and self._is_only_writer and key not in self._requested
+        is_known_missing = self.has_read_all and self._is_only_writer and key not in self._requested
         self._requested.add(key)
         return row if row is not None or is_known_missing else await store.get(key)
 
@@ -56,14 +56,14 @@ class StoredRows:
             async with self._lock.here():
                 if self._rows is None:
                     self._rows = await self._read(store)
-                    if self._has_read_all:
+                    if self.has_read_all:
                         self.complete = self._rows
                         self.as_read = dict(self._rows)
         return self._rows
 
     async def _read(self, store: Store) -> dict[bytes, Row]:
         if self._shortcut is not None and (current := await self._shortcut()) is not None:
-            self._has_read_all = True
+            self.has_read_all = True
             return current
         rows: dict[bytes, Row] = {}
         start, end = self._span
@@ -74,7 +74,7 @@ class StoredRows:
                 page = await store.range(start, end, limit=limit, skip_count=True)
                 rows |= {row.key: row for row in page.kvs}
                 if not page.more:
-                    self._has_read_all = True
+                    self.has_read_all = True
                     break
                 start = page.kvs[-1].key + b"\x00"
                 size = size + sum(len(row.value) for row in page.kvs)
@@ -84,6 +84,6 @@ class StoredRows:
     def clear(self) -> None:
         """Forget what was read, because the rows were deleted."""
         self._rows = {}
-        self._has_read_all = False
+        self.has_read_all = False
         self.complete = {}
         self.as_read = {}
