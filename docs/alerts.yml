@@ -324,4 +324,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The queue {{ $labels.queue }} has jobs on hold ({{ $value }}), because new code would replay them wrongly."
-          action: "Run raftstate doctor for the reason. Roll back the deploy, or let each job go on with the command that it prints."
+          action: "Run raftstate queue held {{ $labels.queue }} for the reasons. Roll back the deploy, or answer with the command that it prints."
+      # A warning stays as long as its job is kept. So this fires for a day after each new one.
+      - alert: RaftstateWorkNotUndone
+        expr: raftstate_queue_warned_jobs > min_over_time(raftstate_queue_warned_jobs[1d])
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A job of the queue {{ $labels.queue }} has left work that may not have been undone, such as a payment."
+          action: "The web UI's Home page and raftstate queue show name the steps. Check what is still in effect, and undo it by hand."

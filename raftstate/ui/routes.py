@@ -94,7 +94,7 @@ STEPS: dict[str, type[Action]] = {
     "job/run": jobs.RunJobNow,
     "job/answer": answers.AnswerJob,
     "job/reply": answers.ReplyToJob,
-    "queue/retry": queues.RetryDeadJobs,
+    "queue/retry": retries.RetryDeadJobs,
     "queue/retry/like": retries.RetryDeadGroup,
     "queue/pause": queues.PauseQueue,
     "queue/resume": queues.ResumeQueue,

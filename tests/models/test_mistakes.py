@@ -56,32 +56,6 @@ def test_options_that_a_second_call_resets(store: Client, logged: Logged, kind: 
     assert logged(r"test_mistakes.py:\d+: with_options\(\) resets (.*) of") == ["timeout=, retry_on="]
 
 
-@raftstate.job(cancel_scope="job")
-def order(job: raftstate.JobContext) -> None:
-    job.step("charge", int)
-    try:
-        job.receive(raftstate.Topic("pack", bool))
-    except raftstate.JobCancelled:
-        job.step("refund", int)
-        raise
-
-
-@pytest.mark.gate
-@pytest.mark.parametrize(
-    ("tidy", "from_step", "lines"),
-    [(True, None, 1), (True, "pack", 1), (True, "charge", 0), (False, None, 0)],
-)
-def test_a_retry_that_keeps_undone_steps(
-    store: Client, logged: Logged, tidy: bool, from_step: str | None, lines: int
-) -> None:
-    job = store.queue(order).add()
-    store.work(order, until_empty=True)
-    job.cancel(tidy=tidy)
-    store.work(order, until_empty=True)
-    job.retry(from_step=from_step)
-    assert (job.status, len(logged("runs again, but .* undone"))) == ("waiting", lines)
-
-
 @without_await
 async def test_calls_that_together_leaves_out(store: AsyncClient, logged: Logged) -> None:
     async def change(t: Any) -> object:

@@ -144,7 +144,7 @@ def test_a_long_timeline_has_each_entry_once(server, store):
 
 def test_a_job_is_cancelled_and_retried_with_a_note_of_each(server, store):
     job, which = store.queue("stepping").add(id="a/../b"), {"queue": "stepping", "id": "a/../b"}
-    assert "will end" in server.get("job/cancel", **which)["will"]
+    assert "will be cancelled" in server.get("job/cancel", **which)["will"]
     assert (
         server.post("job/retry", **which).json["message"]
         == "job 'a/../b' is waiting by now; nothing was done"

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from raftstate.models.queue import inbox
 from raftstate.models.queue.definition import Definition
 from raftstate.models.queue.diagnosis.dead import DeadGroup, dead_groups, signatures_of
-from raftstate.models.queue.diagnosis.hints import Hint, hints_for_job, hints_for_queue
+from raftstate.models.queue.diagnosis.held import HeldGroup, answer_group, held_groups
+from raftstate.models.queue.diagnosis.hints import Hint, Stall, hints_for_job, hints_for_queue, stall_of
 from raftstate.models.queue.diagnosis.overview import Overview, overview
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.queue import AsyncQueue
+from raftstate.models.queue.queue import AsyncQueue, Cancelled
+from raftstate.models.queue.retry.requeue import Retried
 from raftstate.models.queue.stats import count_waits
 from raftstate.models.queue.stored.adding import encode_data
 from raftstate.models.queue.stored.limits import StoredLimits, cut_starts
 from raftstate.models.queue.stored.rounds import in_round
+from raftstate.models.queue.stored.rows import Listed
 
 
 def needs_asyncio(definition: Definition) -> bool:
@@ -28,6 +33,11 @@ async def job_hints(job: AsyncJob, limit_s: float) -> list[Hint]:
 async def queue_hints(queue: AsyncQueue, sample: int, limit_s: float) -> list[Hint]:
     """Return why a queue's jobs don't move; see `hints_for_queue`."""
     return await hints_for_queue(queue._rows, sample, limit_s)
+
+
+async def queue_stall(queue: AsyncQueue) -> Stall | None:
+    """Return why no job of a queue begins; None: they can."""
+    return await stall_of(queue._rows)
 
 
 async def wait_counts(queue: AsyncQueue) -> dict[str, int]:
@@ -63,14 +73,36 @@ async def dead_like(queue: AsyncQueue, example: AsyncJob) -> list[AsyncJob]:
 
 async def retry_if_dead(
     queue: AsyncQueue, jobs: list[AsyncJob], from_step: str | None, owner: str | None = None
-) -> set[str]:
-    """Retry these jobs as `AsyncQueue.retry_all` does, and return the ids of those that were retried."""
-    return {job.id for job in await queue._retry_jobs(jobs, "dead", owner, from_step, None)}
+) -> Retried:
+    """Retry these jobs as `AsyncQueue.retry_all` does."""
+    return await queue._retry_jobs(jobs, "dead", owner, from_step, None)
 
 
 async def stored_limits(queue: AsyncQueue) -> StoredLimits:
     """Return the limits of a queue, with those of its code."""
     return await queue._rows.read_stored_limits()
+
+
+async def retry_as_read(job: AsyncJob, from_step: str) -> bool:
+    """Retry a job from a step. Return False if somebody has retried it since it was read."""
+    return await job._retry_from(from_step, None)
+
+
+async def cancel_listed(
+    queue: AsyncQueue, status: Listed, owner: str | None, labels: Mapping[str, str] | None, tidy: bool
+) -> Cancelled:
+    """Cancel jobs as `AsyncQueue.cancel_all` does."""
+    return await queue._cancel_jobs(status, owner, labels, tidy, None)
+
+
+async def held_by_reason(queue: AsyncQueue) -> list[HeldGroup]:
+    """Return a queue's held jobs by their reasons; see `held_groups`."""
+    return await held_groups(queue._rows)
+
+
+async def answer_held(queue: AsyncQueue, group: HeldGroup, answer: bool) -> list[str]:
+    """Answer the jobs that are held for one reason, and return their ids; see `answer_group`."""
+    return await answer_group(queue._rows, group, answer)
 
 
 async def repair_rates(queue: AsyncQueue) -> None:

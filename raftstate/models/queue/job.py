@@ -375,10 +375,14 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
 
         This clears the stored error or timeout that the job has died of, and retries the children that have
         caused it. An error stays if `keep_errors=` has stored it, or if the job has run another step after
-        it. A warning in the log `raftstate.queue` then says so. There is also a warning if this job is a
-        child whose parent has handled its error.
+        it. A warning in the log `raftstate.queue` then says so.
 
-        With `from_step`, earlier calls and the step's siblings stay. A dropped step loses its stored errors
+        A retry never builds on work that a handler may have undone. So it refuses a job that has run a step
+        or a child after its cancel, and a child if a job above it has handled its error or a cancel. With
+        `from_step`, it refuses to drop a handled cancel or error unless it drops the earlier payments, too.
+
+        With `from_step`, the job may also be waiting. No handler runs then, and a cancel that no worker has
+        seen is taken back. Earlier calls and the step's siblings stay. A dropped step loses its stored errors
         and its inner steps. If you name an inner step, the outer one runs again, too, but keeps its earlier
         inner steps. A dropped `receive` takes the unread messages of its topic along, and the ids of all
         these messages can be used again. On a topic of `send_or_add`, the job reads its messages again
@@ -393,12 +397,18 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
 
         Raises:
             InvalidArgumentError: the job has no call with the name `from_step`.
-            FailedPreconditionError: `from_step` is given, and the job has not ended. Or it is a cancelled
-                schedule.
+            FailedPreconditionError: its work may have been undone; then `field` is "undone". Or `from_step`
+                is given, and the job is running. Or it is a cancelled schedule.
         """
-        if from_step is not None:
-            self._retrier(timeout).require_ended(await self._read(timeout))
-        return await self._retry(lambda job: job.status in ENDED, from_step, timeout)
+        if from_step is None:
+            return await self._retry(lambda job: job.status in ENDED, None, timeout)
+        await self._read(timeout)
+        return await self._retry_from(from_step, timeout)
+
+    async def _retry_from(self, from_step: str, timeout: Timeout) -> bool:
+        # If it had ended and now waits, another caller has retried it. A second drop could pay again.
+        had_ended = self.status in ENDED
+        return await self._retry(lambda job: job.status in ENDED or not had_ended, from_step, timeout)
 
     def _retrier(self, timeout: Timeout) -> Retry:
         return Retry(self._rows, self.id, self._rules.keep_s, timeout)
@@ -415,7 +425,7 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
 
         Raises:
             InvalidArgumentError: the job has no call with the name `from_step`.
-            FailedPreconditionError: the job has not ended, or is a schedule.
+            FailedPreconditionError: `retry` would refuse the job, or leave it as it is.
         """
         return await self._retrier(timeout).plan(await self._read(timeout), from_step)
 

@@ -94,8 +94,8 @@ class Action(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         """Return what will happen. Raises if it can't be done as things are. `inputs` may be empty still."""
         raise NotImplementedError
 
-    async def do(self, visitor: Visitor) -> None:
-        """Make the change."""
+    async def do(self, visitor: Visitor) -> str | None:
+        """Make the change. If a part was left out, return the words for the note."""
         raise NotImplementedError
 
     async def run(self, visitor: Visitor) -> Note:

@@ -96,12 +96,12 @@ async def noted(
     subject: Subject,
     what: str,
     why: str,
-    do: Callable[[], Awaitable[object]],
+    do: Callable[[], Awaitable[str | None]],
 ) -> Note:
     """Do something, and return its note. Raises ConflictError if a note with this id may have been done.
 
     The note is written first, so nothing is ever done without one. One commit for both would not do for
-    large changes, such as a fork.
+    large changes, such as a fork. `do` may return words that the note adds to `what`.
     """
     rows = _Rows(visitor)
     now = now_ms()
@@ -134,11 +134,13 @@ async def noted(
             rf"to step in, user {who} needs the right to keep a note of it: rw \x07ui note\x00"
         ) from None
     try:
-        await do()
+        remark = await do()
     except RaftstateError as error:
         if error.definite:
             await record_outcome("refused")
         raise
+    if remark:
+        note = replace(note, what=f"{what}, {remark}")
     return await record_outcome("done")
 
 

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from raftstate.admin.answers import check_answer, typed_wait
-from raftstate.errors import ConflictError, NotFoundError
+from raftstate.errors import ConflictError, FailedPreconditionError, NotFoundError
 from raftstate.models import AsyncJob, Attempt, JobLink, Round, ScheduledRun, Wait
 from raftstate.models.interface.job_lists import line_of
 from raftstate.models.interface.jobs import job_hints
@@ -235,10 +235,21 @@ class OnJob(Action, frozen=True):
 
 
 class CancelJob(OnJob, frozen=True):
-    """End a job that waits or runs, or a schedule."""
+    """Cancel a job that waits or runs, or a schedule."""
 
-    label: ClassVar = "Cancel job"
-    what: ClassVar = "cancelled the job"
+    tidy: Annotated[
+        bool, Meta(description="Let the job's handlers undo its work. False: end it at once, without them.")
+    ] = True
+
+    @property
+    def label(self) -> str:
+        """See `Action`."""
+        return "Cancel job" if self.tidy else "End job at once"
+
+    @property
+    def what(self) -> str:
+        """See `Action`."""
+        return "cancelled the job" if self.tidy else "ended the job without its handlers"
 
     async def will(self, visitor: Visitor) -> str:
         """See `Action`."""
@@ -247,15 +258,27 @@ class CancelJob(OnJob, frozen=True):
             raise self._refusal(job)
         if job.status == "scheduled":
             return f"The schedule “{self.id}” will add no more jobs, until a program adds it again."
+        subject = f"Job “{self.id}” of the queue “{self.queue}”"
+        if not self.tidy:
+            return (
+                f"{subject} will end at once, with its children. No handler runs, so what it has done so far"
+                " stays: a payment is not refunded."
+            )
+        if line_of(job).held is not None:
+            raise FailedPreconditionError(
+                f"job {self.id!r} is on hold, so its handlers can't run; nothing was done. Free it first, or"
+                " end it at once (tidy=false)",
+                field="tidy",
+            )
         return (
-            f"Job “{self.id}” of the queue “{self.queue}” will end. If it runs, its worker is told to stop;"
-            " what it has done so far stays."
+            f"{subject} will be cancelled, with its children. If it has run steps, it ends once a worker has"
+            " run its handlers, which may undo its work, as by a refund."
         )
 
     async def do(self, visitor: Visitor) -> None:
         """See `Action`."""
         job = await open_job(visitor, self.queue, self.id)
-        if not await job.cancel():
+        if not await job.cancel(tidy=self.tidy):
             raise self._refusal(job)
 
 

@@ -129,7 +129,7 @@ async def jobs(
     """List jobs: the dead ones first, then those that run, wait, and have ended.
 
     With `labels`, `owner` or `waiting_for`, the oldest of each queue come first. `concern` lists the jobs
-    that are on hold, or the cancelled ones with a warning. A hold does not count as a question here.
+    that are on hold, or those with a warning. A hold does not count as a question here.
     """
     period = lists.period_of(since, until)
     reader = ListReader(visitor.store)
@@ -183,34 +183,6 @@ class OnQueue(Action, frozen=True):
     def subject(self) -> Subject:
         """See `Action`."""
         return Subject("jobs", {"queue": self.queue})
-
-
-class RetryDeadJobs(OnQueue, frozen=True):
-    """Let all dead jobs of a queue run again, or those with some labels."""
-
-    labels: LabelText = ""
-
-    label: ClassVar = "Retry all"
-
-    @property
-    def what(self) -> str:
-        """See `Action`. The note has no owner, so `forget` would not reach labels in it."""
-        return "retried dead jobs by their labels" if self.labels else "retried all dead jobs"
-
-    async def will(self, visitor: Visitor) -> str:
-        """See `Action`. It names no number, or nobody could confirm it while jobs keep dying."""
-        having = f" with “{self.labels}”" if self.labels else ""
-        dead = visitor.client.queue(self.queue).jobs(status="dead", labels=labels_from(self.labels), limit=1)
-        if not [job async for job in dead]:
-            raise ConflictError(f"queue {self.queue!r} has no dead jobs{having}; nothing was done")
-        return (
-            f"All dead jobs of “{self.queue}”{having} will go back into the queue, each with all its tries."
-            " Steps that they have finished will not run again."
-        )
-
-    async def do(self, visitor: Visitor) -> None:
-        """See `Action`."""
-        await visitor.client.queue(self.queue).retry_all(labels=labels_from(self.labels))
 
 
 class PauseQueue(OnQueue, frozen=True):

@@ -1,4 +1,4 @@
-"""Retries of one job, or of all dead jobs with one error. Both can begin at an earlier step.
+"""Retries of one job, of all dead jobs, or of those with one error.
 
 Most of this module writes the text that a person confirms: a summary, and then the plan, line by line.
 """
@@ -12,16 +12,18 @@ from typing import Annotated, ClassVar
 from msgspec import Meta
 
 from raftstate.admin.plural import counted
-from raftstate.errors import ConflictError, DataLossError, PermissionDeniedError
+from raftstate.errors import ConflictError, DataLossError, FailedPreconditionError, PermissionDeniedError
 from raftstate.models import AsyncJob, RetryPlan
 from raftstate.models.interface.jobs import dead_like, retry_if_dead
 from raftstate.models.queue.diagnosis.overview import map_of
+from raftstate.models.queue.retry.requeue import Retried
+from raftstate.models.queue.retry.undone import UNDONE, is_refusal
 from raftstate.models.queue.stored.record import ENDED
 from raftstate.ui.formats import cut
 from raftstate.ui.logins import Visitor
 from raftstate.ui.views.jobs import OnJob, open_job
 from raftstate.ui.views.lists import Name
-from raftstate.ui.views.queues import OnQueue
+from raftstate.ui.views.queues import LabelText, OnQueue, labels_from
 
 FromStep = Annotated[
     str, Meta(description="Drop this step, wait or child, and all that began after it. Empty: drop nothing.")
@@ -32,10 +34,11 @@ _CHILDREN_NAMED_MAX = 3
 """A `map` with more children is shown as one name with their number."""
 _VARIANTS_MAX = 30
 """How many steps a group's retry offers to begin at."""
+_SKIPS = " Jobs whose work may have been undone, as by a refund, stay dead."
 
 
 class RetryJob(OnJob, frozen=True):
-    """Let a job that has ended run again, perhaps from one of its steps."""
+    """Let a job that has ended run again. From one of its steps, it may also be waiting."""
 
     from_step: FromStep = ""
 
@@ -52,7 +55,7 @@ class RetryJob(OnJob, frozen=True):
     async def will(self, visitor: Visitor) -> str:
         """See `Action`."""
         job = await open_job(visitor, self.queue, self.id)
-        if job.status not in ENDED:
+        if job.status not in ENDED and not (job.status == "waiting" and self.from_step):
             raise self._refusal(job)
         summary = f"Job “{self.id}” will go back into the queue “{self.queue}”, with all its tries. "
         summary += _effect_on_steps(self.from_step)
@@ -65,6 +68,36 @@ class RetryJob(OnJob, frozen=True):
         job = await open_job(visitor, self.queue, self.id)
         if not await job.retry(from_step=self.from_step or None):
             raise self._refusal(job)
+
+
+class RetryDeadJobs(OnQueue, frozen=True):
+    """Let all dead jobs of a queue run again, or those with some labels."""
+
+    labels: LabelText = ""
+
+    label: ClassVar = "Retry all"
+
+    @property
+    def what(self) -> str:
+        """See `Action`. The note has no owner, so `forget` would not reach labels in it."""
+        return "retried dead jobs by their labels" if self.labels else "retried all dead jobs"
+
+    async def will(self, visitor: Visitor) -> str:
+        """See `Action`. It names no number, or nobody could confirm it while jobs keep dying."""
+        having = f" with “{self.labels}”" if self.labels else ""
+        dead = visitor.client.queue(self.queue).jobs(status="dead", labels=labels_from(self.labels), limit=1)
+        if not [job async for job in dead]:
+            raise ConflictError(f"queue {self.queue!r} has no dead jobs{having}; nothing was done")
+        return (
+            f"All dead jobs of “{self.queue}”{having} will go back into the queue, each with all its tries."
+            f" Steps that they have finished will not run again.{_SKIPS}"
+        )
+
+    async def do(self, visitor: Visitor) -> str | None:
+        """See `Action`."""
+        queue = visitor.client.queue(self.queue)
+        jobs = [job async for job in queue.jobs(status="dead", labels=labels_from(self.labels))]
+        return _say_skipped(await retry_if_dead(queue, jobs, None))
 
 
 class RetryDeadGroup(OnQueue, frozen=True):
@@ -95,7 +128,13 @@ class RetryDeadGroup(OnQueue, frozen=True):
         )
         if self.from_step:
             summary += " Jobs without that step stay dead."
-        plan = await _read_plan(example, self.from_step)
+        summary += _SKIPS
+        try:
+            plan = await _read_plan(example, self.from_step)
+        except FailedPreconditionError as error:
+            if not is_refusal(error):
+                raise
+            return f"{summary}\nFor example, {error.message}."
         if not plan:
             return summary
         return "\n".join([summary, f"For example, in job “{self.like}”:", *plan])
@@ -105,17 +144,30 @@ class RetryDeadGroup(OnQueue, frozen=True):
         try:
             example = await self._example(visitor)
             plan = await example.retry_plan()
-        except (PermissionDeniedError, DataLossError):
+        except (PermissionDeniedError, DataLossError, FailedPreconditionError):
             return {}
         steps = dict.fromkeys(map_of(name) or name for name in (*plan.kept, *plan.again))
         others = [step for step in steps if step != self.from_step]
         return {f"from “{cut(step, 80)}”": {"from_step": step} for step in others[:_VARIANTS_MAX]}
 
-    async def do(self, visitor: Visitor) -> None:
+    async def do(self, visitor: Visitor) -> str | None:
         """See `Action`."""
         queue = visitor.client.queue(self.queue)
         jobs = await dead_like(queue, await self._example(visitor))
-        await retry_if_dead(queue, jobs, self.from_step or None)
+        return _say_skipped(await retry_if_dead(queue, jobs, self.from_step or None))
+
+
+def _say_skipped(retried: Retried) -> str | None:
+    """Return the words for the note if some jobs were skipped. Raise if all were.
+
+    The note has no owner, so it names no job.
+    """
+    if not retried.refusals:
+        return None
+    if not retried.ids:
+        first = next(iter(retried.refusals.values()))
+        raise FailedPreconditionError(f"no job was retried. For example, {first}", field=UNDONE)
+    return f"but skipped {counted(len(retried.refusals), 'job')} whose work may have been undone"
 
 
 def _from_step_suffix(step: str) -> str:
@@ -138,7 +190,7 @@ async def _read_plan(job: AsyncJob, from_step: str) -> list[str]:
     except (PermissionDeniedError, DataLossError):
         if from_step:
             raise
-        return []  # a plain retry needs neither the history nor the parent's queue
+        return []  # a plain retry may not need the history
     return _describe_plan(plan)
 
 

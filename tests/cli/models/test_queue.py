@@ -12,7 +12,7 @@ import pytest
 import typer
 
 import raftstate
-from raftstate.cli.models import queue_retry
+from raftstate.cli.models.queue import changes
 from raftstate.models.base import records
 from raftstate.testing import JobDriver
 from tests.support.commands import Run
@@ -70,11 +70,11 @@ def test_queues_and_jobs_are_shown(run: Run) -> None:
 
 @pytest.mark.usefixtures("_worked")
 def test_jobs_are_retried_and_cancelled(run: Run) -> None:
-    assert lines(run, "retry", "send", "--dead") == [{"retried": ["bad"]}]
-    refused = run("queue", "cancel", "send", "later", "good")
+    assert lines(run, "retry", "send", "--dead") == [{"retried": ["bad"], "skipped": {}}]
+    refused = run("queue", "cancel", "send", "later", "good", "--no-tidy")
     assert refused[:2] == (1, b"cancelled 1 job\n")
     assert refused.err.splitlines() == [
-        "raftstate: a plain cancel undoes nothing, so check the finished steps (raftstate queue timeline)",
+        "raftstate: --no-tidy undoes nothing, so check the finished steps (raftstate queue timeline)",
         "raftstate: job 'good' was not cancelled: it is done",
     ]
     assert "undo" not in run("queue", "cancel", "send", "later", "--tidy").err
@@ -84,8 +84,8 @@ def test_jobs_are_retried_and_cancelled(run: Run) -> None:
 @pytest.mark.gate
 @pytest.mark.usefixtures("_worked")
 def test_a_worker_is_told_how_long_dead_jobs_stay(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert lines(run, "retry", "send", "--dead") == [{"retried": ["bad"]}]
-    assert lines(run, "retry", "send", "--dead") == [{"retried": []}]
+    assert lines(run, "retry", "send", "--dead") == [{"retried": ["bad"], "skipped": {}}]
+    assert lines(run, "retry", "send", "--dead") == [{"retried": [], "skipped": {}}]
     assert run("queue", "cancel", "send", "later").code == 0
     options = ("--retries", 0, "--keep-dead", 3_600, "--ttl", 60, "--until-empty")
     assert "--queue names another" in run("queue", "work", "senders:send", *options).err
@@ -126,7 +126,7 @@ def test_limits_pauses_and_changes_in_bulk(run: Run) -> None:
     assert run("queue", "limits", "send", "--rate", "often").code == 2
     assert [job["id"] for job in lines(run, "show", "send", "--status", "delayed")] == ["later"]
     assert lines(run, "wake", "send", "later") == [{"woken": ["later"]}]
-    assert lines(run, "cancel", "send", "--status", "waiting") == [{"count": 1}]
+    assert lines(run, "cancel", "send", "--status", "waiting")[0]["count"] == 1
     assert [each["outcome"] for each in lines(run, "show", "send", "bad")[0]["attempts"]] == ["failed"]
 
 
@@ -153,8 +153,8 @@ def test_a_waiting_job_is_shown_answered_and_cancelled(
         assert (mistyped.code, "waits for 'name', not for 'nmae'" in mistyped.err) == (0, True)
         send = "send", "ask", "a", "name", '"ann"', "--message-id", "m"
         assert lines(run, *send) + lines(run, *send) == [{"new": True}, {"new": False}]
-        cancelled = run("queue", "cancel", "ask", "b", "--tidy")
-        assert (cancelled.code, "once a worker has undone" in cancelled.err) == (0, True)
+        cancelled = run("queue", "cancel", "ask", "b")
+        assert (cancelled.code, "once a worker has run" in cancelled.out.decode()) == (0, True)
         assert run(*work).code == 0
     told = {
         id: [(each["kind"], each["status"], each["result"]) for each in lines(run, "timeline", "ask", id)]
@@ -209,10 +209,10 @@ def test_a_retry_from_a_step_shows_its_plan_and_asks(run: Run, monkeypatch: pyte
     plan = b"job 'a', dead\n  runs again  price, charge\n  keeps       reserve\n"
     plan += b"Dropped steps get new idempotency keys, so a payment among them is made again.\n"
     assert run("queue", *retry, "--dry-run").out == plan
-    assert lines(run, *retry, "--error", "KeyError") == [{"retried": [], "plans": []}]
+    assert lines(run, *retry, "--error", "KeyError") == [{"retried": [], "skipped": {}, "plans": []}]
     assert "did you mean 'price'" in str(run("queue", "retry", "orders", "a", "--from-step", "prize").err)
     terminal = SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True), stdout=sys.stdout)
-    monkeypatch.setattr(queue_retry, "sys", terminal)
+    monkeypatch.setattr(changes, "sys", terminal)
     monkeypatch.setattr(typer, "confirm", lambda *_, **__: False)
     assert run("queue", *retry).code == 1
     assert run("queue", *retry, "--yes").out == plan + b"retried 1 job\n"
@@ -239,9 +239,9 @@ def test_jobs_are_found_retried_and_cancelled_by_their_labels(run: Run) -> None:
         assert run("queue", command, "send", "bad", *pro).code == 2
 
     assert run("queue", "work", "senders:send", "--retries", 0, "--ttl", 60, "--until-empty").code == 0
-    assert lines(run, "retry", "send", "--dead", *pro) == [{"retried": ["a"]}]
-    assert lines(run, "retry", "send", "b") == [{"retried": ["b"]}]
-    assert lines(run, "cancel", "send", "--status", "waiting", *pro) == [{"count": 1}]
+    assert lines(run, "retry", "send", "--dead", *pro) == [{"retried": ["a"], "skipped": {}}]
+    assert lines(run, "retry", "send", "b") == [{"retried": ["b"], "skipped": {}}]
+    assert lines(run, "cancel", "send", "--status", "waiting", *pro)[0]["count"] == 1
     assert [job["id"] for job in lines(run, "show", "send", "--status", "waiting")] == ["b"]
 
 

@@ -467,3 +467,20 @@ tests:
       - expr: ALERTS{alertname="RaftstateJobsHeld", alertstate="firing", job="raftstate-RaftstateJobsHeld"}
         eval_time: 30m
         exp_samples: []
+  - name: fire, work that was not undone
+    interval: 1m
+    input_series:
+      - {series: 'raftstate_queue_warned_jobs{job="raftstate-RaftstateWorkNotUndone", queue="mail"}', values: '2x10 3x30'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="RaftstateWorkNotUndone", alertstate="firing", job="raftstate-RaftstateWorkNotUndone"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="RaftstateWorkNotUndone", alertstate="firing", job="raftstate-RaftstateWorkNotUndone", queue="mail", severity="warning"}', value: 1}
+  - name: quiet, work that was not undone
+    interval: 1m
+    input_series:
+      - {series: 'raftstate_queue_warned_jobs{job="raftstate-RaftstateWorkNotUndone", queue="mail"}', values: '3x10 2x30'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="RaftstateWorkNotUndone", alertstate="firing", job="raftstate-RaftstateWorkNotUndone"}
+        eval_time: 30m
+        exp_samples: []

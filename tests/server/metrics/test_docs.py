@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftstate.cli.models import queue_metrics
+from raftstate.cli.models.queue import metrics as queue_metrics
 from raftstate.config.settings import ClusterConfig, MemberConfig, NodeSettings
 from raftstate.protocol.backup_note import HOURS_MAX
 from raftstate.server.metrics.metric_types import Kind

@@ -15,6 +15,7 @@ from typing import Literal, get_args
 
 import msgspec
 
+from raftstate._util.shell import command
 from raftstate.errors import RaftstateError
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import has_keys, read_keys
@@ -25,11 +26,11 @@ from raftstate.models.queue.diagnosis.held import answer_commands, hold_reason, 
 from raftstate.models.queue.stored.parents import link_in
 from raftstate.models.queue.stored.record import ENDED, WHOLE_QUEUE, JobRecord
 from raftstate.models.queue.stored.rows import WAITING, JobRows
-from raftstate.models.queue.stored.wait_keys import StepRow, below
+from raftstate.models.queue.stored.wait_keys import JobKeys, StepRow, below
 from raftstate.models.queue.stored.wait_record import SET_ASIDE, JobLink, Parent
 
 Stall = Literal["no worker", "paused"]
-Kind = Literal["held", Stall, "clock", "unread", "never read"]
+Kind = Literal["held", "cancel", Stall, "clock", "unread", "never read"]
 _KINDS = get_args(Kind)
 
 _JOBS_MAX = 20
@@ -38,21 +39,25 @@ _LINKS_MAX = 100
 _CHILDREN_PER_QUEUE = 2
 _MESSAGES_MAX = 1_000
 _TOPICS_MAX = 5
+_DUE_MAX = 100
+"""How many jobs of each list a search of a stalled queue checks for a cancel."""
 _PARENTS_MAX = 2
 """How many trees the search of a queue looks into."""
 _DELAYED_PAGE = 20
 """The sample of delayed jobs in which a job's search looks for the first job of its group."""
-_STALLS: dict[Stall, tuple[str, str]] = {
+STALLS: dict[Stall, tuple[str, str]] = {
     "no worker": ("has no worker", "start a worker for it (raftstate queue work)"),
     "paused": ("is paused", "resume it (raftstate queue resume)"),
 }
+"""The state of the queue, and what to do."""
 
 
 class Hint(msgspec.Struct, frozen=True):
     """Why work does not move.
 
-    `kind`: "held" if a job is on hold after a deploy, "clock" if a clock that was ahead has delayed it,
-    "unread" if a job that waits has unread messages, and "never read" if it has ended with them.
+    `kind`: "held" if a job is on hold after a deploy, "cancel" if it was cancelled and no worker runs its
+    handlers, "clock" if a clock that was ahead has delayed it, "unread" if a job that waits has unread
+    messages, and "never read" if it has ended with them.
     `queue`, `id`: where the cause is; without an id, it is the whole queue. `found`, `advice`: for people.
     `topics`: the unread messages, counted by topic.
     """
@@ -95,11 +100,18 @@ async def hints_for_queue(rows: JobRows, sample: int, limit_s: float) -> list[Hi
     return await search.run(limit_s, search.queue(rows, sample))
 
 
+async def stall_of(rows: JobRows, *, may_be_paused: bool = True) -> Stall | None:
+    """Return why no job of a queue begins; None: they can."""
+    if may_be_paused and (await rows.read_limits()).paused:
+        return "paused"
+    return None if await has_keys(rows.store, *rows.live_workers) else "no worker"
+
+
 def distinct(hints: Iterable[Hint]) -> list[Hint]:
     """Return the hints of several searches, with one for each cause. Holds and stalls come first."""
     found: dict[tuple[str, str, str | None], Hint] = {}
     for each in sorted(hints, key=lambda each: (_KINDS.index(each.kind), each.queue, each.id or "")):
-        found.setdefault((each.kind, each.queue, None if each.kind in _STALLS else each.id), each)
+        found.setdefault((each.kind, each.queue, None if each.kind in STALLS else each.id), each)
     return list(found.values())
 
 
@@ -144,6 +156,19 @@ class _Search:
         pages = await asyncio.gather(*(rows.store.range(*span, limit=1, keys_only=True) for span in spans))
         if count := sum(page.count for page in pages):
             self._add_stall(stall, rows, None, "1 job is" if count == 1 else f"{count:,} jobs are")
+            await self._check_cancels(stall, rows, spans)
+
+    async def _check_cancels(self, stall: Stall, rows: JobRows, spans: list[tuple[bytes, bytes]]) -> None:
+        """Add one hint for the due jobs whose handlers have yet to run."""
+        pages = await asyncio.gather(*(read_keys(rows.store, *span, _DUE_MAX) for span in spans))
+        ids = [rows.elements(row.key)[-1] for page in pages for row in page.kvs]
+        marks = await asyncio.gather(*(rows.store.get(JobKeys(rows.key("of", id), 0).tidy) for id in ids))
+        cancelled = [id for id, mark in zip(ids, marks, strict=True) if mark is not None]
+        if cancelled and (row := await rows.store.get(rows.key("record", cancelled[0]))) is not None:
+            id = rows.decode(row.value, row.mod_revision).id
+            at_least = "at least " * any(page.more for page in pages)
+            others = f", one of {at_least}{len(cancelled):,} such jobs," if cancelled[1:] else ""
+            self._add_cancel(stall, rows, id, rows.name_of(id) + others)
 
     async def _check_inboxes(self, rows: JobRows, span: tuple[bytes, bytes], sample: int) -> None:
         async def inbox(key: bytes) -> None:
@@ -175,7 +200,11 @@ class _Search:
         if job.status in ENDED or (job.status != "running" and job.due_ms > now_ms()):
             return
         stall = await self._find_stall(rows, may_be_paused=job.status != "running")
-        if stall is not None:
+        if stall is None:
+            return
+        if await rows.store.get(rows.keys_of(job).tidy) is not None:
+            self._add_cancel(stall, rows, job.id, subject)
+        else:
             self._add_stall(stall, rows, job.id, f"{subject} is")
 
     async def _check_children(self, rows: JobRows, job: JobRecord, subject: str) -> None:
@@ -265,14 +294,19 @@ class _Search:
         if (rows.name, may_be_paused) in self._checked_queues:
             return None
         self._checked_queues.add((rows.name, may_be_paused))
-        if may_be_paused and (await rows.read_limits()).paused:
-            return "paused"
-        return None if await has_keys(rows.store, *rows.live_workers) else "no worker"
+        return await stall_of(rows, may_be_paused=may_be_paused)
 
     def _add_stall(self, stall: Stall, rows: JobRows, id: str | None, subject: str) -> None:
-        state, advice = _STALLS[stall]
+        state, advice = STALLS[stall]
         found = f"{subject} due in queue {rows.name!r:.80}, which {state}"
         self._hints.append(Hint(stall, str(rows.name), id, found, advice))
+
+    def _add_cancel(self, stall: Stall, rows: JobRows, id: str, subject: str) -> None:
+        state, advice = STALLS[stall]
+        found = f"{subject} was cancelled, but has not undone its work: queue {rows.name!r:.80} {state}"
+        at_once = command("queue cancel --no-tidy", str(rows.name), id)
+        advice += f", or end the job without its handlers ({at_once})"
+        self._hints.append(Hint("cancel", str(rows.name), id, found, advice))
 
 
 def _name_of_child(name: str, parent: str) -> str:

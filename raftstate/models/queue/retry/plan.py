@@ -16,15 +16,13 @@ from raftstate.models.base.records import id_component
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Timeout
 from raftstate.models.base.tuples import unpack
-from raftstate.models.queue.retry.remedy import handled_by_parent, remedy_for
+from raftstate.models.queue.retry.remedy import remedy_for
 from raftstate.models.queue.stored.parents import link_in, outcome_in
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import JobLink
 from raftstate.models.queue.timeline.history import NAMES_SHOWN, NEVER, Call, History, Moment, format_names
-
-MAYBE_UNDONE = "its function got a tidy cancel, and may have undone the work of steps that stay"
 
 
 class RetryPlan(msgspec.Struct, frozen=True):
@@ -60,6 +58,11 @@ class Drop(NamedTuple):
         """The children among the calls."""
         entries = (written.entry for call in self.calls for written in call.written)
         return [entry.child for entry in entries if entry.child is not None]
+
+    @property
+    def has_cancel(self) -> bool:
+        """Whether one of the calls has raised the job's cancel."""
+        return any(call.last("cancel") for call in self.calls)
 
     async def reopened_topics(self, rows: JobRows, job: JobRecord, timeout: Timeout) -> list[str]:
         """Return the topics whose unread messages and ids go with these waits.
@@ -98,7 +101,7 @@ def drop_from(history: History, name: str, what: str) -> Drop:
     if not named:
         raise InvalidArgumentError(_unknown_call_message(name, calls, what), field="from_step")
     if exact is not None and exact.last("child") is not None:
-        named += _joins_of(exact, history)
+        named += joins_of(exact, history)
     after = min(map(history.end_of, named), default=NEVER)
     # The steps around a named one must run again to reach it. Their earlier inner steps stay.
     enclosing = {outer for call in named for outer in history.outer_steps(call)}
@@ -116,7 +119,7 @@ def drop_from(history: History, name: str, what: str) -> Drop:
     return Drop(list(filter(is_dropped, calls)), after)
 
 
-def _joins_of(child: Call, history: History) -> list[Call]:
+def joins_of(child: Call, history: History) -> list[Call]:
     """Return the joins that may have waited for a child.
 
     If a join has the name of the child or its `map`, return only that one. Otherwise return the later joins
@@ -146,7 +149,7 @@ def _unknown_call_message(name: str, calls: list[Call], what: str) -> str:
 async def plan_for(
     rows: JobRows, job: JobRecord, history: History, from_step: str | None, drop: Drop, timeout: Timeout
 ) -> RetryPlan:
-    """Build the `RetryPlan` for a job that has ended. Nothing is written."""
+    """Build the `RetryPlan` for a job. Nothing is written."""
     dropped = {call.name for call in drop.calls}
     remedy = await remedy_for(rows, job, timeout, dropped)
     span = below(rows.keys_of(job).of_run(StepRow.CHILD_OUTCOME))
@@ -166,15 +169,9 @@ async def plan_for(
             again.append(call)
         else:
             kept.append(call)
-    obstacles = [
-        *remedy.obstacles,
-        *await handled_by_parent(rows, job, timeout),
-        *await _parent_obstacle(rows, job, timeout),
-    ]
+    obstacles = [*remedy.obstacles, *await _parent_obstacle(rows, job, timeout)]
     if cancelled := [call.name for call in kept if child_statuses.get(call.part) == "cancelled"]:
         obstacles.append(f"these children were cancelled, and stay so: {format_names(cancelled)}")
-    if job.status == "cancelled" and kept and any(call.last("cancel") for call in history.calls.values()):
-        obstacles.append(MAYBE_UNDONE)
     if unsure := _maybe_nested(history, from_step, kept):
         obstacles.append(
             f"{format_names(unsure)} ran at the same time as {from_step!r:.80}, and the job has not stored"
@@ -208,7 +205,7 @@ async def _parent_obstacle(rows: JobRows, job: JobRecord, timeout: Timeout) -> l
     get = rows.store.get
     link = await get(keys.named(StepRow.CHILD, parent.name), timeout=timeout)
     if link is None or link_in(link).id != job.id:
-        return [f"its parent {parent.id!r:.80} is gone or has dropped it, and won't get its result"]
+        return [f"its parent {parent.id!r:.80} is gone, and won't get its result"]
     row = await get(keys.named(StepRow.CHILD_OUTCOME, parent.name), timeout=timeout)
     if row is None or outcome_in(row).status != "done":
         return []

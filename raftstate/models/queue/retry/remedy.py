@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 from raftstate.models.base.change import Change
 from raftstate.models.base.scan import has_keys, scan
-from raftstate.models.base.steps.caught import Caught
 from raftstate.models.base.steps.kept import UNSTORABLE
 from raftstate.models.base.store import Timeout
 from raftstate.models.codec import codec
@@ -101,22 +100,6 @@ async def _add_cause(remedy: Remedy, rows: JobRows, job: JobRecord, cause: Cause
         remedy.obstacles.append(
             f"it has run another step after the error of {name!r:.80}, which may have undone its work"
         )
-
-
-async def handled_by_parent(rows: JobRows, job: JobRecord, timeout: Timeout) -> list[str]:
-    """Return a warning if the job's parent has got its error and gone on; otherwise an empty list."""
-    if (parent := job.parent) is None or job.status == "done":
-        return []
-    keys = rows.of_queue(parent.queue).keys_of(parent)
-    map_name = parent.name.rpartition("[")[0]
-    own = tuple(keys.named(StepRow.ERROR, name) for name in filter(None, (parent.name, map_name)))
-    async for row in scan(rows.store, *below(keys.of_run(StepRow.ERROR)), timeout=timeout):
-        if row.key.startswith(own) or parent.name in codec.decode_row(row.value, Caught, "an error").children:
-            return [
-                f"its parent {parent.id!r:.80} has handled its error, and may have undone the work, as by a"
-                f" refund. The parent won't see a new result unless you retry it from {parent.name!r:.80}"
-            ]
-    return []
 
 
 async def _failed_children(

@@ -1,4 +1,4 @@
-"""Runs the retry of a job that has ended: drops calls if asked to, and puts the job back into its queue."""
+"""Runs the retry of a job: drops calls if asked to, and puts the job back into its queue."""
 
 from __future__ import annotations
 
@@ -14,17 +14,24 @@ from raftstate.models.base.merging import Commit
 from raftstate.models.base.store import Timeout
 from raftstate.models.codec import codec
 from raftstate.models.queue.retry import dropping
-from raftstate.models.queue.retry.plan import MAYBE_UNDONE, Drop, RetryPlan, drop_from, plan_for
-from raftstate.models.queue.retry.remedy import handled_by_parent, remedy_for
+from raftstate.models.queue.retry.plan import Drop, RetryPlan, drop_from, plan_for
+from raftstate.models.queue.retry.remedy import remedy_for
+from raftstate.models.queue.retry.undone import check_retry
 from raftstate.models.queue.stored.record import ENDED, JobRecord, queued_us
 from raftstate.models.queue.stored.rows import JobRows, log
-from raftstate.models.queue.stored.wait_keys import StepRow
 from raftstate.models.queue.stored.wait_record import JobLink, LastRetry
 from raftstate.models.queue.stream.rows import stream_of
 from raftstate.models.queue.timeline.history import NEVER, History
 from raftstate.protocol.operations import Delete
 
 Read = Callable[[], Awaitable[JobRecord]]
+
+
+class Retried(NamedTuple):
+    """What a retry of many jobs has done. `refusals`: why it has skipped some, by their ids; see `undone`."""
+
+    ids: list[str]
+    refusals: dict[str, str]
 
 
 class Retry(NamedTuple):
@@ -41,25 +48,39 @@ class Retry(NamedTuple):
     def _what(self) -> str:
         return self.rows.name_of(self.id)
 
-    def require_ended(self, job: JobRecord) -> None:
-        """Raise FailedPreconditionError unless a job can be retried."""
+    def _require_idle(self, job: JobRecord, from_step: str | None) -> None:
+        """Raise FailedPreconditionError unless a job has ended, or waits and is retried from a step."""
         if job.cron is not None:
             verb = "was a schedule; add it again" if job.status in ENDED else "is a schedule; retry its jobs"
             raise FailedPreconditionError(f"{self._what} {verb}")
-        if job.status not in ENDED:
-            raise FailedPreconditionError(f"{self._what} is {job.status}; cancel it first, or let it end")
+        if job.status == "running":
+            raise FailedPreconditionError(f"{self._what} is running; try again when it waits, or has ended")
+        if job.status == "waiting" and from_step is None:
+            raise FailedPreconditionError(f"{self._what} is waiting, so it can only be retried from a step")
 
     async def plan(self, job: JobRecord, from_step: str | None) -> RetryPlan:
-        """Return what `run` will do."""
-        self.require_ended(job)
+        """Return what `run` will do, or raise what it will raise."""
+        self._require_idle(job, from_step)
         last = await dropping.last_retry(self.rows, job, self.timeout)
+        history, drop = await self._drop(job, last, from_step)
+        await check_retry(self.rows, job, history, drop, self.timeout)
+        job = replace(job, started_ms=last.started_ms) if last.is_open_for(job.ended_ms) else job
+        return await plan_for(self.rows, job, history, from_step, drop, self.timeout)
+
+    async def _drop(self, job: JobRecord, last: LastRetry, from_step: str | None) -> tuple[History, Drop]:
+        """Return the job's history, and the calls that go: also those of a drop that was interrupted."""
         is_open = last.is_open_for(job.ended_ms)
         history = await History.read(self.rows, job, last.number if is_open else 0, self.timeout)
         names = filter(None, [from_step, last.from_step if is_open else None])
         drops = [drop_from(history, name, self._what) for name in names]
-        drop = Drop(list(dict.fromkeys(call for each in drops for call in each.calls)), NEVER)
-        job = replace(job, started_ms=last.started_ms) if is_open else job
-        return await plan_for(self.rows, job, history, from_step, drop, self.timeout)
+        return history, Drop(list(dict.fromkeys(call for each in drops for call in each.calls)), NEVER)
+
+    async def _check(self, job: JobRecord, last: LastRetry, from_step: str | None) -> None:
+        """Raise if the job lacks the step, or the retry is refused. This comes before anything is written."""
+        if from_step is not None:
+            await check_retry(self.rows, job, *await self._drop(job, last, from_step), self.timeout)
+        elif not (self.with_parent or last.is_open_for(job.ended_ms)):  # those retries were checked
+            await check_retry(self.rows, job, None, Drop([], NEVER), self.timeout)
 
     async def run(
         self, read: Read, should_retry: Callable[[JobRecord], bool], from_step: str | None = None
@@ -68,37 +89,25 @@ class Retry(NamedTuple):
         first.
         """
         has_dropped = False
-        may_be_undone = False
         while should_retry(job := await read()):
-            self.require_ended(job)
-            if not has_dropped:
-                may_be_undone = await self._may_be_undone(job, from_step)
             last = await dropping.last_retry(self.rows, job, self.timeout)
-            if last.is_open_for(job.ended_ms):
+            is_open = last.is_open_for(job.ended_ms)
+            if has_dropped and not is_open:
+                return None  # another caller has finished the drop
+            if not has_dropped:
+                self._require_idle(job, from_step)
+                await self._check(job, last, from_step)
+            if is_open:
                 has_dropped = True
                 requeued = await self._finish(job, last, from_step)
-            elif has_dropped:
-                return None  # another caller has finished the drop, and the job has ended once more
             elif from_step is None:
                 requeued = await self._requeue(job, None)
             else:
-                # This only checks the name, before anything is written.
-                drop_from(await History.read(self.rows, job, 0, self.timeout), from_step, self._what)
                 has_dropped = await dropping.begin(self.rows, job, last.number + 1, from_step, self.timeout)
                 continue
             if requeued is not None:
-                if may_be_undone:
-                    advice = "To repeat them, use retry(from_step=) or add a new job"
-                    log.warning("%s runs again, but %s. %s", self._what, MAYBE_UNDONE, advice)
                 return requeued
         return None
-
-    async def _may_be_undone(self, job: JobRecord, from_step: str | None) -> bool:
-        """Return whether the retry keeps results whose work the handler of a tidy cancel may have undone."""
-        key = self.rows.keys_of(job).of_run(StepRow.CANCELLED)
-        if job.status != "cancelled" or await self.rows.store.get(key, timeout=self.timeout) is None:
-            return False  # a plan reads the whole history
-        return MAYBE_UNDONE in (await self.plan(job, from_step)).obstacles
 
     async def _finish(self, job: JobRecord, last: LastRetry, from_step: str | None) -> JobRecord | None:
         """Finish a drop, and requeue the job. None: read it again."""
@@ -134,8 +143,6 @@ class Retry(NamedTuple):
         keys = self.rows.keys_of(job)
         # A job that died while undoing its work after a tidy cancel continues to undo it.
         marks = () if job.status == "dead" else tuple(map(Delete, keys.of_tidy_cancel))
-        for warning in [] if self.with_parent else await handled_by_parent(self.rows, job, self.timeout):
-            log.warning("%s runs again, but %s", self._what, warning)
         remedy = await remedy_for(self.rows, job, self.timeout)
         # Retry the children first. Otherwise their old errors could kill this job again.
         obstacles = [*remedy.obstacles, *[await self._retry_child(link) for link in remedy.children]]

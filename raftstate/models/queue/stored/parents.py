@@ -112,6 +112,8 @@ async def _notify(rows: JobRows, old: JobRecord, new: JobRecord | None, timeout:
         outcome = ChildOutcome(new.status, new.result, new.failure, new.result_notes)
     puts = Put(key, msgspec.msgpack.encode(outcome)), Put(keys.of_run(StepRow.CHILD_ENDED), b"")
     change = Change((unmoved(link_key, link),), puts).owned_by(parent.sealed_for)
+    if parent.is_under_way and outcome.status in ("dead", "cancelled"):  # the child may outlast its parent
+        change += Change((), (Put(rows.keys_of(old).reported, b"", owner=old.sealed_for),))
     if any(each.kind == "children" and each.child in (None, name) for each in parent.waits):
         return change + parent_rows.change(parent, parent.as_ready())
     return change + Change((parent_rows.unmoved(parent),))  # it must not park meanwhile

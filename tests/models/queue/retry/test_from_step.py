@@ -38,9 +38,10 @@ def order(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> No
 
 
 class Effects:
-    """Runs steps, and records their idempotency keys."""
+    """Runs steps, and records their idempotency keys. `pays`: False if they ask for none."""
 
-    def __init__(self) -> None:
+    def __init__(self, pays: bool = True) -> None:
+        self._pays = pays
         self.keys: dict[str, list[str]] = {}
 
     @property
@@ -48,7 +49,7 @@ class Effects:
         return {name: len(keys) for name, keys in self.keys.items()}
 
     async def work(self, name: str, seconds: float = 0.01) -> int:
-        self.keys.setdefault(name, []).append(raftstate.idempotency_key())
+        self.keys.setdefault(name, []).append(raftstate.idempotency_key() if self._pays else "")
         await asyncio.sleep(seconds)
         return len(self.keys[name])
 
@@ -73,7 +74,7 @@ async def test_later_steps_run_again_with_new_keys_and_old_results_stay_visible(
     with pytest.raises(raftstate.InvalidArgumentError, match="did you mean 'price'"):
         await job.retry(from_step="prize")
     assert await job.retry(from_step="price")
-    with pytest.raises(raftstate.FailedPreconditionError, match="is waiting; cancel it first"):
+    with pytest.raises(raftstate.InvalidArgumentError, match="has no step, wait or child 'price'"):
         await job.retry(from_step="price")
     await settle(queue, run)
     assert await job.result(0) == [1, 2, 2]
@@ -99,7 +100,7 @@ async def test_later_steps_run_again_with_new_keys_and_old_results_stay_visible(
     ],
 )
 async def test_siblings_stay(queue: AsyncQueue, name: str, again: str) -> None:
-    effects = Effects()
+    effects = Effects(pays=False)
 
     async def run(job: AsyncJob) -> None:
         async def branch() -> None:
@@ -216,7 +217,7 @@ async def test_nested_steps(queue: AsyncQueue) -> None:
 async def test_a_step_that_has_only_failed_loses_its_error_and_its_handler(
     queue: AsyncQueue, options: dict[str, Any]
 ) -> None:
-    effects, errors = Effects(), [ValueError("declined")]
+    effects, errors = Effects(pays=False), [ValueError("declined")]
 
     async def run(job: AsyncJob) -> object:
         await effects.step(job, "reserve")

@@ -1,7 +1,6 @@
 """Cancels, retries and `again` lose no work of a job's children, and leave none behind."""
 
 import asyncio
-from contextlib import suppress
 
 import pytest
 
@@ -87,7 +86,6 @@ async def test_the_worker_warns_if_a_task_group_hides_a_cancel(store, caplog, st
     await job.cancel(tidy=True)
     await run(store, trip)
     assert ("except*" in caplog.text) != star
-    assert "may have undone" in (await job.retry_plan()).obstacles[0]
 
 
 @pytest.mark.gate
@@ -109,43 +107,6 @@ async def test_a_branch_with_nothing_to_undo_is_no_reason_for_that_warning(store
     await job.cancel(tidy=True)
     await run(store, trip)
     assert ((await job.timeline())[-1].status, "except*" in caplog.text) == ("cancelled", False)
-
-
-@pytest.mark.gate
-@pytest.mark.parametrize("from_step", [None, "ship"])
-async def test_the_plan_of_a_retry_warns_after_a_cancel_that_has_struck_a_step(store, from_step):
-    @raftstate.job
-    async def order(job: AsyncJobContext) -> None:
-        await job.step("charge", lambda: added.cancel(tidy=True))
-        await job.step("ship", int)
-
-    added = await store.queue(order).add()
-    await run(store, order)
-    assert "may have undone" in (await added.retry_plan(from_step)).obstacles[0]
-
-
-@pytest.mark.gate
-@pytest.mark.parametrize("form", ["call", "map", "join", "not handled"])
-async def test_the_retry_of_a_child_says_that_its_parent_has_handled_the_error(store, caplog, form):
-    @raftstate.job(retries=0)
-    async def shipping(job: AsyncJobContext, _: int) -> None:
-        raise ConnectionError
-
-    @raftstate.job(retries=0)
-    async def order(job: AsyncJobContext) -> None:
-        with suppress(() if form == "not handled" else ConnectionError):
-            if form == "join":
-                await job.join("shipped", [await job.start("ship", shipping, 1)])
-            await (job.map("ship", shipping, [1]) if form == "map" else job.call("ship", shipping, 1))
-        await job.step("refund", int)
-
-    [link] = await (await finished(store, order, shipping)).children()
-    child = await store.queue(shipping).job(link.id)
-    obstacles = " ".join((await child.retry_plan()).obstacles)
-    await child.retry()
-    assert ["has handled its error" in each for each in (obstacles, caplog.text)] == [
-        form != "not handled"
-    ] * 2
 
 
 @pytest.mark.gate

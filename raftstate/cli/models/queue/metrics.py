@@ -17,6 +17,7 @@ JOBS = "raftstate_queue_jobs"
 FIGURES = {
     "raftstate_queue_workers": ("workers", "Workers that are alive."),
     "raftstate_queue_held_jobs": ("held", "Jobs that are on hold until a rollback, or a person's answer."),
+    "raftstate_queue_warned_jobs": ("warned", "Kept jobs with work that may not have been undone."),
     "raftstate_queue_oldest_seconds": ("oldest_s", "For how long a job that could run has waited at most."),
     "raftstate_queue_mean_seconds": ("mean_s", "Mean time of the last 100 jobs that are done."),
 }
@@ -48,6 +49,8 @@ def metrics(options: ClusterOptions, listen: ListenOption = None) -> None:
     `raftstate_queue_workers` the workers that are alive. `raftstate_queue_oldest_seconds` is the longest wait
     of a job that is ready to run. `raftstate_queue_mean_seconds` is the mean time of the last 100 jobs that
     are done. `raftstate_queue_held_jobs` counts the jobs that are on hold after a deploy.
+    `raftstate_queue_warned_jobs` counts the kept jobs with work that may not have been undone, such as a
+    payment that a cancel has left.
     """
     if options.json:
         raise typer.BadParameter("`raftstate queue list --json` has these figures as JSON")

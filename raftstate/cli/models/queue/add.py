@@ -3,34 +3,16 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Annotated, Any
+from typing import Annotated
 
-import msgspec
 import typer
 
-from raftstate.cli._shared.common import parse_json, tell
+from raftstate.cli._shared.common import tell
 from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.cli.models.queue.arguments import LabelOption, json_argument, labels_argument
 from raftstate.errors import RaftstateError
 from raftstate.models import Queue
-from raftstate.models.queue.stored.labels import parse_labels
 from raftstate.models.queue.stored.record import Overlap
-
-LabelOption = Annotated[list[str] | None, typer.Option(metavar="NAME=VALUE", show_default=False)]
-
-
-def labels_argument(label: list[str] | None) -> dict[str, str] | None:
-    """Return the value of the options --label; None: there is none."""
-    return parse_labels(label) if label else None
-
-
-def json_argument(data: str) -> Any:
-    """Return the value of the argument DATA."""
-    try:
-        return parse_json(data, "DATA")
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise typer.BadParameter(
-            f"""DATA must be JSON, such as true, '"text"' or '{{"to": "ann"}}': {error}"""
-        ) from None
 
 
 def add(

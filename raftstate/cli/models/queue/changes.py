@@ -1,0 +1,31 @@
+"""Reports what a command has done with some jobs, and asks before a change that can't be taken back."""
+
+from __future__ import annotations
+
+import sys
+
+import typer
+
+from raftstate.cli._shared.common import (
+    tell,
+)
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.models import Job
+
+
+def report_unchanged(jobs: list[Job], done: str) -> None:
+    """Name the jobs whose status has kept a command from changing them. If there are any, exit with 1."""
+    for job in jobs:
+        tell(f"job {job.id!r} was not {done}: it is {job.status}")
+    if jobs:
+        raise typer.Exit(1)
+
+
+def confirm(options: ClusterOptions, plan: str, question: str, *, yes: bool) -> None:
+    """Show a plan, and ask a person at a terminal. Exits with 1 unless they agree."""
+    asks = not yes and sys.stdin.isatty()
+    if asks or not options.json:
+        typer.echo(plan, err=options.json or (asks and not sys.stdout.isatty()))
+    if asks and not typer.confirm(question, err=True):
+        tell("nothing was done")
+        raise typer.Exit(1)
