@@ -149,9 +149,9 @@ async def record_of(
 
 
 async def encode_step(workflow: str, done_at: datetime, step: StepResult) -> bytes:
-    """Encode a step as one row. Raises InvalidArgumentError if it is too large."""
+    """Encode a step that is no payment as one row. Raises InvalidArgumentError if it is too large."""
     result = codec.encode(step.value, "result")
-    record = await record_of(workflow, done_at, step.name, result, step.error, None, None)
+    record = await record_of(workflow, done_at, step.name, result, step.error, None, Mark(is_keyless=True))
     return step_row(record, record.payload)
 
 

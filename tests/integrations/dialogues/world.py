@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from pydantic import BaseModel
 
+import raftstate
 from raftstate.models.base.steps.running import open_steps
 
 TOOLS = "look", "slow", "refuse", "pay"
@@ -116,5 +117,7 @@ class World:
 
     async def tool(self, name, number):
         self._note((name, number))
+        if open_steps.get():  # in a job, each call is a payment, and no unchanged dialogue may be held
+            raftstate.idempotency_key()
         await asyncio.sleep(0.01 if name == "slow" else 0)
         return Found(number=number, tags=["ä"]) if name == "look" else f"{name} {number}"

@@ -116,7 +116,7 @@ async def test_a_claimed_workflow_does_not_expire(store: raftstate.AsyncClient, 
         assert await cleared(store) == {}
         assert len(await store.workflow("w").list()) == 1
     assert await cleared(store) == {"workflows": 1}
-    assert (await store.range()).kvs == ()
+    assert [row.key for row in (await store.range()).kvs] == [b"\x07workflow life\x00\x07w\x00"]
 
 
 async def test_a_writer_without_keep_does_not_put_back_one_that_was_changed(clock: Clock) -> None:

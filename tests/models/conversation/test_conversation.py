@@ -111,7 +111,7 @@ async def test_large_deletes_are_split_into_several_transactions(
             await run.step(f"{number}", int)
             await run.checkpoint(number)
         await run.delete()
-    assert (await store.range()).kvs == ()
+    assert [row.key for row in (await store.range()).kvs] == [b"\x07workflow life\x00\x07w\x00"]
 
 
 async def test_a_message_appended_during_an_erase_stays(
