@@ -18,7 +18,11 @@ from typing import Any
 
 from tests.compat.lost import lost
 
-BROKEN: dict[str, list[str]] = {}
+BROKEN: dict[str, list[str]] = {
+    "Give `run_graph` an `answer_type`": [
+        "langgraph: langgraph.run_graph: the default of answer_type was ..., is None",
+    ],
+}
 """Words of a step in the changelog -> what doesn't work without that step. Each begins with its topic."""
 
 

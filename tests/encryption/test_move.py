@@ -379,3 +379,24 @@ def test_a_move_ends_although_list_rows_of_a_job_are_stale(plain, store, raw):
     store._run(migration.move(store._async, tell))
     store.forget(ANN)
     assert not [row.key for row in store.scan() if b"secret" in row.value]
+
+
+@pytest.mark.gate
+def test_the_lives_of_workflows_keep_their_numbers_and_owners(plain, store, raw):
+    def key_of(client, name):
+        keys = []
+        with pytest.raises(ZeroDivisionError), client.workflow(name, owner=ANN).claim() as run:
+            run.step("pay", lambda: keys.append(raftstate.idempotency_key()) or 1 / 0)
+        return keys
+
+    first = {name: key_of(plain, name) for name in ("second", "deleted", "forgotten")}
+    for name in first:
+        plain.workflow(name).delete()
+    second = key_of(plain, "second")
+    _init(store)
+    _move(store)
+    assert key_of(store, "second") == second
+    assert key_of(store, "deleted") != first["deleted"]
+    store.workflow("second").delete()
+    store.forget(ANN)
+    assert not raw.range(prefix=b"\x07workflow").kvs

@@ -426,3 +426,22 @@ def test_a_queue_and_an_id_may_have_colons() -> None:
     things = Things(MemoryStore())
     assert str(things.named("job:a:b:c")) == "job b:c of queue a"
     assert str(things.named(r"job:a\:b:c")) == "job c of queue a:b"
+
+
+@gate
+@pytest.mark.parametrize("site", ["plain", "encrypted"], indirect=True)
+def test_a_restored_workflow_has_the_keys_of_its_life(site: Site) -> None:
+    def key_of(name: str) -> list[str]:
+        keys = []
+        with pytest.raises(ZeroDivisionError), site.store.workflow(name).claim() as run:
+            run.step("pay", lambda: keys.append(raftstate.idempotency_key()) or 1 / 0)
+        return keys
+
+    key_of("second")
+    site.store.workflow("second").delete()
+    keys = {name: key_of(name) for name in ("first", "second")}
+    site.back_up()
+    for name in keys:
+        site.store.workflow(name).delete()
+    site.restore(*(f"--only=workflow:{name}" for name in keys))
+    assert {name: key_of(name) for name in keys} == keys

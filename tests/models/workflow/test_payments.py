@@ -319,3 +319,19 @@ def test_a_program_may_call_a_step_again_after_a_payment(store):
             return run.step("ship", lambda: "shipped")
 
     assert [order(fail), order(str)] == ["shipped"] * 2
+
+
+def test_a_user_who_may_not_read_the_number_runs_steps_but_gets_no_key(store, monkeypatch):
+    read_life = lives.read_life
+
+    async def refuse(store, key, timeout=None):
+        if key.startswith(pack((lives.PLACE,))):
+            raise raftstate.PermissionDeniedError("the user lacks the right")
+        return await read_life(store, key, timeout)
+
+    monkeypatch.setattr(lives, "read_life", refuse)
+    with store.workflow("w").claim() as run:
+        run.step("list", list)
+        with pytest.raises(raftstate.PermissionDeniedError, match="Grant the right"):
+            run.step("pay", pay)
+        run.delete()

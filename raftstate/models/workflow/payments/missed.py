@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from raftstate.errors import FailedPreconditionError
+from raftstate.models.base.steps.own import is_of_durable
 from raftstate.models.workflow.steps import Mark
 
 
@@ -47,7 +48,7 @@ class MissedPayments:
             mark = each.mark or Mark()
             self._revisions[each.name] = each.revision
             self._refused_for[each.name] = mark.missed
-            if mark.is_keyless:
+            if mark.is_keyless or (each.mark is None and is_of_durable(each.name)):
                 continue
             self._known.add(each.name)
             if each.revision > saved_at and not mark.is_concurrent:
