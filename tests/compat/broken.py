@@ -19,6 +19,9 @@ from typing import Any
 from tests.compat.lost import lost
 
 BROKEN: dict[str, list[str]] = {
+    "Give `queue cancel` `--no-tidy` to end a job at once": [
+        "commands: queue cancel: --tidy: default: was False, is True",
+    ],
     "Give `run_graph` an `answer_type`": [
         "langgraph: langgraph.run_graph: the default of answer_type was ..., is None",
     ],

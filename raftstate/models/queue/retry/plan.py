@@ -172,6 +172,8 @@ async def plan_for(
     obstacles = [*remedy.obstacles, *await _parent_obstacle(rows, job, timeout)]
     if cancelled := [call.name for call in kept if child_statuses.get(call.part) == "cancelled"]:
         obstacles.append(f"these children were cancelled, and stay so: {format_names(cancelled)}")
+    if exposed := _kept_before_handler(drop, kept):
+        obstacles.append(f"its cancel's handler may also have undone the kept {format_names(exposed)}")
     if unsure := _maybe_nested(history, from_step, kept):
         obstacles.append(
             f"{format_names(unsure)} ran at the same time as {from_step!r:.80}, and the job has not stored"
@@ -187,6 +189,13 @@ async def plan_for(
         len(await drop.unread(rows, job, timeout)),
         tuple(obstacles),
     )
+
+
+def _kept_before_handler(drop: Drop, kept: list[Call]) -> list[str]:
+    """Return the steps that stay, if a cancel goes with its handler. `undone` refuses this for payments."""
+    landed = min((each.moment for call in drop.calls if (each := call.last("cancel"))), default=NEVER)
+    has_handler = any(call.began > landed for call in drop.calls)
+    return [call.name for call in kept if call.last("step")] if has_handler else []
 
 
 def _maybe_nested(history: History, from_step: str | None, kept: list[Call]) -> list[str]:

@@ -159,8 +159,8 @@ class _Past:
         for call in needed[0], self._history.in_order()[0]:
             for name in filter(None, (call.name, call.map_name)):
                 if set(needed) <= set(drop_from(self._history, name, "").calls):
-                    return f"To do that work again, retry from the step {name!r:.200}, or add a new job"
-        return "To do that work again, add a new job"
+                    return f"If that work is undone, repeat it: retry from the step {name!r:.200}"
+        return "If that work is undone, repeat it in a new job"
 
 
 async def interrupted_steps(rows: JobRows, job: JobRecord, history: History, timeout: Timeout) -> list[str]:

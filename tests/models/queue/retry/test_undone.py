@@ -69,6 +69,7 @@ def test_an_order_that_pays_anew_is_refunded_anew(shop: Shop) -> None:
     for _ in range(2):
         job.cancel(tidy=True)
         shop.work()
+        assert "may also have undone the kept 'look up'" in job.retry_plan("charge").obstacles[0]
         assert job.retry(from_step="charge")
         shop.work()
     pack(shop, job)
