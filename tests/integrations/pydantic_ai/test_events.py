@@ -84,7 +84,7 @@ async def test_a_run_waits_for_an_approval_also_after_its_worker_has_died(
     await async_store.workflow("w").delete()
     with pytest.raises(FailedPreconditionError, match="'w' does not wait with this token"):
         await resolve_external_event(async_store, token, APPROVED)
-    assert [row async for row in async_store.scan(prefix="")] == []
+    assert [row.key async for row in async_store.scan(prefix="")] == [b"\x07workflow life\x00\x07w\x00"]
 
 
 async def test_a_wait_can_end_without_an_answer(async_store: raftstate.AsyncClient) -> None:

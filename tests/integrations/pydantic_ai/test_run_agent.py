@@ -420,7 +420,7 @@ async def test_the_draft_drops_a_failed_attempt_and_is_cut_off_when_the_try_fail
     assert [(each.text, each.is_cut_off) for each in await chat.unfinished()] == [("Let me look.", True)]
     await job.retry()
     await work(async_store, reply, job)
-    assert [each.content["content"] for each in await chat.messages()] == ["help", "Done."]
+    assert [each.content["content"] for each in await chat.messages()] == ["help", "", "Done."]
 
 
 async def test_a_cancel_of_a_running_job_cuts_off_the_draft(async_store):
@@ -434,7 +434,7 @@ async def test_a_cancel_of_a_running_job_cuts_off_the_draft(async_store):
     job, chat = await async_store.queue(reply).add("help"), async_store.conversation("chat")
     async with async_store.worker(reply):
         await has_begun.wait()
-        await job.cancel()
+        await job.cancel(tidy=False)
     assert [(each.text, each.is_cut_off) for each in await chat.unfinished()] == [("Wait.", True)]
 
 
