@@ -208,3 +208,12 @@ def test_a_form_fits_its_type(kind, inputs, typed, value):
 def test_a_number_that_json_lacks_is_refused():
     with pytest.raises(raftstate.InvalidArgumentError, match="the answer must be a number"):
         schema_forms.value_in({"data.": "1e999"}, {"type": "number"})
+
+
+def test_a_queue_shows_that_its_limit_differs_from_the_codes(store, server):
+    store.queue("ask", limit=50).set_limits(limit=1)
+    try:
+        assert server.get("jobs", queue="ask")["queue"]["limits_in_code"] == {"limit": 50}
+        assert "limit 1 (code: 50)" in server.ask("/jobs", queue="ask").text
+    finally:
+        store.queue("ask").set_limits()
