@@ -563,3 +563,44 @@ async def test_tools_that_share_a_task_are_refused_before_one_takes_another_s_ap
         assert "a task of its own" in job.error
     else:
         assert (job.status, set(paid)) == ("done", {"ann", "bob"} if "review" in form else {"ann"})
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("stop", ["error", "interrupt"])
+async def test_a_resume_that_skips_the_payment_of_a_finished_node_is_not_held(async_store, stop):
+    paid, failures = [], [OSError("down")] * (stop == "error")
+
+    @raftstate.job(retries=1, wait=0)
+    async def reply(job: raftstate.AsyncJobContext, text: str) -> None:
+        def pay(name: str) -> None:
+            raftstate.idempotency_key()
+            paid.append(name)
+
+        async def first(state):
+            await job.step("first", pay, "first")
+
+        async def second(state):
+            if failures:
+                raise failures.pop()
+            if stop == "interrupt":
+                interrupt("Go on?")
+            await job.step("second", pay, "second")
+
+        await run_graph(job, chain(first, second), {"said": []})
+        await job.step("last", pay, "last")
+
+    job = await start(async_store, reply)
+    if stop == "interrupt":
+        await job.send(job.waiting_for[0].topic, True)
+    await work(async_store, reply, job)
+    assert (job.status, paid) == ("done", ["first", "second", "last"])
+
+
+@pytest.mark.gate
+async def test_a_tidy_cancel_of_a_waiting_graph_ends_without_a_warning(async_store):
+    reply = job_of(chain(ask))
+    job = await start(async_store, reply)
+    await job.cancel(tidy=True)
+    await work(async_store, reply, job)
+    assert job.status == "cancelled"
+    assert [each for each in await job.timeline() if each.kind in ("held", "warning")] == []
