@@ -171,3 +171,20 @@ def test_forgetting_an_owner_takes_the_warning(tmp_path: Path) -> None:
         assert len(warned_rows(store)) == 1
         store.forget("ann", copies_expire=True)
         assert warned_rows(store) == []
+
+
+def test_held_lists_a_reason_once_and_prints_the_command_that_answers_its_jobs(store, run: Run) -> None:
+    add_held(store, "a", "b")
+    [group] = [json.loads(line) for line in run("queue", "held", "invoices", "--json").out.splitlines()]
+    assert (sorted(group["ids"]), group["question"]) == (["a", "b"], REASON)
+    assert run("queue", "held", "invoices", "--answer", "true").code == 2
+    assert "is held for 'typo'" in run("queue", "held", "invoices", "typo", "--answer", "true").err
+    command = run("queue", "held", "invoices").out.decode().splitlines()[3]
+    assert sorted(json.loads(run(*shlex.split(command)[3:], "--json").out)["answered"]) == ["a", "b"]
+    store.work(new_invoice, until_empty=True)
+    assert run("queue", "held", "invoices").out == b"no job of queue 'invoices' is held\n"
+
+
+def test_a_metric_counts_the_jobs_with_warnings(store, run: Run) -> None:
+    add_warned(store)
+    assert b'raftstate_queue_warned_jobs{queue="orders"} 1.0' in run("queue", "metrics").out
