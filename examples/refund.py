@@ -25,6 +25,7 @@ APPROVAL = raftstate.Topic("approval", bool)
 
 def do(what: str) -> str:
     """Stand for a call that must not be repeated."""
+    raftstate.idempotency_key()  # a real call passes this to its provider
     print(what, flush=True)
     return what
 
@@ -35,7 +36,7 @@ def pack(job: JobContext, item: str) -> str:
     return f"a box with a {item}"
 
 
-@raftstate.job(cancel_scope="job")
+@raftstate.job
 def order(job: JobContext, items: list[str]) -> str:
     """Charge, pack, and then ship or refund."""
     careful = job.with_options(retries=5)
@@ -79,7 +80,7 @@ def see_through(cluster: LocalCluster, store: raftstate.Client, job: Job, fate: 
         elif wait.kind == "message" and fate == "approved":
             job.send(APPROVAL, True, id="click-1")
         elif fate == "cancelled":
-            job.cancel(tidy=True)
+            job.cancel()
         else:
             job.wake()
 
