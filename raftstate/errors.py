@@ -122,7 +122,7 @@ class JobFailedError(RaftstateError):
 
 
 class JobCancelledError(RaftstateError):
-    """A job was cancelled with `tidy=True`. A plain job's function gets this once, and may still run steps.
+    """A job was cancelled. A plain job's function gets this once, and may still run steps.
     A typed job gets `raftstate.JobCancelled` instead.
     """
 

@@ -151,12 +151,12 @@ async def held_jobs(world: World, n: int) -> None:
     job = await world.client.queue(changing).add(n)
     await until_it_waits_for(GO.name)
     await world.client.put(f"deployed/{n}", b"")
-    await job.cancel(tidy=True)
+    await job.cancel()
     await until_it_waits_for(HELD)
     async with world.client.worker(changing):
         pass
     await asyncio.sleep(0.2)
-    await job.cancel()
+    await job.cancel(tidy=False)
     await world.client.delete(f"deployed/{n}")
 
 
@@ -178,7 +178,7 @@ async def short_workers(world: World, n: int) -> None:
     async with world.client.worker(task):
         await began.wait()
         if n % 2:
-            await job.cancel()
+            await job.cancel(tidy=False)
         may_end.set()
 
 

@@ -340,29 +340,42 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
             self._message_count = count
         return count is not None
 
-    async def cancel(self, *, tidy: bool = False, timeout: Timeout = None) -> bool:
+    async def cancel(self, *, tidy: bool = True, timeout: Timeout = None) -> bool:
         """End a job that waits or runs, with all jobs below it, or a schedule. Return False if it had ended.
 
         This also reaches the jobs below a child that has ended or expired. The next job of the group may
         start before the worker has stopped this one.
 
-        With `tidy`, the definition's `cancel_scope` says which calls raise the error; see `raftstate.job`. A
-        step that a lost worker may have begun finishes first. A join first waits for the children that have
-        begun, and returns their results if they are done. The job ends as cancelled, or as done if it makes
-        no further call. A job that has never begun is cancelled at once. So is one whose last try has
-        raised, and that has no stored call or child.
+        A worker runs the function's handlers, so the job's status changes later. Running steps finish first.
+        A join first waits for the children that have begun, and returns their results if they are done. The
+        job ends as cancelled, or as done if it makes no further call.
+
+        A job without a step or a child needs no worker, and is cancelled at once. The exception is one that
+        waits in several tasks, or in a function that names the cancel's class.
+
+        If no handler's call follows a payment, the job's timeline and the log name that payment.
 
         Args:
             tidy: let the functions undo their work. Each gets an error once, at its next new step or wait,
                 and may run further ones. A typed job gets `JobCancelled`, and a plain one
-                `JobCancelledError`. False: their workers stop them.
+                `JobCancelledError`. False: end them at once, as a stop button should.
             timeout: seconds for each request to the store.
+
+        Raises:
+            FailedPreconditionError: the job is held, so no handler can run. Free it, or pass `tidy=False`.
         """
         check_flag(tidy, "tidy")
-        return await self._cancel(lambda job: job.status not in ENDED, timeout, tidy)
+        is_cancelled = await self._cancel(lambda job: job.status not in ENDED, timeout, tidy)
+        if not is_cancelled and self._record.hold is not None:
+            raise FailedPreconditionError(
+                f"{self._what} is held, so its handlers can't run. Free it first, or end it without them by"
+                " tidy=False",
+                field="tidy",
+            )
+        return is_cancelled
 
     async def _cancel(self, applies: Callable[[JobRecord], bool], timeout: Timeout, tidy: bool) -> bool:
-        while applies(job := await self._read(timeout)):
+        while applies(job := await self._read(timeout)) and not (tidy and job.hold is not None):
             after = await cancelling.cancel(self._rows, job, tidy, self._rules.keep_s, timeout)
             if after is not None:
                 self._record = after

@@ -9,6 +9,7 @@ from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.arguments import check_whole
 from raftstate.models.queue.stored.adding import queue_name, seconds
 from raftstate.models.queue.stored.record import Rules
+from raftstate.models.queue.stored.retention import KEEP_S
 from raftstate.protocol.limits import check_count, check_flag
 
 Rate = tuple[int, float | timedelta]
@@ -31,7 +32,7 @@ class Settings(NamedTuple):
         retries: int,
         wait: float | timedelta,
         timeout: float | timedelta | None,
-        keep: float | timedelta,
+        keep: float | timedelta | None,
         keep_dead: float | timedelta,
         strict: bool,
         limits: dict[str, Any],
@@ -41,8 +42,9 @@ class Settings(NamedTuple):
         check_whole(retries, "retries", 0)
         check_flag(strict, "strict")
         timeout_s = None if timeout is None else seconds(timeout, "timeout")
-        kept_s = seconds(keep, "keep"), seconds(keep_dead, "keep_dead")
-        return cls(name, Rules(plain, retries, seconds(wait, "wait"), timeout_s, *kept_s, strict), limits)
+        kept_s = KEEP_S if keep is None else seconds(keep, "keep"), seconds(keep_dead, "keep_dead")
+        rules = Rules(plain, retries, seconds(wait, "wait"), timeout_s, *kept_s, strict)
+        return cls(name, rules._replace(has_keep=keep is not None), limits)
 
 
 def given_limits(

@@ -55,7 +55,7 @@ class QueueCalls:
         retries: int = 4,
         wait: float | timedelta = 1.0,
         timeout: float | timedelta | None = None,
-        keep: float | timedelta = 86_400,
+        keep: float | timedelta | None = None,
         keep_dead: float | timedelta = 30 * 86_400,
         limit: int | None = None,
         rate: tuple[int, float | timedelta] | None = None,
@@ -71,7 +71,7 @@ class QueueCalls:
         retries: int = 4,
         wait: float | timedelta = 1.0,
         timeout: float | timedelta | None = None,
-        keep: float | timedelta = 86_400,
+        keep: float | timedelta | None = None,
         keep_dead: float | timedelta = 30 * 86_400,
         limit: int | None = None,
         rate: tuple[int, float | timedelta] | None = None,
@@ -103,7 +103,8 @@ class QueueCalls:
                 the first two deaths of a worker that runs several jobs at once don't count.
             wait: seconds before the first retry. The wait doubles each time, up to an hour.
             timeout: seconds after which a try counts as failed; None: no limit.
-            keep: seconds for which a job that is done or cancelled stays, with its id and its result.
+            keep: seconds for which a job that is done or cancelled stays, with its id and its result. None:
+                a day, or 30 days if it has a payment and an id that you chose; see `idempotency_key`.
             keep_dead: the same for a dead job.
             limit: how many jobs may run at once.
             rate: how many jobs may begin in a period, such as (100, 60).
@@ -145,7 +146,7 @@ class QueueCalls:
         return models.AsyncQueue(self, settings, partial(keep_firing, self), rows)
 
 
-_DEFAULTS = 4, 1.0, None, 86_400, 30 * 86_400, False
+_DEFAULTS = 4, 1.0, None, None, 30 * 86_400, False
 
 
 M_co = TypeVar("M_co", bound=QueueCalls, covariant=True)
@@ -171,7 +172,7 @@ class SyncQueueCalls(SyncWrapper[M_co]):
         retries: int = 4,
         wait: float | timedelta = 1.0,
         timeout: float | timedelta | None = None,
-        keep: float | timedelta = 86_400,
+        keep: float | timedelta | None = None,
         keep_dead: float | timedelta = 30 * 86_400,
         limit: int | None = None,
         rate: tuple[int, float | timedelta] | None = None,

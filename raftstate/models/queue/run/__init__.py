@@ -10,6 +10,7 @@ stored result. That is a *replay*.
 - `outcomes` has the path that all calls share: return the stored result or error, or else begin.
 - `journal` delivers outcomes in the same `order` in every run. Its `writer` stores new ones.
 - `errors` stores errors, `raised` decides which ones a failed try forgets, and `failing` ends that try.
+- `cuts` repeats what a timeout of asyncio has done to a step.
 - `changes` has what a run does after a deploy, and `cancel` what it does after a cancel.
 - `warning` names the steps that may not have been undone.
 - `tasks` tracks the function's tasks. Only `introspection` looks inside them.

@@ -37,7 +37,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import count
-from typing import cast
+from typing import NamedTuple, cast
 
 import msgspec
 
@@ -69,7 +69,8 @@ from raftstate.models.queue.stored.labels import (
 )
 from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import JobRows, log
-from raftstate.models.queue.stored.wait_keys import JobKeys, StepRow, below
+from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX, JobKeys, StepRow, below
+from raftstate.models.queue.stored.wait_record import RunningRecord
 from raftstate.models.queue.timeline.call_order import CallOrder
 from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.protocol.clocks import without_deadlines
@@ -84,6 +85,20 @@ class Suspended(BaseException):
 
     outcome = "suspended"
     """The outcome that telemetry reports on the function's span."""
+
+
+class Stepped(NamedTuple):
+    """The arguments of `JobClaim.note_step`."""
+
+    name: str
+    is_open: bool
+    around: tuple[str, ...]
+
+
+class Paid(NamedTuple):
+    """The argument of `JobClaim.note_payment`."""
+
+    name: str
 
 
 class JobClaim:
@@ -117,10 +132,12 @@ class JobClaim:
         """Sequence numbers for this run's log lines and timeline entries."""
         self.label_hashes: Callable[[Labels], Awaitable[list[bytes]]] = partial(label_hashes, rows.store)
         """A child process has no keys, so it replaces this by a request to its parent."""
-        self.open_steps: dict[str, int] = {}
-        """The steps whose attempts run, or ran when the run was stopped, each with its start in ms."""
-        self.tell_parent: Callable[[str, bool], None] | None = None
-        """In a child process, this passes `note_step` on to the worker."""
+        self.open_steps: dict[str, RunningRecord] = {}
+        """The steps whose attempts run, or ran when the run was stopped."""
+        self.payments: set[str] = set()
+        """The calls that this run knows to be payments; see `timeline.payments`."""
+        self.tell_parent: Callable[[Stepped | Paid], None] | None = None
+        """In a child process, this passes `note_step` and `note_payment` on to the worker."""
 
     @property
     def queue_name(self) -> str:
@@ -160,14 +177,20 @@ class JobClaim:
     def _numbering_log(self) -> asyncio.Lock:
         return asyncio.Lock()
 
-    def note_step(self, name: str, is_open: bool) -> None:
+    def note_step(self, name: str, is_open: bool, around: tuple[str, ...] = ()) -> None:
         """Take note that an attempt of a step begins, or has ended. Threads may call this."""
         if self.tell_parent is not None:
-            self.tell_parent(name, is_open)
+            self.tell_parent(Stepped(name, is_open, around))
         elif is_open:
-            self.open_steps[name] = now_ms()
+            self.open_steps[name] = RunningRecord(name[:NAME_LENGTH_MAX], now_ms(), around)
         elif not self.is_stopped:
             self.open_steps.pop(name, None)
+
+    def note_payment(self, name: str) -> None:
+        """Take note that a call is a payment. Threads may call this."""
+        self.payments.add(name)
+        if self.tell_parent is not None:
+            self.tell_parent(Paid(name))
 
     # ---- writing
 

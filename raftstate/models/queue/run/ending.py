@@ -17,9 +17,11 @@ from raftstate.errors import ConflictError, InvalidArgumentError, JobCancelledEr
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.steps.kept import is_final
 from raftstate.models.queue.run import warning
+from raftstate.models.queue.run.cancel import plain
+from raftstate.models.queue.run.changes import payments
 from raftstate.models.queue.run.changes.hold import check_lost_class
 from raftstate.models.queue.run.claim import Suspended
-from raftstate.models.queue.run.escaping import is_cancel, unwrap_error
+from raftstate.models.queue.run.escaping import is_cancel, names_cancel, unwrap_error
 from raftstate.models.queue.run.failing import end_failed_try, forget_errors
 from raftstate.models.queue.run.raised import linked_errors
 from raftstate.models.queue.run.replay import END
@@ -80,6 +82,9 @@ async def finish(run: JobRun) -> None:
             run.error = final
     with suppress(ConflictError, Suspended):
         await calls.slow.delete_dropped()
+        if calls.hold is None and calls.journal.is_loaded:
+            would_end = isinstance(run.ending, Tidied) or (run.ending is None and _is_tidy(run.error))
+            await payments.settle(run, would_end=would_end)
         if calls.hold is None:
             await _write_pending_reports(run)
 
@@ -99,8 +104,7 @@ def _has_unrelated_error(run: JobRun) -> bool:
     """Return whether the function has failed with an error that came from none of its calls. A retry may then
     succeed.
     """
-    linked = linked_errors(run.error)
-    return bool(linked) and not any(id(each.error) in linked for _, each in run.calls.errors.raised)
+    return run.error is not None and not run.calls.errors.has_caused(run.error)
 
 
 async def _write_pending_reports(run: JobRun) -> None:
@@ -177,14 +181,27 @@ async def conclude(run: JobRun, result: bytes | Failure | Ending | None) -> byte
         except InvalidArgumentError as error:  # the failures of its calls can't be counted, so they must end
             outcome = unstorable_end(error, failure)
             with suppress(InvalidArgumentError):  # `retry` then runs the failed calls again
-                await forget_errors(calls.journal, run.error, run.claim.is_typed)
+                await forget_errors(calls.journal, run.error)
+    elif isinstance(outcome, Parked) and _is_idle(run):
+        outcome = outcome._replace(is_idle=True)
     if isinstance(outcome, Tidied):
-        calls.cancels.doubts += calls.cancels.cut_short
+        calls.cancels.doubts += [*calls.cancels.cut_short, *plain.doubts(run)]
+    if outcome is not None and _is_last_run(run, outcome):
+        for name in (name for name, is_keyless in calls.children.items() if not is_keyless):
+            run.claim.note_payment(name)
     if outcome is not None and calls.hold is None and calls.journal.is_loaded:
         run.warning = await warning.warn(run, _is_last_run(run, outcome), isinstance(outcome, Failure))
     for journal in {journal for journal, _ in calls.errors.raised}:
         journal.errors.release()
     return outcome
+
+
+def _is_idle(run: JobRun) -> bool:
+    """Return whether a function has no child, and waits where it has no handler for a cancel."""
+    calls = run.calls
+    if calls.children or calls.tasks.is_shared or calls.hold is not None:
+        return False
+    return run.error is not None and not names_cancel(run.error)
 
 
 def _is_last_run(run: JobRun, outcome: bytes | Failure | Ending) -> bool:

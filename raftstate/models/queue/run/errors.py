@@ -24,7 +24,7 @@ from raftstate.models.base.tuples import Element, pack, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.run.claim import JobClaim
 from raftstate.models.queue.run.journal.delivery import Journal
-from raftstate.models.queue.run.raised import Raised
+from raftstate.models.queue.run.raised import Raised, linked_errors
 from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import Causes
 from raftstate.models.queue.timeline.history import History
@@ -173,6 +173,11 @@ class StoredErrors:
         if not journal.is_closed:
             journal.errors.add(raised)
         self.raised.append((journal, raised))
+
+    def has_caused(self, error: BaseException) -> bool:
+        """Return whether an error is that of a call, or has one as its cause or in its group."""
+        linked = linked_errors(error)
+        return any(id(each.error) in linked for _, each in reversed(self.raised))
 
     def has_raised(self, error: Exception) -> bool:
         """Return whether a step, a wait or a child has ended with this error."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from traceback import walk_tb
 from typing import Any
 
 from raftstate.errors import JobCancelledError
@@ -16,7 +17,7 @@ class Escaping(BaseException):
 
 
 class JobCancelled(Escaping):
-    """A typed job was cancelled with `tidy=True`. Its function gets this once, and may still run steps.
+    """A typed job was cancelled. Its function gets this once, and may still run steps.
 
     It is no `Exception`, like asyncio's `CancelledError`. Catch it by its name to undo work.
     """
@@ -38,3 +39,11 @@ def is_cancel(error: BaseException | None, *, only: bool = False) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return (all if only else any)(is_cancel(each, only=only) for each in error.exceptions)
     return isinstance(error, JobCancelled | JobCancelledError)
+
+
+def names_cancel(error: BaseException) -> bool:
+    """Return whether one of the program's functions that an error has reached names the cancel's class."""
+    names = {JobCancelled.__name__, JobCancelledError.__name__}
+    frames = (frame for frame, _ in walk_tb(error.__traceback__))
+    foreign = (it for it in frames if not it.f_globals.get("__name__", "").startswith("raftstate."))
+    return any(not names.isdisjoint(frame.f_code.co_names) for frame in foreign)

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from itertools import count
 
 import msgspec
+from msgspec.structs import replace
 
 from raftstate.errors import RaftstateError
 from raftstate.models.base.change import Change, unmoved
@@ -29,7 +30,7 @@ from raftstate.models.queue.stored.record import JobRecord, is_lost
 from raftstate.models.queue.stored.rows import JobRows, log
 from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX, StepRow, below
 from raftstate.models.queue.stored.wait_record import RUNNING_MAX, RunningRecord, RunningStep
-from raftstate.models.queue.timeline.events import running_steps
+from raftstate.models.queue.timeline.events import running_records, running_steps
 from raftstate.protocol.clocks import without_deadlines
 from raftstate.protocol.operations import Delete, Put
 
@@ -42,6 +43,7 @@ _INTERRUPTED_FROM = 2**32
 class _Attempt:
     name: str
     begun_s: float
+    around: tuple[str, ...]
     key: bytes = b""
     """Is set once its row may exist."""
     is_stored: bool = False
@@ -59,6 +61,8 @@ class SlowSteps:
         self._next: asyncio.TimerHandle | asyncio.Task[None] | None = None
         self.interrupted: dict[bytes, RunningStep] = {}
         """The steps that earlier runs have left as running, by the keys of their rows."""
+        self.around: dict[str, tuple[str, ...]] = {}
+        """The steps that each of those has run in."""
         self._not_rerun: set[str] = set()
         """The names of those that have no outcome in this try yet, except the ones that had timed out."""
         self._may_have_old_rows = False
@@ -70,16 +74,18 @@ class SlowSteps:
         job = self._claim.record
         has_rows = await claim.stored(claim.keys.of_run(StepRow.HAS_SLOW_STEPS)) is not None
         if has_rows or job.has_lost_try or (job.attempts and not job.generation):
-            self.interrupted = await running_steps(claim.rows, job, None)
+            records = await running_records(claim.rows, job, None)
+            self.interrupted = {key: each.to_public() for key, each in records.items()}
+            self.around = {each.name: each.around for each in records.values()}
             self._not_rerun = {
                 step.name for step in self.interrupted.values() if not has_timed_out(job, step)
             }
         else:
             self._may_have_old_rows = job.generation > 0
 
-    def begin(self, name: str) -> None:
-        """Take note that a step's function is called now."""
-        self._running[name] = _Attempt(name, time.monotonic())
+    def begin(self, name: str, around: tuple[str, ...]) -> None:
+        """Take note that a step's function is called now, within these steps."""
+        self._running[name] = _Attempt(name, time.monotonic(), around)
         if self._next is None:
             self._tick_after(SLOW_S)
 
@@ -153,7 +159,9 @@ class SlowSteps:
             change += _delete_rows_of_other_tries(self._claim)
         for each in unstored:
             since_ms = now_ms() - int((time.monotonic() - each.begun_s) * 1_000)
-            row = msgspec.msgpack.encode(RunningRecord(each.name[:NAME_LENGTH_MAX], since_ms))
+            has_key = each.name in self._claim.payments
+            record = RunningRecord(each.name[:NAME_LENGTH_MAX], since_ms, each.around, has_key)
+            row = msgspec.msgpack.encode(record)
             change += Change((unmoved(keys.named(StepRow.RESULT, each.name), None),), (Put(each.key, row),))
         with suppress(RaftstateError, Suspended):  # the job's own writes report an outage or a wrong clock
             if await self._claim.commit_once(change):
@@ -187,7 +195,7 @@ async def record_interrupted(claim: JobClaim, rows: JobRows) -> None:
 async def _missing_rows(claim: JobClaim, rows: JobRows) -> Change:
     job = claim.record
     shown = {step.name for step in (await running_steps(rows, job, None, claim.token)).values()}
-    steps = [RunningRecord(name[:NAME_LENGTH_MAX], ms) for name, ms in claim.open_steps.copy().items()]
+    steps = [replace(it, has_key=name in claim.payments) for name, it in claim.open_steps.copy().items()]
     missing = [step for step in steps if step.name not in shown][: RUNNING_MAX - len(shown)]
     if not missing:
         return Change()

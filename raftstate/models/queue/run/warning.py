@@ -7,6 +7,7 @@ steps that it has not replayed:
     has finished                                     if the function has got an error or a cancel
     was recorded as running                          always
     has only failed, perhaps by a timeout            if the function has got a cancel, and not that error
+    is a payment                                     if no call of a handler has followed the cancel
     may have begun in a lost try, without a record   see `_unrecorded_steps`
 
 Any run may also have *doubts*: events that may have kept a handler from its work, such as a cancel that
@@ -29,10 +30,10 @@ from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX, StepRow
 from raftstate.models.queue.stored.wait_record import RunningStep, StoredWarning
 from raftstate.models.queue.timeline.events import TimelineRow
-from raftstate.models.queue.timeline.history import History, format_names
+from raftstate.models.queue.timeline.history import NAMES_WARNED, History, format_names
+from raftstate.models.queue.timeline.payments import UNHANDLED, standing_payments
 from raftstate.protocol.operations import Put
 
-_NAMES_MAX = 60
 _UNNAMED = "a step of its lost try"
 
 _Finding = tuple[list[str] | None, str]
@@ -61,6 +62,8 @@ async def warn(run: JobRun, is_last_run: bool, has_failed: bool) -> str:
     if is_last_run:
         findings[:0] = *_recorded_steps(run, history, running, has_failed), *_unrecorded_steps(run, history)
         findings += _failed_steps(run, history)
+        if calls.cancels.is_told and not has_failed:
+            findings.append((await _unhandled_payments(run, history), UNHANDLED))
     text = _format([(names, reason) for names, reason in findings if names != []])
     stored = StoredWarning(doubts, text, _struck_after_loss(run))
     row = Put(claim.keys.of_run(StepRow.WARNING), codec.encode_row(stored))
@@ -71,6 +74,29 @@ async def warn(run: JobRun, is_last_run: bool, has_failed: bool) -> str:
     elif stored.struck_after_loss != calls.last_warning.struck_after_loss:
         await claim.write_lasting(row)
     return text
+
+
+async def _unhandled_payments(run: JobRun, history: History) -> list[str]:
+    """Return the payments from before a cancel that no step or child of a handler has followed."""
+    calls = run.calls
+    made = calls.journal.errors.calls
+    landed_at = min((it.at for it in calls.journal.errors.raised if is_cancel(it.error)), default=0)
+    work = (it for it in made if it.kind in WORK and it.name not in calls.cancels.raised_in)
+    handling = [it for it in work if it.made_at > landed_at and not calls.handlers.is_owed(it)]
+    by_name = {each.name: each for each in made}
+
+    def is_handled(name: str) -> bool:
+        paid = by_name.get(name)
+        if paid is None or paid.caller not in calls.handlers.told or not paid.lineage:
+            return bool(handling)
+        # Its own task has got the cancel, so the handler of a sibling doesn't count.
+        return any(
+            paid.caller in it.lineage or not set(it.lineage).difference(paid.lineage) for it in handling
+        )
+
+    claim = run.claim
+    payments = await standing_payments(history, claim.lasting_rows, claim.record, None)
+    return [it.name for it in payments if not is_handled([it, *history.outer_steps(it)][-1].name)]
 
 
 def _struck_after_loss(run: JobRun) -> str:
@@ -91,8 +117,8 @@ def of_unreached_cancel(history: History) -> str:
     if not calls:
         return ""
     # A step may be a refund after an error, so this only says what has run.
-    steps = format_names([call.name for call in calls if call.last("step")], _NAMES_MAX)
-    children = format_names([call.name for call in calls if not call.last("step")], _NAMES_MAX)
+    steps = format_names([call.name for call in calls if call.last("step")], NAMES_WARNED)
+    children = format_names([call.name for call in calls if not call.last("step")], NAMES_WARNED)
     text = "its work may not have been undone: each try has failed before a call could raise the cancel"
     return text + f". Finished steps: {steps}" * bool(steps) + f". Children: {children}" * bool(children)
 
@@ -116,7 +142,7 @@ def _format(findings: list[_Finding]) -> str:
         return ""
     names = list(dict.fromkeys(name for names, _ in findings for name in names or ()))
     has_unnamed = any(names is None for names, _ in findings)
-    steps = " and ".join(filter(None, (format_names(names, _NAMES_MAX), _UNNAMED * has_unnamed)))
+    steps = " and ".join(filter(None, (format_names(names, NAMES_WARNED), _UNNAMED * has_unnamed)))
     return f"{steps} may not have been undone: {'; '.join(reason for _, reason in findings)}"
 
 
@@ -203,4 +229,4 @@ def _doubted_steps(run: JobRun, history: History, doubts: list[str]) -> Iterator
         undoing = {call.name for call in run.calls.journal.errors.calls if call.handling is not None}
         names = [call.name for call in finished_calls(history) if (call.map_name or call.name) not in undoing]
         lacks_option = run.calls.cancels.is_told and run.claim.rules.cancel_scope != "job"
-        yield names, "; ".join(doubts) + '. Define the job with cancel_scope="job"' * lacks_option
+        yield names, "; ".join(doubts) + '. Define the job without cancel_scope="call"' * lacks_option

@@ -16,6 +16,7 @@ from raftstate.models.base.middleware import send
 from raftstate.models.base.records import ID_BYTES_MAX, id_component, now_ms
 from raftstate.models.base.store import Timeout, as_one_commit
 from raftstate.models.codec.shapes import PLAIN, Shape
+from raftstate.models.queue.stored.identity import RANDOM_ID
 from raftstate.models.queue.stored.labels import LABELS_ROW, Labels, prepare_labels, unlist
 from raftstate.models.queue.stored.limits import takes_turns
 from raftstate.models.queue.stored.record import JobRecord, queued_us
@@ -80,6 +81,8 @@ def new_job(
         priority=check_count(priority, "priority", -_PRIORITY_MAX, _PRIORITY_MAX),
         group=None if group is None else plain_name(group),
         key=None if key is None else plain_name(key),
+        is_keyless=True,
+        has_lookalike_id=isinstance(id, str) and RANDOM_ID.fullmatch(id) is not None,
     )
     for field, name in (("id", id), ("group", group), ("key", key)):
         if name is not None:

@@ -19,6 +19,7 @@ from hashlib import blake2b
 
 from raftstate.models.base.tuples import Element, pack
 
+RANDOM_ID = re.compile(r"[0-9a-f]{16}")
 _CHILD_ID = re.compile(r"[0-9a-f]{18}")
 """Random ids have 16 digits, so a list can tell the two apart without reading records."""
 _RUN_ID = re.compile(r"(.*)@\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z", re.DOTALL)

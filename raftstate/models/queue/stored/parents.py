@@ -109,7 +109,7 @@ async def _notify(rows: JobRows, old: JobRecord, new: JobRecord | None, timeout:
     if new is None or new.parent is None:
         outcome = ChildOutcome("deleted" if new is None else "replaced")
     else:
-        outcome = ChildOutcome(new.status, new.result, new.failure, new.result_notes)
+        outcome = ChildOutcome(new.status, new.result, new.failure, new.result_notes, new.is_keyless)
     puts = Put(key, msgspec.msgpack.encode(outcome)), Put(keys.of_run(StepRow.CHILD_ENDED), b"")
     change = Change((unmoved(link_key, link),), puts).owned_by(parent.sealed_for)
     if parent.is_under_way and outcome.status in ("dead", "cancelled"):  # the child may outlast its parent

@@ -46,6 +46,8 @@ PROCESS_KILLED = "its process was killed"
 """The same if the process was killed."""
 TIMED_OUT = "it took longer than"
 """The same if the job's timeout has ended it."""
+PAID_KEEP_S = 30 * 86_400
+"""How long a job with a payment keeps its chosen id taken, while a provider may repeat its webhook."""
 ROUND_WARNING_MS = 7 * 86_400_000
 """How long a job that loops keeps the warning of an earlier round."""
 _WARNING_MAX = 4_000
@@ -75,7 +77,9 @@ class Rules(NamedTuple):
     types: Types | None = None
     keep_rounds: int | None = None
     keep_ids_s: float | None = None
-    cancel_scope: CancelScope = "call"
+    cancel_scope: CancelScope = "job"
+    has_keep: bool = False
+    """Whether `keep` was given."""
 
     @property
     def data_shape(self) -> Shape:
@@ -186,6 +190,14 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
     """The steps that may not have been undone."""
     round_warned_ms: int = 0
     """If the warning is from an earlier round: when that has ended."""
+    is_keyless: bool = False
+    """Whether it is known to have no payment so far; see `timeline.payments`."""
+    is_idle: bool = False
+    """Whether its last run was left in a wait at which the function has no handler for a cancel."""
+    has_lookalike_id: bool = False
+    """Whether its caller has chosen an id that has the form of a random one."""
+    keeps_id: bool = False
+    """Whether a payment makes it stay for `PAID_KEEP_S`; see `retention`."""
     is_restricted: bool = False
     is_guarded: bool = False
     """These two are only read; see `former_lists`."""
@@ -290,6 +302,8 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
 
     def ended(self, store: Store, status: Status, keep_s: float) -> JobRecord:
         """Return a copy that has ended now with this status, and expires after `keep_s`."""
+        if self.keeps_id and not self.is_keyless and status != "dead":
+            keep_s = max(keep_s, PAID_KEEP_S)
         keep_ms = int(keep_s * 1e3)
         until_ms = later_ms(store) + keep_ms if keep_ms else earlier_ms(store)
         return replace(

@@ -12,16 +12,25 @@ import msgspec
 from raftstate.models.base.change import Change
 from raftstate.models.base.store import Timeout
 from raftstate.models.codec.codec import decode_row
+from raftstate.models.queue.stored.identity import RANDOM_ID, schedule_id_in
 from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.protocol.operations import Put
 
-_DEFAULT_S = 86_400
+KEEP_S = 86_400
+"""The default."""
 
 
 def chosen_keep_s(rules: Rules) -> float | None:
     """Return a worker's `keep`; None: it has the default."""
-    return None if rules.keep_s == _DEFAULT_S else float(rules.keep_s)
+    return float(rules.keep_s) if rules.has_keep or rules.keep_s != KEEP_S else None
+
+
+def keeps_id(job: JobRecord, rules: Rules) -> bool:
+    """Return whether a job stays longer once it has a payment: its caller has chosen its id."""
+    if rules.has_keep or job.parent is not None:
+        return False
+    return job.has_lookalike_id or not (RANDOM_ID.fullmatch(job.id) or schedule_id_in(job.id))
 
 
 def announce_keep(rows: JobRows, rules: Rules, worker: int) -> Change:

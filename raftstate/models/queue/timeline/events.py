@@ -118,6 +118,10 @@ class TimelineRow(msgspec.Struct, frozen=True, omit_defaults=True):
     """What the row of the dropped step, wait, child or message held."""
     is_keyless: bool = False
     """For a step or an attempt: whether it is known not to have asked for its idempotency key."""
+    is_reaction: bool = False
+    """For these: whether it was made in the handler of an error that came from no call."""
+    contains: tuple[str, ...] = ()
+    """For these: the earlier payments that a deploy has moved into the step."""
     is_change: bool = False
     remark: tuple[Literal["held", "warning"], str] | None = None
     """The kind and the text of an event. The row's own `kind` has no meaning then."""
@@ -183,12 +187,18 @@ async def running_steps(
     rows: JobRows, job: JobRecord, timeout: Timeout, *token: int
 ) -> dict[bytes, RunningStep]:
     """Return the slow steps of one try, or those that any have left, by their keys; see `slow_steps`."""
-    span = below(rows.keys_of(job).running(*token))
+    records = await running_records(rows, job, timeout, *token)
+    return {key: each.to_public() for key, each in records.items()}
+
+
+async def running_records(
+    rows: JobRows, job: JobRecord, timeout: Timeout, *token: int
+) -> dict[bytes, RunningRecord]:
+    """Return `running_steps` as they are stored."""
     found = {}
     with suppress(DataLossError):  # a job can go on without these rows
-        async for row in scan(rows.store, *span, timeout=timeout):
-            step = codec.decode_row(row.value, RunningRecord, "a running step")
-            found[row.key] = RunningStep(step.name, time_of(step.since_ms))
+        async for row in scan(rows.store, *below(rows.keys_of(job).running(*token)), timeout=timeout):
+            found[row.key] = codec.decode_row(row.value, RunningRecord, "a running step")
     return found
 
 

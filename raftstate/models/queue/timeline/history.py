@@ -33,6 +33,7 @@ from raftstate.models.queue.timeline.call_order import ENDS_MAX
 from raftstate.models.queue.timeline.events import TimelineRow
 
 NAMES_SHOWN = 5
+NAMES_WARNED = 60
 _PAUSE = re.compile(r"(.*): before attempt \d+( of call \d+)?", re.DOTALL)
 _ITEM = re.compile(r"(.*)\[\d+\]", re.DOTALL)
 

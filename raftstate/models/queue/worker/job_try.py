@@ -8,6 +8,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Protocol, TypeVar
 
+from msgspec.structs import replace
+
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.records import id_component
 from raftstate.models.base.store import Row
@@ -85,8 +87,12 @@ async def run_try(
     outcome = await ending.conclude(run, outcome)
     if was_stopped and run.claim.open_steps and not isinstance(outcome, bytes | Failure):
         await record_interrupted(run.claim, job._rows)
-    if outcome is None:
-        return  # it was cancelled or taken from this worker, or the worker puts it back
+    if outcome is None:  # it was cancelled or taken from this worker, or the worker puts it back
+        if cut := [name for name in run.claim.open_steps if name in run.claim.payments]:
+            await retrying(partial(recorder.warn_of_cut_payments, record, cut))
+        return
+    if record.is_keyless and (run.claim.payments or run.claim.open_steps):  # a thread may yet ask for its key
+        record = replace(record, is_keyless=False)
 
     # 3. The function has waited, called `again`, given the job back, or handled a tidy cancel.
     if isinstance(outcome, Ending):

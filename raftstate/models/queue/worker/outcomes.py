@@ -70,7 +70,7 @@ def after_requeue(job: JobRecord) -> JobRecord:
 
 def after_loss(store: Store, rules: Rules, job: JobRecord) -> JobRecord:
     """Return a job's record after its worker has died: ready to run again, or dead."""
-    job = job.with_outcome("lost", Failure("its worker died, or lost its lease"))
+    job = replace(job, is_keyless=False).with_outcome("lost", Failure("its worker died, or lost its lease"))
     if job.is_shared and rules.retries:  # without retries, a job must never begin twice
         job = replace(job, excused=job.excused + 1)
     elif job.is_last_try(rules):
@@ -127,7 +127,7 @@ def log_delayed_cancel(rules: Rules, job: JobRecord) -> None:
     """Log that a tidy cancel must wait for a job's retry, and how to end the job sooner."""
     parent = "" if job.parent is None else f" Its parent {job.parent.id!r:.80} may wait as long."
     log.warning(
-        "queue %r: the tidy cancel of job %.200r waits %.0f s for the next try.%s A plain cancel ends this"
+        "queue %r: the tidy cancel of job %.200r waits %.0f s for the next try.%s tidy=False ends this"
         " job now, but undoes none of its steps",
         rules.name,
         job.id,

@@ -17,9 +17,11 @@ from contextlib import suppress
 
 from raftstate.errors import LeaseNotFoundError, OutOfRangeError
 from raftstate.migrations.jobs import migrate_queue
-from raftstate.models.base.scan import ListReader, scan
+from raftstate.models.base.names import gather_in_batches
+from raftstate.models.base.scan import ListReader, has_keys, scan
 from raftstate.models.base.store import Event, Row
-from raftstate.models.queue.cancelling import finish_cancels
+from raftstate.models.queue.cancelling import cancel, finish_cancels
+from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.stored.leftovers import clear_few_queues
 from raftstate.models.queue.stored.record import JobRecord, Rules
 from raftstate.models.queue.stored.rows import JobRows
@@ -74,7 +76,10 @@ class Peers:
             with suppress(OutOfRangeError):  # after a compaction, start over
                 async with rows.store.watch(prefix=rows.key("workers")) as watch:
                     checked_at = await self.check()
+                    await self._end_cancelled_tries()
                     async for event in watch:
+                        if event.kind == "put" and event.key == rows.look_key:
+                            await self._end_cancelled_tries()
                         if event.revision > checked_at and await self._note(event):
                             checked_at = await self.check()
 
@@ -135,6 +140,19 @@ class Peers:
             await rows.repair(row.key for row in dead_claims)
         return pages[0].revision
 
+    async def _end_cancelled_tries(self) -> None:
+        """End the jobs that have a tidy cancel, and have made no call that could raise it."""
+        jobs = [each.job for each in self._tries.values() if each.may_interrupt]
+        await gather_in_batches(self._end_if_cancelled, [job for job in jobs if not _may_have_calls(job)])
+
+    async def _end_if_cancelled(self, job: AsyncJob) -> None:
+        rows = self._rows
+        keys = rows.keys_of(job._record)
+        if await rows.store.get(keys.tidy) is None or await has_keys(rows.store, *keys.steps, None):
+            return
+        if not _may_have_calls(job):  # a call that comes from now on sees the cancel, and begins nothing
+            await cancel(rows, job._record, False, job._rules.keep_s, None)
+
     async def _check_own_tries(self) -> None:
         self.check_count += 1
         if self._tries:
@@ -178,3 +196,7 @@ class Peers:
         """Return whether this worker does periodic work in this TTL."""
         finder = self._finder
         return finder.is_on_duty or self._held.has_leftovers or random.random() * len(finder.workers) < 1
+
+
+def _may_have_calls(job: AsyncJob) -> bool:
+    return job._run.has_calls or job._run.has_asked_store or job._record.has_lost_try

@@ -7,7 +7,7 @@ A *call* is a step, a wait or a child. A *handler* is an `except` or `finally` b
 The cancel *passes over* a call if that call runs as usual, and a later one raises the cancel. Such a call is
 *spared*. A task is *owed* the cancel until one of its calls has raised it.
 
-With `cancel_scope="job"`:
+With `cancel_scope="job"`, the default:
 
 1. Nothing new begins. Running steps get a minute, and children that have begun may end.
 2. Then each task gets the cancel once, in its open call or in its next one.
@@ -24,6 +24,7 @@ must get the cancel. So the scope is *widened*: the cancel reaches all open call
 undone, `run.warning` says so.
 
 - `check` finds out whether a cancel was requested.
+- `plain` keeps a plain job from swallowing it.
 - `landing` decides which call raises it, and when.
 - `handlers` knows which tasks have got it. `groups` keeps a `TaskGroup` from cutting their handlers short.
 """

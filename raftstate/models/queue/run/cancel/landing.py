@@ -3,6 +3,7 @@
 `check_cancel` takes a new call through these questions. The first answer counts.
 
     no cancel is requested, or it has passed over this call       the call goes on
+    a plain job has swallowed the cancel                          the job ends; see `plain`
     recorded calls are still to come, with the scope "job"        the job is held; see `_meet_deploy`
     its task has got the cancel; with "call", any task has        the call goes on, unless it is an older wait
     it is a step that an interrupted run may have begun           the call goes on
@@ -20,7 +21,8 @@ from raftstate.models.base.steps.running import FINISH_S
 from raftstate.models.base.store import Row
 from raftstate.models.codec import codec
 from raftstate.models.queue.run import outcomes
-from raftstate.models.queue.run.changes import hold
+from raftstate.models.queue.run.cancel import plain
+from raftstate.models.queue.run.changes import hold, payments
 from raftstate.models.queue.run.changes.unreplayed import finished_calls, read_history, unreplayed_calls
 from raftstate.models.queue.run.claim import Suspended
 from raftstate.models.queue.run.journal.open_call import Call
@@ -48,6 +50,9 @@ async def is_due(run: JobRun, call: Call, wait: Row | None = None) -> bool:
     call.knows_of_cancel = await run.calls.cancels.look(call)
     if not call.knows_of_cancel or call.is_spared:
         return False
+    if plain.has_swallowed(run, call):
+        await run.until_quiet()  # the handlers of other tasks end first
+        plain.end(run)
     await _meet_deploy(run, call)
     if call.is_spared or not await _is_owed(run, call, wait):
         return False
@@ -103,7 +108,7 @@ async def _meet_deploy(run: JobRun, call: Call) -> None:
         await calls.journal.let_record_go_first(call)
     if is_known or (is_whole and _runs_in_spared_step(run, call)):
         return
-    unreplayed = await unreplayed_calls(run)
+    unreplayed = await unreplayed_calls(run) or (await payments.missed_by(run, call) if is_whole else [])
     if not unreplayed:
         return
     if not is_whole:

@@ -8,7 +8,7 @@ a rollback; see `worker.held`. Or a person answers the question. The answer is s
 again for the same reason.
 
 Changed code or changed arguments alone never hold a job. `check_new_call`, `check_lost_class` and
-`ask_before_cancel` have the three reasons.
+`ask_before_cancel` have three reasons, and `payments` has the fourth.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ async def check_new_call(run: JobRun, call: Call) -> None:
             " this replay has given that call's name to other arguments. Name calls after their data, not"
             " their position. If the job goes on, it does that work again"
         )
-        await _ask(run, f"repeat {call.name}", call.name, question)
+        await ask(run, f"repeat {call.name}", call.name, question)
     await leave_if_held(run, call)
 
 
@@ -75,7 +75,7 @@ async def check_lost_class(run: JobRun, journal: Journal, name: str) -> None:
             " way than the first run. Keep the old name as an alias, or import the class. If the job goes"
             f" on, it {other_way}"
         )
-        await _ask(run, f"class {lost}", name, question)
+        await ask(run, f"class {lost}", name, question)
 
 
 async def ask_before_cancel(run: JobRun, call: Call, unreplayed: list[str]) -> bool:
@@ -85,7 +85,7 @@ async def ask_before_cancel(run: JobRun, call: Call, unreplayed: list[str]) -> b
         f" {format_names(unreplayed)}. If the call was added, answer true: it runs, and the cancel comes"
         " later. If the recorded calls were removed, answer false: the new call gets the cancel"
     )
-    answer = await _ask(run, f"cancel {call.name}", call.name, question)
+    answer = await ask(run, f"cancel {call.name}", call.name, question)
     await leave_if_held(run, call)
     return answer
 
@@ -98,7 +98,7 @@ async def leave_if_held(run: JobRun, call: Call) -> None:
         run.suspend(hold)
 
 
-async def _ask(run: JobRun, reason: str, call: str, question: str) -> bool:
+async def ask(run: JobRun, reason: str, call: str, question: str) -> bool:
     """Return the stored answer for a reason, or put the job on hold."""
     claim = run.claim
     calls = run.calls

@@ -108,6 +108,21 @@ def missed_inner_steps(run: JobRun, history: History) -> list[str]:
     return missed
 
 
+def unordered_inner_calls(history: History, begun: Container[str]) -> set[str]:
+    """Return the calls without an outer step that began while one of these steps was running.
+
+    A step may have made them in a pool of threads.
+    """
+    found = set()
+    until = None
+    for call in history.in_order():
+        if call.name in begun and (end := call.last("step") or call.last("attempt")) is not None:
+            until = end.moment if until is None else max(until, end.moment)
+        elif call.outer is None and until is not None and call.began < until:
+            found.add(call.name)
+    return found
+
+
 def _names_after_last_replayed(steps: Iterable[Call], begun_in_this_run: Container[str]) -> list[str]:
     """Return the steps that may still come. If this run has skipped an earlier one, that was removed."""
     names: list[str] = []

@@ -46,7 +46,6 @@ from raftstate.models.queue.worker.pools.processes import (
     Order,
     Request,
     Setup,
-    Stepped,
     Warned,
     encode_message,
 )
@@ -248,7 +247,7 @@ def _run_order(order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runn
     is_async = inspect.iscoroutinefunction(calls.on_end) if order.has_ended else calls.is_async(job.queue)
     run = job._run
     run.claim.label_hashes = partial(store._ask, "label_hashes")
-    run.claim.tell_parent = lambda name, is_open: parent.send(Stepped(name, is_open))
+    run.claim.tell_parent = parent.send
     run.thread = None if is_async else threading.current_thread()
     run.may_be_killed = True
     try:

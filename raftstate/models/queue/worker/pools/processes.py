@@ -31,6 +31,7 @@ from raftstate.models.base.failures import Failure
 from raftstate.models.base.middleware import send
 from raftstate.models.base.store import Store, clocks_of
 from raftstate.models.queue.job import AsyncJob
+from raftstate.models.queue.run.claim import Paid, Stepped
 from raftstate.models.queue.stored.record import PROCESS_EXITED, PROCESS_KILLED, JobRecord, Rules
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.worker.pools.pool import STOP_S, Calls, OnLateResult, Pool, TryEnd, cannot_start
@@ -98,13 +99,6 @@ class Warned(NamedTuple):
     """A run's warning, sent before its outcome."""
 
     text: str
-
-
-class Stepped(NamedTuple):
-    """An attempt of a step begins, or has ended; see `JobClaim.note_step`."""
-
-    name: str
-    is_open: bool
 
 
 class Early(NamedTuple):
@@ -213,6 +207,9 @@ class _Child:
                 if isinstance(message, Stepped) and self.job is not None:
                     self.job._run.claim.note_step(*message)
                     continue
+                if isinstance(message, Paid) and self.job is not None:
+                    self.job._run.claim.note_payment(message.name)
+                    continue
                 if isinstance(message, Last):
                     self.is_gone = True
                     message = message.outcome
@@ -236,6 +233,7 @@ class _Child:
         store = self.job._rows.store
         if request.method == "send":
             return await self._commit(store, *request.args)
+        self.job._run.has_asked_store = True
         return await getattr(store, request.method)(*request.args, **request.named)
 
     async def _commit(self, store: Store, has_no_deadline: bool, change: Change, *others: Any) -> object:

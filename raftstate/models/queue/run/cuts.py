@@ -1,0 +1,100 @@
+"""Lets a replay cut the steps that an earlier run has cut, as with `asyncio.timeout`.
+
+A step is *cut* if the function cancels it halfway. It has no outcome then, so a replay would run it again,
+perhaps after the refund that its handler has made. So a cut is stored before the handler's first call, or
+when a stopping worker gives the job back. A replay then waits in that step until the function cuts it again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from typing import NamedTuple
+
+from raftstate.models.codec import codec
+from raftstate.models.queue.run.claim import JobClaim
+from raftstate.models.queue.run.introspection import errors_held_by
+from raftstate.models.queue.run.raised import Made
+from raftstate.models.queue.stored.wait_keys import StepRow
+from raftstate.protocol.operations import Delete, Put
+
+_MARGIN_S = 2.0
+"""Extra time in a replay. It reaches the step sooner, so more of the function's timeout is left."""
+
+
+class _Cut(NamedTuple):
+    """After how many seconds a step was cut, and whether a handler of `TimeoutError` has followed."""
+
+    seconds: float
+    is_timeout: bool = False
+
+
+class Cuts:
+    """The cuts of one run."""
+
+    def __init__(self, claim: JobClaim) -> None:
+        self._claim = claim
+        self._cuts: dict[str, list[_Cut]] = {}
+        """The cuts of each step, in the order of its calls."""
+        self._repeated = Counter[str]()
+        """How many of them this run has had."""
+        self.unstored: dict[str, Made] = {}
+        """The steps with new cuts, each with its last call."""
+
+    def note(self, call: Made, seconds: float) -> None:
+        """Take note that the function has cut a step."""
+        self._cuts.setdefault(call.name, []).append(_Cut(seconds))
+        self._repeated[call.name] += 1
+        self.unstored[call.name] = call
+
+    async def store_before(self, call: Made) -> None:
+        """Store the cuts that a new call may react to. Calling the same step again is no reaction."""
+        held = (call.handling, *(error for task in call.lineage[:-1] for error in errors_held_by(task)))
+        is_timeout = any(isinstance(error, TimeoutError) for error in held)
+        for name, cut in list(self.unstored.items()):
+            is_same_way = cut.caller in call.lineage or call.caller in cut.lineage
+            if name == call.name:
+                self._forget_last(name)
+            elif is_timeout or is_same_way:
+                self._cuts[name][-1] = self._cuts[name][-1]._replace(is_timeout=is_timeout)
+                await self._store(name)
+
+    def _forget_last(self, name: str) -> None:
+        del self.unstored[name], self._cuts[name][-1]
+        self._repeated[name] -= 1
+
+    async def store_all(self) -> None:
+        """Store the new cuts."""
+        for name in list(self.unstored):
+            await self._store(name)
+
+    async def _store(self, name: str) -> None:
+        key = self._claim.keys.named(StepRow.CUT, name)
+        cuts = self._cuts[name]
+        await self._claim.write(Put(key, codec.encode_row(cuts)) if cuts else Delete(key))
+        self.unstored.pop(name, None)
+
+    async def take(self, name: str) -> _Cut | None:
+        """Return how an earlier run has cut the call of this step that is made now; None: it has not."""
+        if name not in self._cuts:
+            if (row := await self._claim.stored(self._claim.keys.named(StepRow.CUT, name))) is None:
+                return None
+            stored = codec.decode_row(row.value, list[_Cut] | float, "a cancelled step")
+            self._cuts[name] = stored if isinstance(stored, list) else [_Cut(stored)]
+        if self._repeated[name] == len(self._cuts[name]):
+            return None
+        self._repeated[name] += 1
+        return self._cuts[name][self._repeated[name] - 1]
+
+    async def wait_for(self, name: str, cut: _Cut) -> None:
+        """Give the function the time to cut a step again. If it doesn't, the step may run.
+
+        Raises:
+            TimeoutError: the function's timeout has not ended by now, as if it began before earlier steps.
+        """
+        await asyncio.sleep(cut.seconds + _MARGIN_S)
+        if cut.is_timeout:
+            raise TimeoutError(f"step {name!r:.80} has timed out in an earlier run")
+        self._cuts[name].remove(cut)
+        self._repeated[name] -= 1
+        await self._store(name)
