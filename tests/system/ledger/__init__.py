@@ -13,5 +13,7 @@ trial       takes one case to its end: it works, sends, deploys, cancels and res
 judge       says what is wrong with a ledger, and gives the verdict
 runner      runs many cases at once, also on the code of an earlier commit
 
+The jobs have no options. With `--against`, the earlier commit gets those that make it safe.
+
 Nothing is random. The name of a case says what happens in it, and `--match NAME` tells its story.
 """

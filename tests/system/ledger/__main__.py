@@ -10,12 +10,13 @@ import tempfile
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 from raftstate.errors import FailedPreconditionError
 from tests.system.ledger.cases import Case, all_cases, quick_cases, sample
-from tests.system.ledger.judge import VERDICTS
-from tests.system.ledger.runner import Result, regressions, run_apart, run_here
+from tests.system.ledger.judge import SOUND, VERDICTS
+from tests.system.ledger.runner import Result, holds_compared, regressions, run_apart, run_here
 
 
 def _arguments() -> argparse.Namespace:
@@ -34,9 +35,7 @@ def _arguments() -> argparse.Namespace:
     add("--processes", type=int, default=1, metavar="N")
     add("--json", type=Path, metavar="FILE", help="write the results to this file")
     add("--reuse", type=Path, metavar="FILE", help="take the results from the --json of an earlier run")
-    add(
-        "--against", metavar="COMMIT", help="fail if a case is not right now, but always right on this commit"
-    )
+    add("--against", metavar="COMMIT", help="fail if a ledger is wrong now, but right on this commit")
     add("--share", type=Path, help=argparse.SUPPRESS)  # a child's file: it has names, and gets results
     return parser.parse_args()
 
@@ -74,13 +73,17 @@ def _is_no_worse(given: argparse.Namespace, cases: list[Case], results: dict[str
         except (FailedPreconditionError, FileNotFoundError) as error:
             print(f"SKIPPED the comparison with {given.against}: {error}")
             return True
-        worse = regressions(cases, results, lambda left: run_apart(left, given.lanes, given.processes, code))
-    # Without the option, the load can decide which task gets a cancel. So give this code the same small run.
+        run_release = partial(run_apart, lanes=given.lanes, processes=given.processes, code=code)
+        released = run_release(cases)
+        worse = regressions(cases, results, released, run_release)
+    # The load can decide which task gets a cancel. So give this code the same small run.
     again = run_apart(worse, given.lanes, given.processes) if worse else {}
-    worse = [case for case in worse if again[case.name]["verdict"] != "right"]
+    worse = [case for case in worse if again[case.name]["verdict"] not in SOUND]
     for case in worse:
         print(*_details(f"WORSE: {case.name}", results[case.name], with_story=False))
-    print(f"{len(worse):,} cases are always right on {given.against}, and not now")
+    print(f"\nOn {given.against}, with its safe options:", list(_table(cases, released))[-1], sep="\n")
+    print(holds_compared(cases, results, released))
+    print(f"{len(worse):,} cases always have a right ledger on {given.against}, and not now")
     return not worse
 
 

@@ -54,8 +54,6 @@ class Case:
     fault: str = ""
     place: str = ""
     """The call at which the fault strikes."""
-    has_option: bool = False
-    """Whether the job has `cancel_scope="job"`."""
 
     @property
     def name(self) -> str:
@@ -63,7 +61,7 @@ class Case:
         parts = self.shape.name, f"{self.edit} {self.edited}", deploy, f"{self.fault} {self.place}"
         if not (self.edit or self.fault):
             return f"{self.shape.name} | undisturbed"
-        return " | ".join(filter(str.strip, parts)) + " | with the option" * self.has_option
+        return " | ".join(filter(str.strip, parts))
 
     @property
     def has_cancel(self) -> bool:
@@ -78,6 +76,17 @@ class Case:
         """Whether yes is the true answer to a hold: a call was only added, and no race depends on it."""
         return self.edit in (*ADDITIONS, FAILING) and not self.shape.racing
 
+    @property
+    def renames_payment(self) -> bool:
+        """Whether the edit gives a payment another idempotency key."""
+        return self.edit in ("rename", "make a child of") and is_payment(self.edited)
+
+    @property
+    def has_harmless_edit(self) -> bool:
+        """Whether there is an edit, and it changes no payment's key, no handler's course and no race."""
+        is_risky = self.renames_payment or self.edited in self.shape.racing
+        return self.edit not in ("", FAILING, "rename the error of") and not is_risky
+
 
 def verb_of(call: str) -> str:
     return call.partition(" ")[0]
@@ -91,27 +100,31 @@ def is_step(call: str) -> bool:
     return verb_of(call) not in ("wait", "block")
 
 
+def is_payment(call: str) -> bool:
+    return is_step(call) and verb_of(call) not in ("note", "look")
+
+
 def all_cases() -> list[Case]:
     """Return all cases, always in the same order."""
-    found = []
-    for shape in SHAPES.values():
+    return [
+        case
+        for shape in SHAPES.values()
         for case in (
             Case(shape),
             *_faults(shape),
             *_bugs(shape),
             *_deploys(shape),
             *_deploys_after_kills(shape),
-        ):
-            found += [case, replace(case, has_option=True)] if case.has_cancel else [case]
-    return found
+        )
+    ]
 
 
 def quick_cases(cases: list[Case]) -> list[Case]:
-    """Return few cases that have each shape, each edit and each fault, also with the option."""
+    """Return few cases that have each shape, each edit and each fault."""
     chosen: dict[Case, None] = {}
     traits: list[Callable[[Case], object]] = [
         lambda case: case.edit,
-        lambda case: (case.fault, case.has_option),
+        lambda case: case.fault,
         lambda case: case.shape.name,
     ]
     for trait in traits:
@@ -125,7 +138,7 @@ def quick_cases(cases: list[Case]) -> list[Case]:
 
 
 def sample(cases: list[Case], one_in: int) -> list[Case]:
-    """Return a fixed share. The offset moves, because cases come in pairs: without and with the option."""
+    """Return a fixed share. The offset moves, because the faults of each edit come in the same order."""
     return [case for at, case in enumerate(cases) if at % one_in == at // one_in % one_in]
 
 
@@ -167,7 +180,7 @@ def _edits(shape: Shape) -> Iterator[tuple[str, str]]:
             edits += ["nest", "un-nest", "make a child of"]
         if verb_of(call) in ("note", "wait") and not shape.by_send_or_add:
             edits.append("remove")
-        if is_wait(call):
+        if is_wait(call) or is_payment(call):
             edits.append("rename")
         yield from ((edit, call) for edit in edits)
     yield from ((FAILING, call) for call in shape.guarded)
@@ -198,8 +211,7 @@ def _deploys(shape: Shape) -> Iterator[Case]:
 
 def _deploys_after_kills(shape: Shape) -> Iterator[Case]:
     path = shape.path
-    effects = [call for call in path if is_step(call) and verb_of(call) not in ("note", "look")]
-    effects = [call for call in effects if call not in shape.in_child]
+    effects = [call for call in path if is_payment(call) and call not in shape.in_child]
     faults = ("kill after", "kill and cancel after", *LATE_KILLS)
     faults = [each for each in faults if "cancel" not in each or _can_undo(shape)]
     for edit, edited in _edits(shape):
@@ -212,6 +224,3 @@ def _deploys_after_kills(shape: Shape) -> Iterator[Case]:
                 each for each in faults if each not in LATE_KILLS or edited == place or edit == FAILING
             )
             yield from (Case(shape, edit, edited, KILL, fault, place) for fault in fitting)
-    # A renamed step runs again, as the manual says. Only one that was recorded as running gets a warning.
-    for call in (each for each in effects if each in shape.edited):
-        yield from (Case(shape, "rename", call, KILL, fault, call) for fault in faults if fault in LATE_KILLS)

@@ -2,10 +2,11 @@
 
 right       the ledger is right
 held        the job has stopped to ask, and its ledger is right after a rollback, and after a true yes
-named       the ledger is wrong after a cancel without the option, an added step's error, or a deploy after a
-            kill; and the log, the timeline and Home name the steps
+named       the ledger is wrong after a cancel of the naive program, an added step's error, or a deploy after
+            a kill; and the log, the timeline and Home name the steps
+twice       a renamed payment was paid again, because its worker was killed before anything of it was stored
 excepted    the ledger is wrong after one of the three things that the manual doesn't promise
-wrong       anything else, also a warning that has no cause
+wrong       anything else, also a warning that has no cause, and a hold of unchanged code
 """
 
 from __future__ import annotations
@@ -15,9 +16,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from tests.system.ledger.cases import FAILING, KILL, LATE_KILLS, Case, verb_of
+from tests.system.ledger.cases import FAILING, KILL, LATE_KILLS, Case, is_payment, verb_of
 
-VERDICTS = ("right", "held", "named", "excepted", "wrong")
+VERDICTS = ("right", "held", "named", "twice", "excepted", "wrong")
+SOUND = ("right", "held")
+"""The verdicts of a right ledger."""
 HELD_FOR_GOOD = "held by the old code"
 WARNING = "may not have been undone"
 UNNAMED = "a step of its lost try"
@@ -33,6 +36,8 @@ class Books:
     step_names: dict[str, str] = field(default_factory=dict)
     """The name of the step that has each effect."""
     is_cancelled: bool = False
+    is_cancel_handled: bool = False
+    """Whether a step has begun after the cancel was raised."""
     is_sold_out: bool = False
     """Whether an added step has failed for good."""
     after_cancel: list[str] = field(default_factory=list)
@@ -65,8 +70,12 @@ def verdict(case: Case, books: Books) -> str:
     found = list(problems(case, books))
     if not found:
         return "held" if books.was_held else "right"
-    may_be_named = (case.has_cancel and not case.has_option) or case.edit == FAILING or case.deploy == KILL
-    if may_be_named and all(_is_named(case, each, books) for each in found):
+    may_be_named = (case.has_cancel and case.shape.is_naive) or case.edit == FAILING or case.deploy == KILL
+    untold = [each for each in found if not (may_be_named and _is_named(case, each, books))]
+    repeated = Problem(f"{case.edited} twice", case.edited)
+    if case.edit == "rename" and repeated in found and set(untold) <= {repeated}:
+        return "twice"
+    if not untold:
         return "named"
     is_held_for_good = books.status == HELD_FOR_GOOD and case.shape.exception != "tasks that are done"
     if books.mishap or is_held_for_good:
@@ -86,8 +95,13 @@ def problems(case: Case, books: Books) -> Iterator[Problem]:
     """Yield all that is wrong, the gravest first."""
     counts = Counter(books.effects.values())
     for effect in (each for each, count in counts.items() if count > 1):
-        has_new_key = case.edit in ("rename", "make a child of") and effect == case.edited
-        yield Problem(f"{effect} twice", effect if has_new_key and case.deploy == KILL else None)
+        is_edited = effect == case.edited
+        if is_edited and case.edit == "make a child of" and not is_payment(effect):
+            continue  # under a new name, a step without a key runs again
+        is_unstored = case.deploy == KILL and case.place == effect and case.fault not in LATE_KILLS
+        yield Problem(
+            f"{effect} twice", effect if is_edited and case.renames_payment and is_unstored else None
+        )
     if sum(verb_of(effect) == "buy" for effect in counts) > 1:
         yield Problem("bought from both")
     if books.mishap:
@@ -95,22 +109,31 @@ def problems(case: Case, books: Books) -> Iterator[Problem]:
     yield from _wrong_end(case, books)
     yield from _unsettled(counts)
     # The first step after a kill may have begun, so it finishes with all its inner steps.
-    if case.has_option and not (
-        case.deploy == KILL and (case.edit, verb_of(case.edited)) == ("nest", "block")
-    ):
+    if not (case.deploy == KILL and (case.edit, verb_of(case.edited)) == ("nest", "block")):
         yield from (Problem(f"{effect} began after the cancel") for effect in books.after_cancel)
     if not (books.is_cancelled or books.is_sold_out) and books.was_in_time:
         yield from (Problem(f"{effect} is missing") for effect in _owed(case, books) if not counts[effect])
     for message in sorted(books.accepted - books.read - books.listed):
         yield Problem(f"message {message} is neither read nor listed")
-    has_cause = case.edit or case.has_kill or (case.has_cancel and not case.has_option)
-    # With either scope, a cancel ends a wait in an error's handler, and says so.
+    if books.was_held and not (case.edit or _has_handled_bug(case)):
+        yield Problem("unchanged code is held")
+    # A child's handler does not speak for its parent, nor for its siblings.
+    is_unhandled = case.has_cancel and (case.shape.has_children or not books.is_cancel_handled)
+    has_cause = case.edit or case.has_kill or is_unhandled
+    # A cancel ends a wait in an error's handler, and says so.
     if not has_cause and not all(each.endswith("in an error's handler") for each in books.on_home):
         yield Problem(f"it warns without a cause: {books.on_home[0]:.200}")
 
 
+def _has_handled_bug(case: Case) -> bool:
+    """Return whether a passing bug leads to a handler that pays."""
+    return case.fault == "bug at" and case.shape.is_naive
+
+
 def _wrong_end(case: Case, books: Books) -> Iterator[Problem]:
-    if case.shape.dies_of is not None:
+    if books.status == HELD_FOR_GOOD and _has_handled_bug(case):
+        is_planned = "refund a" in books.effects.values()  # no rollback takes that back
+    elif case.shape.dies_of is not None:
         is_planned = books.status == "dead" and case.shape.dies_of in books.error
     else:
         is_planned = books.status == "done" or (books.status == "cancelled" and books.is_cancelled)

@@ -11,9 +11,10 @@ from types import ModuleType
 from typing import Any
 
 import raftstate
-from tests.system.ledger.cases import verb_of
+from raftstate.models.base.steps import running
+from tests.system.ledger.cases import is_payment, verb_of
 from tests.system.ledger.shapes import order
-from tests.system.ledger.world import FLAKY, SOLD_OUT, World
+from tests.system.ledger.world import FLAKY, IS_EARLIER, SOLD_OUT, World
 
 
 class BugError(Exception):
@@ -50,7 +51,7 @@ class Release:
         async def one_order(job: raftstate.AsyncJobContext, part: str) -> None:
             await order(Calls(self, job, is_child=True), part)
 
-        options: dict[str, Any] = {"wait": 0, **({"cancel_scope": "job"} if case.has_option else {})}
+        options: dict[str, Any] = {"wait": 0, **({"cancel_scope": "job"} if IS_EARLIER else {})}
         self.main = raftstate.job(name=world.name, **options)(
             main_on_thread if case.shape.on_threads else main
         )
@@ -173,10 +174,10 @@ class Calls:
         await self._outcome(self.job.step, name, self._act_on_thread if self._on_thread else self._act, call)
 
     async def _act(self, call: str) -> None:
-        await self._world.act(self._life, call, raftstate.idempotency_key(), self.declined)
+        await self._world.act(self._life, call, _key_of(call), self.declined)
 
     def _act_on_thread(self, call: str) -> None:
-        acting = self._world.act(self._life, call, raftstate.idempotency_key(), self.declined)
+        acting = self._world.act(self._life, call, _key_of(call), self.declined)
         asyncio.run_coroutine_threadsafe(acting, self._world.loop).result()
 
     async def _nest(self, name: str, body: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -187,6 +188,13 @@ class Calls:
             _finish(body())
 
         await self._outcome(self.job.step, name, outer_on_thread if self._on_thread else outer, name)
+
+
+def _key_of(call: str) -> str:
+    """Return the key under which the bank files a step. Only a payment asks the job for it."""
+    if is_payment(call) or not hasattr(running, "step_key"):
+        return raftstate.idempotency_key()
+    return running.step_key()
 
 
 def _finish(coroutine: Coroutine[Any, Any, None]) -> None:

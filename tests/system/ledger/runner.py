@@ -10,6 +10,7 @@ import re
 import subprocess
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,7 +18,9 @@ from typing import TypedDict
 
 from raftstate.models.queue.run import journal
 from tests.system.ledger.cases import Case
+from tests.system.ledger.judge import SOUND
 from tests.system.ledger.trial import Trial
+from tests.system.ledger.world import EARLIER_VARIABLE
 
 ROOT = Path(__file__).resolve().parents[3]
 _IN_MEMORY = Path("/dev/shm")
@@ -99,6 +102,8 @@ def run_here(cases: Sequence[Case], lanes: int) -> dict[str, Result]:
 def run_apart(cases: Sequence[Case], lanes: int, processes: int, code: Path = ROOT) -> dict[str, Result]:
     """Run the cases in new processes, which import `raftstate` from the folder `code`."""
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(code), str(ROOT)])}
+    if code != ROOT:
+        environment[EARLIER_VARIABLE] = "1"
     results: dict[str, Result] = {}
     with tempfile.TemporaryDirectory(prefix="raftstate-ledger-") as folder:
         files, running = [Path(folder, f"{number}.json") for number in range(processes)], []
@@ -122,13 +127,26 @@ def run_apart(cases: Sequence[Case], lanes: int, processes: int, code: Path = RO
 def regressions(
     cases: Sequence[Case],
     results: dict[str, Result],
+    released: dict[str, Result],
     run_release: Callable[[Sequence[Case]], dict[str, Result]],
 ) -> list[Case]:
-    """Return the cases without the option that are not right now, but are right each time on a release."""
-    left = [case for case in cases if not case.has_option and results[case.name]["verdict"] != "right"]
+    """Return the cases whose ledgers are wrong now, but right in `released` and in each further run."""
+    left = [case for case in cases if results[case.name]["verdict"] not in SOUND]
     left = [case for case in left if case.shape.exception != "tasks that are done"]  # right only by chance
-    for _ in range(_TIMES_ON_RELEASE):
-        if left:
+    for run in range(_TIMES_ON_RELEASE):
+        if run and left:
             released = run_release(left)
-            left = [case for case in left if released[case.name]["verdict"] == "right"]
+        left = [case for case in left if released[case.name]["verdict"] in SOUND]
     return left
+
+
+def holds_compared(cases: Sequence[Case], results: dict[str, Result], released: dict[str, Result]) -> str:
+    """Return the figures of the holds, now and on a release."""
+    pairs = {case: (released[case.name]["verdict"], results[case.name]["verdict"]) for case in cases}
+    moves = Counter(pairs.values())
+    harmless = [pair for case, pair in pairs.items() if case.has_harmless_edit]
+    then, now = (sum(pair[side] == "held" for pair in harmless) for side in (0, 1))
+    return (
+        f"{moves['right', 'held']:,} cases went from right to held, and {moves['held', 'right']:,} back."
+        f" Of {len(harmless):,} with a harmless edit, {then:,} were held, and {now:,} are held now."
+    )

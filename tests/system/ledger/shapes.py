@@ -1,11 +1,11 @@
-"""The programs under test. Each is correct, so a wrong ledger is the library's fault.
+"""The programs under test. Each but the naive one is correct, so a wrong ledger is the library's fault.
 
 `await do("charge a")` makes one call. The first word says what it is:
 
     charge, ship, refund    steps on one part of an order; the rest of the name is the part
     buy, pay, book          other steps whose effects count
-    note                    a harmless step, which a deploy may remove
-    look                    a step without an effect, which may run again under another key
+    note                    a harmless step, which asks for no key, and which a deploy may remove
+    look                    a step without an effect or a key, which may run again
     wait                    a `receive`, which the trial answers
     listen                  a `receive` that nobody answers
     block                   a run of steps, which a deploy may nest in a step
@@ -59,6 +59,8 @@ class Shape:
     """A part of the error of which it must die."""
     exception: str | None = None
     """What it does that the manual doesn't promise; see `judge.is_excepted`."""
+    is_naive: bool = False
+    """Whether its handler is `except Exception`, which takes a bug, but no cancel."""
     on_threads: bool = False
     has_children: bool = False
     has_deadline: bool = False
@@ -94,6 +96,21 @@ async def saga(do: Calls) -> None:
         await do.in_any_order("note a", "wait a")
         await do("ship a")
     except JobCancelled:
+        await do("refund a")
+        await do("wait undone")
+        raise
+    await do("wait end")
+
+
+@shape("naive saga", _SAGA["path"], edited="charge a, wait a", is_naive=True)
+@shape("naive saga on threads", _SAGA["path"], is_naive=True, on_threads=True)
+async def naive_saga(do: Calls) -> None:
+    await do("charge a")
+    try:
+        await do("note a")
+        await do("wait a")
+        await do("ship a")
+    except Exception:
         await do("refund a")
         await do("wait undone")
         raise

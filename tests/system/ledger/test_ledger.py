@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from tests.system.ledger.cases import EDITS, FAULTS, Case, all_cases, quick_cases, sample
-from tests.system.ledger.judge import Books, verdict
-from tests.system.ledger.runner import Result, regressions, run_apart
+from tests.system.ledger.cases import EDITS, FAULTS, KILL, Case, all_cases, quick_cases, sample
+from tests.system.ledger.judge import HELD_FOR_GOOD, SOUND, Books, verdict
+from tests.system.ledger.runner import Result, holds_compared, regressions, run_apart
 from tests.system.ledger.shapes import SHAPES
 
 SAGA = SHAPES["saga"]
 CANCEL = Case(SAGA, fault="cancel at", place="wait a")
-CANCEL_WITH_OPTION = Case(SAGA, fault="cancel at", place="wait a", has_option=True)
+NAIVE = SHAPES["naive saga"]
 TOLD = "'charge a' may not have been undone"
 EVERYWHERE = {"logged": [TOLD], "timeline_errors": [TOLD], "on_home": [TOLD]}
 
@@ -60,7 +61,7 @@ def test_cases_that_are_right_on_a_release_are_still_right() -> None:
 
     results = run_apart([case for case in all_cases() if case.name in names], lanes=8, processes=1)
 
-    assert {name: each["verdict"] for name, each in results.items()} == dict.fromkeys(names, "right")
+    assert {name for name, each in results.items() if each["verdict"] in SOUND} == names
 
 
 @pytest.mark.gate
@@ -79,7 +80,7 @@ def test_a_kill_hides_neither_a_struck_refund_nor_a_repeated_one() -> None:
 def test_a_lost_charge_is_named_although_another_task_s_handler_parks_the_job() -> None:
     name = "group | add a wait before charge b | deploy at the kill | kill and cancel after charge b"
 
-    assert_none_is_wrong(cases_named(name, f"{name} | with the option"))
+    assert_none_is_wrong(cases_named(name))
 
 
 @pytest.mark.gate
@@ -122,7 +123,6 @@ def test_the_quick_cases_have_each_shape_edit_and_fault() -> None:
     assert {case.shape.name for case in cases} == set(SHAPES)
     assert {case.edit for case in cases} == {"", *EDITS}
     assert {case.fault for case in cases} == {"", *FAULTS}
-    assert {case.fault for case in cases if case.has_option} == {each for each in FAULTS if "cancel" in each}
 
 
 def books(*effects: str, **facts: Any) -> Books:
@@ -137,7 +137,7 @@ def cancelled(*effects: str, **facts: Any) -> Books:
     ("found", "expected"),
     [
         (books("charge a", "ship a"), "right"),
-        (books("charge a", "refund a", was_held=True), "held"),
+        (books("charge a", "refund a", was_held=True), "wrong: unchanged code is held"),
         (books("charge a", "charge a", "ship a"), "wrong: charge a twice"),
         (books("charge a", "charge a", "ship a", was_held=True), "wrong: charge a twice"),
         (books("charge a"), "wrong: a is neither shipped nor refunded"),
@@ -160,19 +160,67 @@ def test_the_judge_rejects_wrong_books(found: Books, expected: str) -> None:
     assert verdict(Case(SAGA), found) == expected
 
 
-def test_only_the_option_forbids_a_shipment_after_the_cancel() -> None:
+def test_no_shipment_may_begin_after_the_cancel() -> None:
     found = cancelled("charge a", "ship a", after_cancel=["ship a"])
 
-    assert verdict(CANCEL, found) == "right"
-    assert verdict(CANCEL_WITH_OPTION, found) == "wrong: ship a began after the cancel"
+    assert verdict(CANCEL, found) == "wrong: ship a began after the cancel"
 
 
-def test_in_unchanged_code_a_warning_excuses_only_a_cancel_without_the_option() -> None:
+def test_in_unchanged_code_a_warning_excuses_only_a_cancel_of_the_naive_program() -> None:
     found = cancelled("charge a", **EVERYWHERE)
 
-    assert verdict(CANCEL, found) == "named"
-    assert verdict(CANCEL_WITH_OPTION, found) == "wrong: a is neither shipped nor refunded"
-    assert verdict(Case(SAGA), found) == "wrong: a is neither shipped nor refunded"
+    assert verdict(replace(CANCEL, shape=NAIVE), found) == "named"
+    assert verdict(CANCEL, found) == "wrong: a is neither shipped nor refunded"
+    assert verdict(Case(NAIVE), found) == "wrong: a is neither shipped nor refunded"
+
+
+def test_a_cancel_is_a_cause_for_a_warning_only_if_no_handler_follows_it() -> None:
+    handled = cancelled("charge a", "refund a", is_cancel_handled=True, **EVERYWHERE)
+
+    assert verdict(CANCEL, cancelled("charge a", "ship a", **EVERYWHERE)) == "right"
+    assert verdict(CANCEL, handled) == f"wrong: it warns without a cause: {TOLD}"
+
+
+@pytest.mark.parametrize(
+    ("case", "end", "status", "expected"),
+    [
+        (Case(SAGA, "rename", "charge a", "wait a"), "ship a", "done", "held"),
+        (Case(SAGA, "rename", "charge a", "wait a"), "refund a", HELD_FOR_GOOD, "wrong"),
+        (Case(SAGA, fault="kill after", place="charge a"), "ship a", "done", "wrong"),
+        (Case(SAGA, deploy="wait a", fault="bug at", place="note a"), "ship a", "done", "wrong"),
+        (Case(NAIVE, deploy="wait a", fault="bug at", place="note a"), "refund a", HELD_FOR_GOOD, "held"),
+        (Case(NAIVE, deploy="wait a", fault="bug at", place="note a"), "ship a", HELD_FOR_GOOD, "wrong"),
+    ],
+)
+def test_a_hold_needs_an_edit_that_a_rollback_takes_back_or_a_bug_whose_handler_pays(
+    case: Case, end: str, status: str, expected: str
+) -> None:
+    assert verdict(case, books("charge a", end, was_held=True, status=status)).partition(":")[0] == expected
+
+
+@pytest.mark.parametrize(
+    ("deploy", "fault", "place", "expected"),
+    [
+        (KILL, "kill after", "charge a", "twice"),
+        (KILL, "kill long after", "charge a", "wrong: charge a twice"),
+        (KILL, "kill after", "ship a", "wrong: charge a twice"),
+        ("wait a", "", "", "wrong: charge a twice"),
+    ],
+)
+def test_a_renamed_payment_may_be_repeated_only_if_nothing_of_it_was_stored(
+    deploy: str, fault: str, place: str, expected: str
+) -> None:
+    case = Case(SAGA, "rename", "charge a", deploy, fault, place)
+
+    assert verdict(case, books("charge a", "charge a", "ship a", **EVERYWHERE)) == expected
+    assert verdict(case, books("charge a", "charge a")).startswith("wrong")
+
+
+def test_a_note_may_be_repeated_only_under_a_new_name() -> None:
+    found = books("charge a", "note a", "note a", "ship a")
+
+    assert verdict(Case(SAGA, "make a child of", "note a", "wait a"), found) == "right"
+    assert verdict(Case(SAGA, "nest", "note a", "wait a"), found) == "wrong: note a twice"
 
 
 @pytest.mark.parametrize(
@@ -185,7 +233,7 @@ def test_in_unchanged_code_a_warning_excuses_only_a_cancel_without_the_option() 
     ],
 )
 def test_the_log_the_timeline_and_home_must_all_name_each_step(found: Books) -> None:
-    assert verdict(CANCEL, found).startswith("wrong")
+    assert verdict(replace(CANCEL, shape=NAIVE), found).startswith("wrong")
 
 
 @pytest.mark.parametrize(
@@ -204,13 +252,36 @@ def test_only_an_edit_within_a_race_without_a_stored_winner_is_excepted(
     assert verdict(case, books("buy fast", "buy slow")) == f"{expected}: bought from both"
 
 
+def results_of(cases: Sequence[Case], *verdicts: str) -> dict[str, Result]:
+    return {
+        case.name: Result(verdict=each, ledger=[], story=[])
+        for case, each in zip(cases, verdicts, strict=True)
+    }
+
+
 @pytest.mark.parametrize(
-    ("then", "worse"), [(["right", "right", "right"], [CANCEL]), (["right", "right", "wrong: why"], [])]
+    ("then", "now", "worse"),
+    [
+        (["right", "held", "right"], "named", [CANCEL]),
+        (["right", "right", "wrong: why"], "named", []),
+        (["right", "right", "right"], "held", []),
+    ],
 )
-def test_a_case_is_worse_only_if_a_release_has_it_right_each_time(then: list[str], worse: list[Case]) -> None:
-    def results(cases: Sequence[Case], found: str) -> dict[str, Result]:
-        return {case.name: Result(verdict=found, ledger=[], story=[]) for case in cases}
+def test_a_case_is_worse_only_if_a_release_has_its_ledger_right_each_time(
+    then: list[str], now: str, worse: list[Case]
+) -> None:
+    cases = [CANCEL]
+    runs = (results_of(cases, each) for each in then)
 
-    cases, verdicts = [CANCEL, CANCEL_WITH_OPTION], iter(then)
+    assert regressions(cases, results_of(cases, now), next(runs), lambda _: next(runs)) == worse
 
-    assert regressions(cases, results(cases, "held"), lambda left: results(left, next(verdicts))) == worse
+
+def test_the_holds_of_harmless_edits_are_counted_on_each_side() -> None:
+    edits = ("rename", "charge a"), ("remove", "note a"), ("nest", "charge a")
+    cases = [Case(SAGA, *edit, "wait a") for edit in edits]
+    now, then = results_of(cases, "held", "right", "held"), results_of(cases, "right", "held", "held")
+
+    assert holds_compared(cases, now, then) == (
+        "1 cases went from right to held, and 1 back."
+        " Of 2 with a harmless edit, 2 were held, and 1 are held now."
+    )

@@ -9,18 +9,18 @@ from __future__ import annotations
 import asyncio
 import shutil
 import sys
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import raftstate
-from raftstate.errors import ClosedError
+from raftstate.errors import ClosedError, FailedPreconditionError
 from raftstate.protocol.operations import RevokeLease
 from tests.system.ledger import judge
 from tests.system.ledger.cases import KILL, START, Case, is_wait
 from tests.system.ledger.release import Release
-from tests.system.ledger.world import Life, World
+from tests.system.ledger.world import IS_EARLIER, Life, World
 
 HELD = "raftstate.held"
 _LONG_S = 600
@@ -235,6 +235,10 @@ class Trial:
         self.books.was_held = True
         if not question:
             raise StuckError("it is held without a reason")
+        if not (IS_EARLIER or self.books.is_cancelled):
+            with suppress(FailedPreconditionError):
+                await self.job.cancel()
+                raise StuckError("it is held, and has accepted a cancel")
         if self._answers_yes:
             self._tell("YES")
             await self.job.send(HELD, True)
@@ -263,12 +267,13 @@ class Trial:
             self.books.accepted.add(self._sent)
 
     async def _cancel(self) -> None:
-        self.books.is_cancelled = await self.job.cancel(tidy=True)
+        self.books.is_cancelled = await (self.job.cancel(tidy=True) if IS_EARLIER else self.job.cancel())
         self._tell("CANCEL")
 
     async def _retry_from_step(self) -> None:
         self._tell("RETRY from a step")
-        await self.job.cancel()
+        if IS_EARLIER:
+            await self.job.cancel(tidy=False)
         await self.job.retry(from_step=self.case.shape.retry_from)
         if self.case.shape.by_send_or_add:  # their senders can't repeat them, so the job must get them again
             self.books.read.clear()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections import Counter
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
@@ -13,6 +14,9 @@ from raftstate.errors import ClosedError
 from tests.system.ledger.cases import KILL_AS_CANCEL_LANDS, LATE_KILLS, Case, verb_of
 from tests.system.ledger.judge import Books
 
+EARLIER_VARIABLE = "LEDGER_RUNS_EARLIER_CODE"
+IS_EARLIER = EARLIER_VARIABLE in os.environ
+"""Whether `raftstate` is that of an earlier commit. Only that gets options: those that make it safe."""
 FLAKY = "look flaky"
 """A step that fails once, with an error that no shape handles."""
 SOLD_OUT = "look sold out"
@@ -122,6 +126,7 @@ class World:
         is_new = not self.attempts[call] and call not in self._in_begun_steps
         if books.is_cancelled and is_new and verb_of(call) in ("charge", "ship"):
             books.after_cancel.append(call)
+        books.is_cancel_handled |= self._is_cancel_raised
         self.attempts[call] += 1
         self._changed.set()
         if call in self.ends_after:
@@ -161,7 +166,7 @@ class World:
             return
         await self._until(life, lambda: self.has_struck)
         with suppress(TimeoutError):
-            async with asyncio.timeout(_LINGER_S if self.case.has_option else 10 * _LINGER_S):
+            async with asyncio.timeout(_LINGER_S):
                 await self._until(life, lambda: self._is_cancel_raised)
 
     def _kill(self, life: Life) -> None:

@@ -74,6 +74,7 @@ class Code:
 
     async def effect(self, kind: str, name: str, argument: int) -> int:
         """The function of a step. Each attempt has another result."""
+        raftstate.idempotency_key()
         attempt = self.begin_step(name)
         await self.pause()
         self.life.tick()
@@ -201,6 +202,7 @@ class _Scope:
         return await job.sleep(name, _DAY_S if kind == "sleep" else 0.005)
 
     async def _outer(self, name: str, block: Block) -> int:
+        raftstate.idempotency_key()
         if name in self._history.stored and not self._life.is_dead:
             self._history.fail("repeat", f"{name} runs again, though its result is stored")
         try:

@@ -24,6 +24,7 @@ _STUCK_S = 45
 """A job is stuck if nothing happens for so long. The longest wait of a replay is ten seconds."""
 _RUNS_MAX = 200
 _ID = "job"
+_HELD = "raftstate.held"
 _PLANNED = "PlannedError", "JobFailedError", "JobCancelled", "ExceptionGroup"
 """The errors with which a try may fail."""
 
@@ -133,10 +134,12 @@ class Trial:
                 await self._check_tries(job)
                 if not await self._retry(job):
                     return
+            elif held := [wait for wait in job.waiting_for if wait.topic == _HELD]:
+                history.fail("held", f"unchanged code is asked: {held[0].question}")
             elif self._cancel_in is not None and self._cancel_in <= 0:
                 history.note("CANCEL")
                 self._cancel_in, self._is_cancelled = None, True
-                history.figures["cancels"] += await job.cancel(tidy=True)
+                history.figures["cancels"] += await job.cancel()
                 self._has_news.set()
             elif job.status == "waiting" and job.waiting_for and job._record.revision != parked_at:
                 parked_at = job._record.revision
