@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from raftstate.models.codec import codec
 from raftstate.models.queue.run.claim import JobClaim
@@ -27,6 +27,10 @@ class _Cut(NamedTuple):
 
     seconds: float
     is_timeout: bool = False
+
+
+_STORED: Any = list[_Cut] | float
+"""A row has a step's cuts, or only the seconds of one."""
 
 
 class Cuts:
@@ -79,7 +83,7 @@ class Cuts:
         if name not in self._cuts:
             if (row := await self._claim.stored(self._claim.keys.named(StepRow.CUT, name))) is None:
                 return None
-            stored = codec.decode_row(row.value, list[_Cut] | float, "a cancelled step")
+            stored = codec.decode_row(row.value, _STORED, "a cancelled step")
             self._cuts[name] = stored if isinstance(stored, list) else [_Cut(stored)]
         if self._repeated[name] == len(self._cuts[name]):
             return None

@@ -118,8 +118,6 @@ class TimelineRow(msgspec.Struct, frozen=True, omit_defaults=True):
     """What the row of the dropped step, wait, child or message held."""
     is_keyless: bool = False
     """For a step or an attempt: whether it is known not to have asked for its idempotency key."""
-    is_reaction: bool = False
-    """For these: whether it was made in the handler of an error that came from no call."""
     contains: tuple[str, ...] = ()
     """For these: the earlier payments that a deploy has moved into the step."""
     is_change: bool = False

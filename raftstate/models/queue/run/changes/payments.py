@@ -50,7 +50,6 @@ class _Payment(NamedTuple):
         call: the name by which the function asks for it, which for an item of a `map` is that of the map.
         around: the steps that it runs in. A replay skips it with them.
         is_unfinished: it is a child that has not ended, and may yet turn out to have no payment.
-        is_reaction: it was made in the handler of an error that no replay raises again.
         has_timed_out: the job's timeout has interrupted it.
     """
 
@@ -59,7 +58,6 @@ class _Payment(NamedTuple):
     around: frozenset[str]
     is_step: bool = True
     is_unfinished: bool = False
-    is_reaction: bool = False
     has_timed_out: bool = False
 
 
@@ -81,10 +79,8 @@ class Payments:
         if call is None:
             return [each.name for each in payments]
         own = self.earlier.get(call.name)
-        if own is not None and call.kind == "step":  # it keeps its key, but may have been undone since
-            payments = [each for each in payments if each.is_reaction]
-        elif own is not None and own.is_step:  # as a child, that unfinished step would get another key
-            return [own.name]
+        if own is not None and own.is_step:  # a step keeps its key, but a child of its name would get another
+            return [] if call.kind == "step" else [own.name]
         if payments and self._may_come_later(call):
             journals = {self.run.calls.journal, call.journal}
             optional = {name_in(key) for each in journals for key in each.record.optional_calls().copy()}
@@ -212,7 +208,6 @@ async def _recorded(run: JobRun, history: timeline.History) -> list[_Payment]:
             frozenset(each.name for each in (*history.outer_steps(call), *homes.get(call.name, ()))),
             is_step=call.is_step,
             is_unfinished=call.last("child") is not None and call.part not in ended,
-            is_reaction=any(each.entry.is_reaction for each in call.written),
         )
         for call in await payments_in(history, claim.rows, claim.record, None)
     ]
