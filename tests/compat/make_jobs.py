@@ -6,6 +6,7 @@ Each is a SQLite file with rows that this code doesn't write, and that no other 
     woken-COMMIT    the jobs of `messages`, which a message has woken; it stands in the row of its wait
     noted           the jobs of `noted` as 0.3.0 stores them, without notes on their values' types
     agent           a job of `agent_jobs` that waits for an approval; 0.4.0 has stored no compaction step
+    books           the orders of `books`, which 0.8.0 has charged; it has begun to cancel some
     mixed           several releases have worked side by side; see `make_mixed`
 """
 
@@ -122,6 +123,10 @@ def make_agent(releases: Releases) -> None:
     releases.run("434de23a", "from tests.compat import agent_jobs; agent_jobs.main()", "pay")
 
 
+def make_books(releases: Releases) -> None:
+    releases.run(NEWEST, "from tests.compat import books; books.begin(store)")
+
+
 def make_mixed(releases: Releases) -> None:
     """Fill four queues.
 
@@ -139,6 +144,7 @@ SAMPLES: dict[str, Callable[[Releases], None]] = {
     **{f"woken-{commit}": partial(make_woken, commit) for commit in ("434de23a", NEWEST)},
     "noted": make_noted,
     "agent": make_agent,
+    "books": make_books,
     "mixed": make_mixed,
 }
 

@@ -9,7 +9,7 @@ import pytest
 import raftstate
 from raftstate.models.base.tuples import prefix_range, unpack
 from raftstate.testing import JobDriver
-from tests.compat import make_jobs, messages, noted
+from tests.compat import books, make_jobs, messages, noted
 from tests.compat.stored_models import skip_without
 from tests.support.waiting import until
 
@@ -36,6 +36,29 @@ def test_values_without_notes_come_back_with_their_classes(tmp_path):
     url = make_jobs.unpack("noted", tmp_path)
     noted.finish(url)
     noted.check_states(url)
+
+
+@pytest.mark.parametrize("name", books.PROGRAMS)
+def test_orders_that_wait_or_are_being_cancelled_end_with_the_right_books(name, tmp_path):
+    books.paid.clear()
+    with raftstate.connect(make_jobs.unpack("books", tmp_path), timeout=60) as store:
+        jobs = [books.queue_of(store, name).job(id) for id in books.IDS]
+        assert jobs[1].cancel()
+        books.work(store, name)
+        for topic in ("packed", "packed", "returned"):
+            for job in jobs:
+                job.send(topic, "here")
+        books.work(store, name)
+        assert {job.id: [what for id, what in books.paid if id == job.id] for job in jobs} == {
+            "goes on": ["ship"],
+            "waits": ["release", "refund"],
+            "asked": ["release", "refund"],
+            "halfway": ["refund"],
+        }
+        for job, status in zip(jobs, ["done", *["cancelled"] * 3], strict=True):
+            job.refresh()
+            assert job.status == status
+            assert {each.kind for each in job.timeline()}.isdisjoint({"held", "warning"}), job.id
 
 
 @pytest.mark.gate
