@@ -19,6 +19,22 @@ from typing import Any
 from tests.compat.lost import lost
 
 BROKEN: dict[str, list[str]] = {
+    "Pass `tidy=False` to end a job at once": [
+        "python: raftstate.AsyncJob: cancel: the default of tidy was False, is True",
+        "python: raftstate.AsyncQueue: cancel_all: the default of tidy was False, is True",
+        "python: raftstate.Job: cancel: the default of tidy was False, is True",
+        "python: raftstate.Queue: cancel_all: the default of tidy was False, is True",
+    ],
+    "A cancel reaches every task of a job": [
+        "python: raftstate.job: the default of cancel_scope was 'call', is 'job'",
+    ],
+    "Give `keep=` for less": [
+        "python: raftstate.AsyncClient: queue: the default of keep was 86400, is None",
+        "python: raftstate.AsyncTogether: queue: the default of keep was 86400, is None",
+        "python: raftstate.Client: queue: the default of keep was 86400, is None",
+        "python: raftstate.Together: queue: the default of keep was 86400, is None",
+        "python: raftstate.job: the default of keep was 86400, is None",
+    ],
     "Give `queue cancel` `--no-tidy` to end a job at once": [
         "commands: queue cancel: --tidy: default: was False, is True",
     ],

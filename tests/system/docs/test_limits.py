@@ -16,6 +16,7 @@ from raftstate.config.disk_floors import SOFT_FLOOR_BYTES_MAX, default_soft_floo
 from raftstate.config.settings import VOTERS_MAX, ClusterConfig, NodeSettings
 from raftstate.models.queue.stored.adding import DATA_BYTES_MAX
 from raftstate.models.queue.stored.failures import RESULT_BYTES_MAX
+from raftstate.models.queue.stored.retention import KEEP_S
 from raftstate.models.queue.stored.wait_record import WAITS_MAX
 from raftstate.protocol.limits import COMMAND_BYTES_MAX
 from raftstate.server.machine import limits
@@ -47,7 +48,7 @@ ANSWERS = f"{limits.ANSWERS_BYTES_MAX >> 20} MiB, {limits.COMMAND_PAIRS_MAX:,} p
 # First cell of a row -> the beginning of its second cell.
 LIMITS = {
     "history": f"{HISTORY_S / 3_600:g} hour |",
-    "ended job, with its id": f"{default(raftstate.job, 'keep') / DAY_S:g} day;"
+    "ended job, with its id": f"{KEEP_S / DAY_S:g} day;"
     f" {default(raftstate.job, 'keep_dead') / DAY_S:g} days if it is dead",
     "job's data": f"{DATA_BYTES_MAX / 1e6:g} MB",
     "job's result": f"{RESULT_BYTES_MAX / 1e6:g} MB",
