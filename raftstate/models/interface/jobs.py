@@ -13,7 +13,7 @@ from raftstate.models.queue.diagnosis.overview import Overview, overview
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.queue import AsyncQueue, Cancelled
 from raftstate.models.queue.retry.requeue import Retried
-from raftstate.models.queue.stats import count_waits
+from raftstate.models.queue.stats import count_waits, count_warned
 from raftstate.models.queue.stored.adding import encode_data
 from raftstate.models.queue.stored.limits import StoredLimits, cut_starts
 from raftstate.models.queue.stored.rounds import in_round
@@ -43,6 +43,11 @@ async def queue_stall(queue: AsyncQueue) -> Stall | None:
 async def wait_counts(queue: AsyncQueue) -> dict[str, int]:
     """Return how many jobs wait for a question, a message, children, a sleep and any; see `count_waits`."""
     return await count_waits(queue._rows, None)
+
+
+async def warned_count(queue: AsyncQueue) -> int:
+    """Return how many kept jobs have work that may not have been undone."""
+    return await count_warned(queue._rows, None)
 
 
 async def round_overview(job: AsyncJob, round: int, count: int) -> Overview:

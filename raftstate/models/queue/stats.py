@@ -46,7 +46,6 @@ class QueueStats(msgspec.Struct, frozen=True):
             priorities, the lowest may be left out.
         mean_s: the mean duration of the last try, over the last 100 jobs that are done; None: there are none.
         held: jobs that are on hold after a deploy. They also count as delayed.
-        warned: kept jobs with a warning that a payment or another step may not have been undone.
     """
 
     waiting: int
@@ -60,7 +59,6 @@ class QueueStats(msgspec.Struct, frozen=True):
     oldest_s: float
     mean_s: float | None
     held: int = 0
-    warned: int = 0
 
 
 async def stats_of(rows: JobRows, timeout: Timeout) -> QueueStats:
@@ -81,8 +79,12 @@ async def stats_of(rows: JobRows, timeout: Timeout) -> QueueStats:
         oldest_s=(now_ms() - due_ms) / 1_000 if may_have_due_job else 0.0,
         mean_s=mean_s,
         held=counts["held"],
-        warned=counts["warned"],
     )
+
+
+async def count_warned(rows: JobRows, timeout: Timeout) -> int:
+    """Return how many kept jobs have a warning that a payment or another step may not have been undone."""
+    return await _count_rows(ListReader(rows.store, timeout), [rows.warned])
 
 
 async def count_waits(rows: JobRows, timeout: Timeout) -> dict[str, int]:
@@ -104,11 +106,10 @@ async def count_waits(rows: JobRows, timeout: Timeout) -> dict[str, int]:
 
 
 async def _count_lists(rows: JobRows, timeout: Timeout) -> dict[str, int]:
-    """Return the count for each status, for "held", "warned" and "workers", all at one revision."""
+    """Return the count for each status, for "held" and for "workers", all at one revision."""
     spans: dict[str, list[_Span]] = {status: rows.spans_of(status) for status in _STATUSES}
     spans["waiting"] = _exclude_delayed(spans["waiting"], spans["delayed"])
     spans["held"] = [rows.held]
-    spans["warned"] = [rows.warned]
 
     reader = ListReader(rows.store, timeout)
     # The reader's first read chooses the revision, so it must end before the others begin.

@@ -17,7 +17,7 @@ from raftstate.models.base.scan import ListReader
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
 from raftstate.models.interface.job_lists import Concern, JobFilter, JobLine
-from raftstate.models.interface.jobs import dead_by_error, queue_hints, stored_limits
+from raftstate.models.interface.jobs import dead_by_error, queue_hints, stored_limits, warned_count
 from raftstate.models.queue.diagnosis.dead import DeadGroup
 from raftstate.models.queue.diagnosis.hints import Hint
 from raftstate.models.queue.stored.labels import parse_labels
@@ -42,13 +42,15 @@ _HINTS_S = 2.0
 class Queue(msgspec.Struct, frozen=True):
     """A queue with its figures. `limits` also says whether it is paused.
 
-    `limits_in_code`: the code's value of each limit for which an operator has set another.
+    `limits_in_code`: the code's value of each limit for which an operator has set another. `warned`: how
+    many kept jobs have work that may not have been undone.
     """
 
     name: str
     stats: QueueStats
     limits: QueueLimits
     limits_in_code: dict[str, Any]
+    warned: int
 
 
 class Jobs(Page[JobLine], frozen=True):
@@ -90,8 +92,8 @@ async def _page_of_queues(
 
 async def _queue(visitor: Visitor, name: str) -> Queue:
     queue = visitor.client.queue(name)  # this refuses what is no name
-    stats, limits = await asyncio.gather(queue.stats(), stored_limits(queue))
-    return Queue(queue.name, stats, limits.in_force, limits.overridden)
+    stats, limits, warned = await asyncio.gather(queue.stats(), stored_limits(queue), warned_count(queue))
+    return Queue(queue.name, stats, limits.in_force, limits.overridden, warned)
 
 
 def _queue_of(row: Row) -> str:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
+import msgspec
 import typer
 from prometheus_client.metrics_core import GaugeMetricFamily
 from prometheus_client.registry import Collector
@@ -11,6 +13,7 @@ from prometheus_client.registry import Collector
 from raftstate.cli._shared.exporter import ListenOption, export
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client
+from raftstate.models.interface.jobs import warned_count
 
 STATUSES = ("waiting", "delayed", "running", "done", "dead", "cancelled")
 JOBS = "raftstate_queue_jobs"
@@ -27,17 +30,22 @@ class _Queues(Collector):
     def __init__(self, client: Client) -> None:
         self._client = client
 
+    def _figures_of(self, name: str) -> dict[str, Any]:
+        queue = self._client.queue(name)
+        warned = self._client._run(warned_count(queue._async))
+        return {**msgspec.structs.asdict(queue.stats()), "warned": warned}
+
     def collect(self) -> Iterator[GaugeMetricFamily]:
-        queues = {name: self._client.queue(name).stats() for name in self._client.queues()}
+        queues = {name: self._figures_of(name) for name in self._client.queues()}
         jobs = GaugeMetricFamily(JOBS, "Jobs that wait, run or are still kept.", labels=("queue", "status"))
         for name, stats in queues.items():
             for status in STATUSES:
-                jobs.add_metric((name, status), getattr(stats, status))
+                jobs.add_metric((name, status), stats[status])
         yield jobs
         for metric, (field, meaning) in FIGURES.items():
             family = GaugeMetricFamily(metric, meaning, labels=("queue",))
             for name, stats in queues.items():
-                if (value := getattr(stats, field)) is not None:
+                if (value := stats[field]) is not None:
                     family.add_metric((name,), value)
             yield family
 

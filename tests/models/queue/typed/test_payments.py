@@ -10,6 +10,7 @@ from contextlib import suppress
 import pytest
 
 import raftstate
+from raftstate.models.interface.jobs import warned_count
 from raftstate.models.queue.run import cuts, journal
 from tests.models.queue.typed.cancelling import ended
 from tests.models.queue.typed.running import A, B
@@ -250,7 +251,7 @@ async def test_a_cancel_names_the_payments_that_no_handler_has_followed(store, b
     _, warnings = await ended(store, job, order)
 
     assert warnings == ["'charge' may not have been undone: no handler of the cancel has followed"]
-    assert (job.status, (await store.queue(order).stats()).warned) == ("cancelled", 1)
+    assert (job.status, await warned_count(store.queue(order))) == ("cancelled", 1)
 
 
 async def test_the_handler_of_a_sibling_hides_no_payment(store, bank) -> None:
