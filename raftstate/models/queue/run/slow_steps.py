@@ -63,6 +63,8 @@ class SlowSteps:
         """The steps that earlier runs have left as running, by the keys of their rows."""
         self.around: dict[str, tuple[str, ...]] = {}
         """The steps that each of those has run in."""
+        self.wrapped: dict[str, set[str]] = {}
+        """For each of those that had asked for no key, the interrupted steps within it."""
         self._not_rerun: set[str] = set()
         """The names of those that have no outcome in this try yet, except the ones that had timed out."""
         self._may_have_old_rows = False
@@ -77,6 +79,10 @@ class SlowSteps:
             records = await running_records(claim.rows, job, None)
             self.interrupted = {key: each.to_public() for key, each in records.items()}
             self.around = {each.name: each.around for each in records.values()}
+            with_keys = {each.name for each in records.values() if each.has_key}
+            for name, around in self.around.items():
+                for outer in set(around) - with_keys:
+                    self.wrapped.setdefault(outer, set()).add(name)
             self._not_rerun = {
                 step.name for step in self.interrupted.values() if not has_timed_out(job, step)
             }
@@ -95,13 +101,16 @@ class SlowSteps:
 
         The outcome also ends the step's earlier interruptions. Otherwise no cancel could land in it any more.
         A failure doesn't while interrupted steps have yet to run that may be its inner steps.
+        A result ends those of the steps that had only wrapped this one, if a deploy has removed them.
         """
         attempt = self._running.pop(name, None)
         self._not_rerun.discard(name)
         earlier = []
         order = self._claim.call_order
         if not (has_failed and any(order.may_run_in(each, name) for each in self._not_rerun)):
-            keys = [key for key, step in self.interrupted.items() if step.name == name]
+            removed = (it for it, inner in self.wrapped.items() if name in inner and it not in order.began)
+            names = {name} if has_failed else {name, *removed}
+            keys = [key for key, step in self.interrupted.items() if step.name in names]
             earlier = [Delete(key) for key in keys[:RUNNING_MAX]]
         if attempt is None or not attempt.key:
             yield tuple(earlier)

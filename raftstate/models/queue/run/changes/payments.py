@@ -51,6 +51,7 @@ class _Payment(NamedTuple):
         around: the steps that it runs in. A replay skips it with them.
         is_unfinished: it is a child that has not ended, and may yet turn out to have no payment.
         has_timed_out: the job's timeout has interrupted it.
+        wrapped: see `SlowSteps.wrapped`. A run that comes to one of these has got as far as the step had.
     """
 
     name: str
@@ -59,6 +60,7 @@ class _Payment(NamedTuple):
     is_step: bool = True
     is_unfinished: bool = False
     has_timed_out: bool = False
+    wrapped: frozenset[str] = frozenset()
 
 
 @dataclass
@@ -109,7 +111,9 @@ class Payments:
             name for name in unordered_inner_calls(self.history, passed) if short_name(name) not in listed
         }
         for each in left:
-            is_given_up = each.has_timed_out and calls.cancels.is_told
+            is_given_up = (each.has_timed_out and calls.cancels.is_told) or not each.wrapped.isdisjoint(
+                passed
+            )
             if each.around.isdisjoint(passed) and each.name not in inner and not is_given_up:
                 yield each
 
@@ -225,6 +229,7 @@ async def _interrupted(run: JobRun, history: timeline.History) -> list[_Payment]
             step.name,
             frozenset(run.calls.slow.around.get(step.name, ())),
             has_timed_out=has_timed_out(claim.record, step),
+            wrapped=frozenset(run.calls.slow.wrapped.get(step.name, ())),
         )
         for step in steps
         if step.name not in own
