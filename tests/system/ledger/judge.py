@@ -115,7 +115,7 @@ def problems(case: Case, books: Books) -> Iterator[Problem]:
         yield from (Problem(f"{effect} is missing") for effect in _owed(case, books) if not counts[effect])
     for message in sorted(books.accepted - books.read - books.listed):
         yield Problem(f"message {message} is neither read nor listed")
-    if books.was_held and not (case.edit or _has_handled_bug(case)):
+    if books.was_held and not (case.edit or _has_handled_bug(case) or case.shape.is_unordered):
         yield Problem("unchanged code is held")
     # A child's handler does not speak for its parent, nor for its siblings.
     is_unhandled = case.has_cancel and (case.shape.has_children or not books.is_cancel_handled)

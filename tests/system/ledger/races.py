@@ -109,7 +109,7 @@ async def late_pay_run_by_position(do: Calls) -> None:
     await late_pay_run(do, by_position=True)
 
 
-@shape("late pay run by data", **_LATE_PAY_RUN)
+@shape("late pay run by data", **_LATE_PAY_RUN, is_unordered=True)
 async def late_pay_run_by_data(do: Calls) -> None:
     await late_pay_run(do, by_position=False)
 

@@ -61,6 +61,8 @@ class Shape:
     """What it does that the manual doesn't promise; see `judge.is_excepted`."""
     is_naive: bool = False
     """Whether its handler is `except Exception`, which takes a bug, but no cancel."""
+    is_unordered: bool = False
+    """Whether each run makes its payments in another order. That looks like a rename, and gets a yes."""
     on_threads: bool = False
     has_children: bool = False
     has_deadline: bool = False

@@ -85,6 +85,17 @@ def test_a_lost_charge_is_named_although_another_task_s_handler_parks_the_job() 
 
 @pytest.mark.gate
 @pytest.mark.sqlite
+def test_a_step_that_only_held_an_interrupted_payment_can_be_removed() -> None:
+    cases = cases_named(
+        "saga | un-nest charge a | deploy at the kill | kill long after charge a",
+        "again | un-nest charge 1 | deploy at the kill | kill and cancel long after charge 1",
+    )
+
+    assert [each["verdict"] for each in run_apart(cases, lanes=2, processes=1).values()] == ["right"] * 2
+
+
+@pytest.mark.gate
+@pytest.mark.sqlite
 @pytest.mark.case(194)
 def test_a_restore_repeats_no_charge_of_a_child() -> None:
     assert_none_is_wrong(cases_named("call | restore at wait go"))
@@ -214,6 +225,13 @@ def test_a_renamed_payment_may_be_repeated_only_if_nothing_of_it_was_stored(
 
     assert verdict(case, books("charge a", "charge a", "ship a", **EVERYWHERE)) == expected
     assert verdict(case, books("charge a", "charge a")).startswith("wrong")
+
+
+def test_payments_in_no_fixed_order_may_be_held_but_not_repeated() -> None:
+    case, paid = Case(SHAPES["late pay run by data"]), ("pay a", "pay b", "pay c")
+
+    assert verdict(case, books(*paid, was_held=True)) == "held"
+    assert verdict(case, books(*paid, "pay a", was_held=True)) == "wrong: pay a twice"
 
 
 def test_a_note_may_be_repeated_only_under_a_new_name() -> None:

@@ -239,7 +239,7 @@ class Trial:
             with suppress(FailedPreconditionError):
                 await self.job.cancel()
                 raise StuckError("it is held, and has accepted a cancel")
-        if self._answers_yes:
+        if self._answers_yes or self.case.shape.is_unordered:
             self._tell("YES")
             await self.job.send(HELD, True)
         elif self._release is not self._old:
