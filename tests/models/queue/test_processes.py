@@ -70,3 +70,26 @@ def test_a_child_ends_with_its_killed_parent(url: str) -> None:
             killed_s = time.monotonic()
             assert select.select([parent.stdout], [], [], 60)[0], "the child still has its stdout open"
             print(f"\nthe child ended {time.monotonic() - killed_s:.3f} s after its parent was killed")
+
+
+def charge_as_told(job) -> None:
+    job.step(Path(job.data).read_text(), raftstate.idempotency_key)
+    job.receive("go")
+
+
+def test_a_child_process_knows_its_payments(url: str, tmp_path: Path) -> None:
+    name = tmp_path / "name"
+    with raftstate.connect(url, timeout=60) as client:
+        queue = client.queue("q")
+        job = queue.add(str(name), id="order-7")
+        seen = []
+        for code in "charge", "card", "charge":
+            name.write_text(code)
+            queue.work(charge_as_told, processes=1, until_empty=True)
+            job.refresh()
+            seen.append([wait.name for wait in job.waiting_for])
+            if code == "charge" and job.status == "waiting":
+                job.send("go", None)
+
+    assert seen == [["go"], ["held: payment charge"], []]
+    assert job._async._record.until_ms / 1_000 > time.time() + 29 * 86_400

@@ -285,7 +285,7 @@ async def test_a_hard_cancel_names_the_payment_that_it_cuts(store, bank) -> None
     async def order(job: raftstate.AsyncJobContext) -> None:
         await job.step("charge", charge, job.id)
 
-    job, warnings = await ended(store, await store.queue(order).add(), order)
+    _, warnings = await ended(store, await store.queue(order).add(), order)
 
     assert [text.partition(" may not")[0] for text in warnings] == ["'charge'"]
 
