@@ -26,7 +26,7 @@ def url(tmp_path_factory) -> str:
         retried.refresh()
         left_behind = Put(rows.key("warned", -retried._async._record.until_ms, "retried"), b"")
         retried.retry()
-        retried.cancel()
+        retried.cancel(tidy=False)
         store._run(rows.commit(Change((), (left_behind,))))
         add_held(store, "held")
     return url

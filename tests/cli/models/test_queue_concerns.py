@@ -129,7 +129,7 @@ def test_the_warning_of_a_cancel_is_shown_until_a_retry_or_a_delete(store, run: 
     assert len(warned_rows(store)) == 1
     job.retry()
     assert (shown(run, "orders", "warned")["warning"], warned_rows(store)) == (None, [])
-    job.cancel()
+    job.cancel(tidy=False)
     assert (shown(run, "orders", "warned")["warning"], warned_rows(store)) == (None, [])
     add_warned(store, "deleted").delete()
     assert warned_rows(store) == []

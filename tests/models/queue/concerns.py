@@ -13,7 +13,7 @@ REASON = (
 )
 WARNING = (
     "'charge' may not have been undone: the function has not come to the finished 'charge'; a deploy has"
-    " put '<audit>' before recorded calls. Define the job with cancel_scope=\"job\""
+    " put '<audit>' before recorded calls. Define the job without cancel_scope=\"call\""
 )
 
 
@@ -32,10 +32,10 @@ def release(name: str, *, has_audit: bool, **options):
     return sale
 
 
-order = release("orders", has_audit=False)
-invoice = release("invoices", has_audit=False, cancel_scope="job")
-new_order = release("orders", has_audit=True)
-new_invoice = release("invoices", has_audit=True, cancel_scope="job")
+order = release("orders", has_audit=False, cancel_scope="call")
+invoice = release("invoices", has_audit=False)
+new_order = release("orders", has_audit=True, cancel_scope="call")
+new_invoice = release("invoices", has_audit=True)
 
 
 def add_cancelled(store: raftstate.Client, definition, *ids: str, owner: str | None = None) -> list[Job]:

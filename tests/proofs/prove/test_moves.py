@@ -158,7 +158,7 @@ def test_a_cancel_that_was_interrupted_reaches_the_children_after_a_move(stores,
     work(stores.first, parents=ask)
     with monkeypatch.context() as patch:
         patch.setattr(cancelling, "_finish_pending", interrupted)
-        job.cancel()
+        job.cancel(tidy=False)
     store = stores.copy("move")
     store.upkeep()
     assert [each.status for each in store.queue("children").jobs()] == ["cancelled"] * 3
