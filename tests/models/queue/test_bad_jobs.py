@@ -78,7 +78,7 @@ async def test_a_late_result_counts_unless_the_job_has_moved_on(
         await end_leases(store)
         second = (await held.began.get())._record
         if since in ("cancel", "retry by hand"):
-            await job.cancel()
+            await job.cancel(tidy=False)
         if since == "retry by hand":
             await job.retry()
         if since == "failure":
@@ -203,7 +203,7 @@ def test_threads_have_a_bound_and_hooks(url: str) -> None:
             pool = worker._async._pool
             for job in jobs[:3]:
                 began.acquire()
-                assert [job.cancel(), job.retry()] == [True, True]
+                assert [job.cancel(tidy=False), job.retry()] == [True, True]
             while len(pool.abandoned_calls) < 3:
                 queue.stats()
             assert (pool.idle, told) == (0, ["start", "a", "start", "b", "start", "c"])

@@ -122,11 +122,11 @@ async def test_a_cancel_goes_down_the_tree(
     if finisher == "upkeep":
         with monkeypatch.context() as patch:
             patch.setattr(cancelling, "_finish_pending", lambda *_: asyncio.sleep(0))
-            await job.cancel()
+            await job.cancel(tidy=False)
         assert len(await ids(queue, status="waiting")) == 5
         await store.upkeep()
     else:
-        await job.cancel()
+        await job.cancel(tidy=False)
     assert sorted([each.status async for each in queue.jobs()]) == ["cancelled"] * 6 + ["done"]
     assert not (await store.range(*queue._rows.span("cancelling"))).kvs
 

@@ -256,8 +256,8 @@ async def test_a_pause_of_the_process_does_not_show_a_younger_step_first(
     monkeypatch.setattr(slow_steps, "time", SimpleNamespace(monotonic=lambda: next(times_s)))
     keys = SimpleNamespace(running=lambda *_: b"key")
     steps = slow_steps.SlowSteps(SimpleNamespace(is_stopped=False, token=1, keys=keys))
-    steps.begin("older")
-    steps.begin("younger")
+    steps.begin("older", ())
+    steps.begin("younger", ())
     for _ in range(2):
         steps.close()
         steps._tick()

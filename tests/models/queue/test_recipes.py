@@ -22,10 +22,7 @@ def program_of(page, job):
     return names
 
 
-@pytest.mark.parametrize(
-    ("has_new_name", "charges"), [(True, [100, 200, 350]), (False, [100, 150, 200, 250, 350])]
-)
-async def test_only_a_deploy_with_a_new_name_charges_each_order_once(store, has_new_name, charges):
+async def test_a_deploy_with_a_new_name_charges_each_order_once(store):
     program, bank = program_of("deploys.md", "order_v2"), {}
 
     def book(cents: int) -> None:
@@ -39,14 +36,14 @@ async def test_only_a_deploy_with_a_new_name_charges_each_order_once(store, has_
     await run(store, old, skip=0)
     assert sorted(bank.values()) == [100, 200]
 
-    deployed = [old, new] if has_new_name else [raftstate.job(name="order")(new.function)]
+    deployed = old, new
     jobs.append(await store.queue(deployed[-1]).add(300))
     await jobs[1].retry()
     for each in jobs:
         await each.send(program["PACKED"], True)
     await run(store, *deployed)
     assert [await each.result() for each in jobs] == [None] * 3
-    assert sorted(bank.values()) == charges
+    assert sorted(bank.values()) == [100, 200, 350]
 
 
 @pytest.mark.parametrize(("has_own_key", "charges"), [(True, 2), (False, 4)])

@@ -90,7 +90,7 @@ async def test_a_cancel_in_a_together_reaches_the_children(
         await (job.join("end", children) if children else job.receive("never"))
 
     async def cancel(t: raftstate.AsyncTogether) -> None:
-        await (await t.queue("q").job("top")).cancel()
+        await (await t.queue("q").job("top")).cancel(tidy=False)
 
     await queue.add(2, id="top")
     await settle(queue, run)

@@ -116,7 +116,7 @@ async def test_a_cancelled_job_is_stopped_and_can_write_nothing_more(store: raft
         await queue.add(id="b")
         await held.began.get()
         waiting = asyncio.create_task(job.result())
-        assert [await job.cancel(), await job.cancel()] == [True, False]
+        assert [await job.cancel(tidy=False), await job.cancel()] == [True, False]
         assert await held.stopped.get() == "a"
         with pytest.raises(raftstate.JobFailedError, match="was cancelled"):
             await waiting

@@ -43,15 +43,17 @@ class Line:
         return await self._execute(operation, *args, **kwargs)
 
 
+@pytest.mark.parametrize("tidy", [False, True])
 async def test_a_job_is_stopped_if_it_was_cancelled_before_the_answer_to_its_claim(
-    store: raftstate.AsyncClient,
+    store: raftstate.AsyncClient, tidy: bool
 ) -> None:
     queue, held = store.queue("q"), Held()
 
     async def cancel_meanwhile(send: Send) -> object:
         answer = await send()
-        await job.cancel()
-        await worker._runners.each[0]._peers.check()  # as its watch makes it do
+        await job.cancel(tidy=tidy)
+        peers = worker._runners.each[0]._peers
+        await (peers._end_cancelled_tries() if tidy else peers.check())  # as its watch makes it do
         return answer
 
     job, worker = await queue.add(id="a"), queue.worker(held, grace=0)

@@ -68,6 +68,8 @@ class Peers:
         """Set by the first listing. Until then, the worker takes itself for the only one."""
         self.check_count = 0
         """How often this has begun to look for jobs that were taken from this worker."""
+        self.cancel_count = 0
+        """The same for tidy cancels."""
 
     async def follow(self) -> None:
         """Put back the jobs of dead workers, and stop jobs that were taken from this one."""
@@ -141,12 +143,18 @@ class Peers:
         return pages[0].revision
 
     async def _end_cancelled_tries(self) -> None:
-        """End the jobs that have a tidy cancel, and have made no call that could raise it."""
-        jobs = [each.job for each in self._tries.values() if each.may_interrupt]
-        await gather_in_batches(self._end_if_cancelled, [job for job in jobs if not _may_have_calls(job)])
+        self.cancel_count += 1
+        await gather_in_batches(self.end_if_cancelled, list(self._tries.values()))
 
-    async def _end_if_cancelled(self, job: AsyncJob) -> None:
+    async def end_if_cancelled(self, running: RunningJob) -> None:
+        """End a job that has a tidy cancel, and has made no call that could raise it.
+
+        A child finishes, as a step would, so that its parent's handler knows what it has done.
+        """
         rows = self._rows
+        job = running.job
+        if not running.may_interrupt or job._record.parent is not None or _may_have_calls(job):
+            return
         keys = rows.keys_of(job._record)
         if await rows.store.get(keys.tidy) is None or await has_keys(rows.store, *keys.steps, None):
             return

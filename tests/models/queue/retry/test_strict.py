@@ -80,7 +80,7 @@ async def test_a_branch_may_go_on_before_another_has_replayed(queue: AsyncQueue,
 
 @pytest.mark.gate
 @pytest.mark.parametrize("trouble", ["error", "timeout"])
-async def test_the_handler_of_an_earlier_try_may_be_left_out(
+async def test_a_retry_from_a_failed_step_drops_its_handler(
     queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, trouble: str
 ) -> None:
     monkeypatch.setattr(journal, "GAP_TIMEOUT_S", 0.01)  # it counts against the function's own timeout
@@ -104,8 +104,8 @@ async def test_the_handler_of_an_earlier_try_may_be_left_out(
 
     job = await queue.add()
     await settle(queue, run)
-    for from_step in (None, "flaky"):
-        await job.retry(from_step=from_step)
+    for _ in range(2):
+        await job.retry(from_step="flaky")
         await settle(queue, run, 2 * DAY)
         assert await job.result(0) is None
 

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 import raftstate
 from raftstate import AsyncJobContext, JobCancelled
 from raftstate.models.base.records import now_ms
+from raftstate.models.queue.worker.peers import Peers
 from tests.models.queue.typed.cancelling import ended
 from tests.support.waiting import HANG_S, until_async
 
@@ -56,7 +57,10 @@ async def test_a_failed_child_is_not_started_again_and_holds_up_no_refund(store,
 @scopes
 @pytest.mark.parametrize("times_out", [False, True])
 @pytest.mark.parametrize("cancel_comes", ["during the try", "afterwards", "after retry"])
-async def test_a_job_without_calls_is_not_tried_again(store, caplog, scope, times_out, cancel_comes):
+async def test_a_job_without_calls_is_not_tried_again(
+    store, caplog, monkeypatch, scope, times_out, cancel_comes
+):
+    monkeypatch.setattr(Peers, "end_if_cancelled", lambda *_: asyncio.sleep(0))  # its worker hears of it late
     tries = []
 
     @raftstate.job(
@@ -215,9 +219,9 @@ async def test_the_log_says_how_to_end_a_child_whose_retry_holds_up_a_refund(sto
     job = await store.queue(order).add(id="o")
     async with store.worker(order, ship):
         await until_async(lambda: "will run again" in caplog.text)
-    assert caplog.text.count("Its parent 'o' may wait as long. A plain cancel ends this job now") == 1
+    assert caplog.text.count("Its parent 'o' may wait as long. tidy=False ends this job now") == 1
     [child] = [each async for each in store.queue(ship).jobs()]
-    await child.cancel()
+    await child.cancel(tidy=False)
     job, _ = await ended(store, job, order, ship)
     assert (job.status, effects) == ("cancelled", ["refund"])
 

@@ -1,4 +1,4 @@
-"""Without `cancel_scope="job"`, a tidy cancel waits for an interrupted step, and then reaches all calls."""
+"""With `cancel_scope="call"`, a tidy cancel waits for an interrupted step, and then reaches all calls."""
 
 import asyncio
 from contextlib import nullcontext, suppress
@@ -38,7 +38,7 @@ async def hang_once(flaky, name):
 async def test_a_refund_that_the_timeout_cuts_after_an_interrupted_step_runs_again(store, monkeypatch):
     flaky = Flaky()
 
-    @raftstate.job(wait=0, timeout=2)
+    @raftstate.job(wait=0, timeout=2, cancel_scope="call")
     async def order(job: AsyncJobContext) -> None:
         async def pay() -> None:
             await job.step("charge", hang_once, flaky, "charge")
@@ -58,7 +58,7 @@ async def test_a_refund_that_the_timeout_cuts_after_an_interrupted_step_runs_aga
 async def test_a_task_that_only_hears_of_the_cancel_may_refund(store, monkeypatch, undoer):
     flaky = Flaky()
 
-    @raftstate.job
+    @raftstate.job(cancel_scope="call")
     async def order(job: AsyncJobContext) -> None:
         async def ship() -> None:
             try:
@@ -93,7 +93,7 @@ async def test_a_task_that_only_hears_of_the_cancel_may_refund(store, monkeypatc
 async def test_a_task_that_polls_does_not_keep_a_job_with_an_interrupted_step(store, monkeypatch, in_group):
     flaky = Flaky()
 
-    @raftstate.job
+    @raftstate.job(cancel_scope="call")
     async def order(job: AsyncJobContext) -> None:
         async def look() -> None:
             await job.step("ship", hang_once, flaky, "ship")
@@ -117,7 +117,7 @@ async def test_a_sibling_s_cancel_does_not_overtake_an_interrupted_step(store, m
         await hang_once(flaky, "charge")
         await asyncio.sleep(0.2)
 
-    @raftstate.job
+    @raftstate.job(cancel_scope="call")
     async def order(job: AsyncJobContext) -> None:
         async def pay() -> None:
             charges.append(await job.step("charge", charge))
@@ -137,7 +137,7 @@ async def test_a_sibling_s_cancel_does_not_overtake_an_interrupted_step(store, m
 async def test_the_task_of_an_interrupted_step_gets_the_cancel_after_another_await(store, monkeypatch):
     flaky = Flaky()
 
-    @raftstate.job
+    @raftstate.job(cancel_scope="call")
     async def order(job: AsyncJobContext) -> None:
         async def pay() -> None:
             await job.step("charge", hang_once, flaky, "charge")
@@ -157,7 +157,7 @@ async def test_the_task_of_an_interrupted_step_gets_the_cancel_after_another_awa
 async def test_a_cancel_that_strikes_a_later_wait_after_an_interrupted_step_warns(store, monkeypatch):
     flaky = Flaky()
 
-    @raftstate.job
+    @raftstate.job(cancel_scope="call")
     async def order(job: AsyncJobContext) -> None:
         async def ship() -> None:
             with suppress(JobCancelled):

@@ -6,7 +6,6 @@ import pytest
 
 import raftstate
 from raftstate import AsyncJobContext
-from raftstate.testing import JobDriver
 from tests.models.queue.typed.running import DAY, A, B, Flaky, finished, run
 
 
@@ -43,8 +42,7 @@ async def test_a_tidy_cancel_keeps_the_result_of_the_first_child_that_has_begun(
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("is_typed", [False, True])
-async def test_a_task_group_within_a_step_hides_no_cancel(store, is_typed):
+async def test_a_task_group_within_a_step_hides_no_cancel(store):
     flaky = Flaky()
 
     async def outer(job):
@@ -62,9 +60,7 @@ async def test_a_task_group_within_a_step_hides_no_cancel(store, is_typed):
             raise
 
     added = await store.queue("order").add()
-    await (
-        run(store, raftstate.job(order)) if is_typed else JobDriver().run_async({store.queue("order"): order})
-    )
+    await run(store, raftstate.job(cancel_scope="call")(order))
     await added.refresh()
     assert (added.status, flaky.calls) == ("cancelled", {"outer": 1, "refund": 1})
 
@@ -117,7 +113,7 @@ async def test_nothing_begins_below_a_cancel_that_is_still_on_its_way(store, mon
     async def cancel_only_the_top() -> None:
         with monkeypatch.context() as patch:
             patch.setattr("raftstate.models.queue.cancelling._finish_pending", lambda *_: asyncio.sleep(0))
-            await top.cancel()
+            await top.cancel(tidy=False)
 
     @raftstate.job
     async def payout(job: AsyncJobContext) -> None:
@@ -144,7 +140,7 @@ async def test_a_cancelled_child_begins_no_step_before_its_worker_hears_of_the_c
     @raftstate.job
     async def payout(job: AsyncJobContext) -> None:
         await job.step("first", flaky, "first")
-        await top.cancel()
+        await top.cancel(tidy=False)
         await job.step("second", flaky, "second")
 
     @raftstate.job

@@ -256,7 +256,7 @@ def test_a_person_says_whether_a_call_before_a_cancel_was_added(url, answer):
 def test_nothing_but_an_answer_puts_a_held_job_where_any_worker_takes_it(url):
     with raftstate.connect(url, timeout=60) as store:
         [job] = add_held(store, "held")
-        job.send("other", 1), job.send(HELD, "yes"), job.wake(), job.cancel(tidy=True)
+        job.send("other", 1), job.send(HELD, "yes"), job.wake(), store.queue(invoice).cancel_all()
         job.refresh()
         assert (job.due_at, store.queue(invoice).stats().waiting) == (None, 0)
 

@@ -67,6 +67,11 @@ async def test_a_step_that_a_stop_has_cut_is_named_unless_it_runs_again(store, c
     is_new = True
     await store.work(order, until_empty=True)
     await added.send(A, 1)
+    await store.work(order, until_empty=True)
+    await added.refresh()
+    assert (added.status == "waiting") == (new_name != "charge"), "it is held before its end"
+    if added.status == "waiting":
+        await added.send("raftstate.held", True)
 
     await assert_told(store, added, order, caplog, is_told=new_name != "charge")
 
@@ -252,6 +257,11 @@ def test_a_step_that_was_running_at_a_crash_is_named(tmp_path, status, victim):
             assert subprocess.run([sys.executable, "-c", code]).returncode == -signal.SIGKILL
         queue.work(crashing, processes=1, until_empty=True)
         added.refresh()
+        assert (added.status == "waiting") == (status != "dead"), "the interrupted step holds it"
+        while added.waiting_for:
+            added.send("raftstate.held", not added.waiting_for[0].name.startswith("held: cancel"))
+            queue.work(crashing, until_empty=True)
+            added.refresh()
 
         (warning,) = [event.error for event in added.timeline() if event.kind == "warning"]
         assert "a worker was interrupted in 'charge'" in warning

@@ -17,6 +17,7 @@ from hashlib import blake2b
 from typing import NamedTuple, NoReturn
 
 from raftstate.models.base.change import unmoved
+from raftstate.models.base.filters import ms_of
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.steps.running import open_steps
 from raftstate.models.codec import codec
@@ -221,6 +222,8 @@ async def _interrupted(run: JobRun, history: timeline.History) -> list[_Payment]
     """Return the steps that were running when a try ended. They may have asked for their keys since."""
     claim = run.claim
     steps = [step for step in run.calls.slow.interrupted.values() if not history.has_ended(step)]
+    if history.retried is not None:  # a retry from a step has judged the older ones
+        steps = [step for step in steps if ms_of(step.since) >= history.retried.run[1]]
     names = [step.name for step in steps]
     own = await own_steps_in(history, claim.rows, claim.record, None, names) if steps else ()
     return [
