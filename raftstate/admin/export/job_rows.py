@@ -48,6 +48,8 @@ WARNING = "warning"
 """The warning of a cancelled job. It is such a row, too."""
 ADDED = "added"
 """When a child or a scheduled run was added, in ms. Its line's `created_at` is what its keys derive from."""
+CHOSEN_ID = "chosen id"
+"""`JobRecord.has_lookalike_id` and `keeps_id`, which make a job with a payment stay longer."""
 NOTES = "notes"
 """Precedes the key of a value in the line of its notes."""
 
@@ -70,6 +72,7 @@ _TYPES: dict[Element, Any] = {
     StepRow.LAST_RETRY: LastRetry,
     StepRow.DROPPED: int,
     ADDED: int,
+    CHOSEN_ID: tuple[bool, bool],
     "stray": str,
     "under": Parent,
     "running": RunningRecord,

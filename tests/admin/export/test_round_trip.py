@@ -148,6 +148,28 @@ def test_imported_things_go_on(source: Place, target: Place) -> None:
     assert [each.message for each in queue.job("dead").logs()] == ["line 0", "line 1", "line 2", "new"]
 
 
+@pytest.mark.parametrize(("id", "is_stopped"), [("0123456789abcdef", False), ("order 7", True)])
+def test_an_imported_job_with_a_payment_keeps_its_chosen_id(
+    source: Place, target: Place, id: str, is_stopped: bool
+) -> None:
+    def order(job: Any) -> None:
+        job.step("charge", raftstate.idempotency_key)
+        job.receive("packed")
+
+    source.store.queue("orders").add(id=id)
+    source.store.queue("orders").work(order, until_empty=True)
+    target.take(source.export())
+    job = target.store.queue("orders").job(id)
+    if is_stopped:
+        job.cancel(tidy=False)
+    else:
+        job.send("packed")
+        target.store.queue("orders").work(order, until_empty=True)
+    job.refresh()
+    record = job._async._record
+    assert round((record.until_ms - record.ended_ms) / 86_400_000) == 30
+
+
 def refund(job: Any) -> object:
     charged = job.step("charge", lambda: job.data["calls"])
     child = job.start("check", "checks", 6)
@@ -203,7 +225,7 @@ def test_a_running_job_comes_back_as_waiting_and_loses_no_retry(source: Place, t
             JobRecord,
             JobLine,
             "worker turn is_shared owner_hash owner_key_id slot key_slot is_listed_by_key has_mailbox"
-            " is_restricted is_guarded"
+            " is_restricted is_guarded is_keyless is_idle has_lookalike_id keeps_id"
             " resumes_after timed_wait keep_s data_notes result_notes warning round_warned_ms",
         ),
         (AgentRecord, AgentLine, "id table schema"),
