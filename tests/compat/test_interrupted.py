@@ -39,6 +39,10 @@ def test_jobs_name_the_steps_that_were_interrupted_before_the_upgrade(
     slow, lost = store.queue(programs.bill).job("slow"), store.queue(programs.sale).job("lost")
     for job in (slow, lost):
         assert job.send(interrupted.GO, 1)
+    with pytest.warns(RuntimeWarning, match="is held: This code has not come to 'charge'"):
+        work(store, programs.bill, programs.sale)
+    for job in (slow, lost):
+        assert job.send("raftstate.held", True)
     work(store, programs.bill, programs.sale)
     assert interrupted.warnings(slow) == before["jobs"]["warned"]["warnings"]
     [warning] = interrupted.warnings(lost)

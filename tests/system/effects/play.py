@@ -16,6 +16,7 @@ import msgspec
 
 import raftstate
 from raftstate.models import AsyncJob, StreamEvent
+from raftstate.models.queue.retry.undone import is_refusal
 from tests.system.effects.function import FIRST_JOB, JobData
 from tests.system.effects.model import OK, name_of
 from tests.system.effects.notes import Note, read_notes, write_note
@@ -163,7 +164,12 @@ class _Play:
                 break
             is_due = False
             write_note(file, Note("retry", detail=end))
-            await _answer(job.retry)
+            try:
+                await _answer(job.retry)
+            except raftstate.FailedPreconditionError as error:
+                if not is_refusal(error) or program.cancel != "tidy":  # only its handlers can undo work
+                    raise
+                break
             await asyncio.gather(_send_messages(job, program, draw), reader.follow())
             end = await _end_of(job)
         await self._read_jobs(job, played)
