@@ -21,8 +21,9 @@ from raftstate.models.queue.run.cancel import plain
 from raftstate.models.queue.run.changes import payments
 from raftstate.models.queue.run.changes.hold import check_lost_class
 from raftstate.models.queue.run.claim import Suspended
-from raftstate.models.queue.run.escaping import is_cancel, names_cancel, unwrap_error
+from raftstate.models.queue.run.escaping import is_cancel, unwrap_error
 from raftstate.models.queue.run.failing import end_failed_try, forget_errors
+from raftstate.models.queue.run.introspection import names_cancel
 from raftstate.models.queue.run.raised import linked_errors
 from raftstate.models.queue.run.replay import END
 from raftstate.models.queue.run.state import JobRun

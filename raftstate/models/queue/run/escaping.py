@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from traceback import walk_tb
 from typing import Any
 
 from raftstate.errors import JobCancelledError
@@ -39,11 +38,3 @@ def is_cancel(error: BaseException | None, *, only: bool = False) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return (all if only else any)(is_cancel(each, only=only) for each in error.exceptions)
     return isinstance(error, JobCancelled | JobCancelledError)
-
-
-def names_cancel(error: BaseException) -> bool:
-    """Return whether one of the program's functions that an error has reached names the cancel's class."""
-    names = {JobCancelled.__name__, JobCancelledError.__name__}
-    frames = (frame for frame, _ in walk_tb(error.__traceback__))
-    foreign = (it for it in frames if not it.f_globals.get("__name__", "").startswith("raftstate."))
-    return any(not names.isdisjoint(frame.f_code.co_names) for frame in foreign)

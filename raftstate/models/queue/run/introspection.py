@@ -23,6 +23,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Container, Itera
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from inspect import CO_COROUTINE
+from traceback import walk_tb
 from types import FrameType, TracebackType
 from typing import Any, TypeGuard
 
@@ -152,6 +153,14 @@ def innermost_awaitable(task: Task) -> object:
 def errors_held_by(task: Task) -> list[BaseException]:
     """Return the errors that a waiting task handles, or keeps in a variable."""
     return [each for each in gc.get_referents(*_awaitables_of(task)) if isinstance(each, BaseException)]
+
+
+def names_cancel(error: BaseException) -> bool:
+    """Return whether one of the program's functions that an error has reached names the cancel's class."""
+    names = {JobCancelled.__name__, JobCancelledError.__name__}
+    frames = (frame for frame, _ in walk_tb(error.__traceback__))
+    foreign = (it for it in frames if not it.f_globals.get("__name__", "").startswith("raftstate."))
+    return any(not names.isdisjoint(frame.f_code.co_names) for frame in foreign)
 
 
 def outermost_frame(task: Task) -> object:

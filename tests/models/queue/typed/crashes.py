@@ -17,7 +17,7 @@ def crash_once_shown(url, queue):
 
 
 def crashing(job):
-    if len(job.attempts) == 1:
+    if len(job.attempts()) == 1:
         job.step("charge", crash_once_shown, job.data, job.queue)
     job.step("charge card", int)
     job.step("ship", int)

@@ -14,7 +14,8 @@ from typing import NoReturn
 
 from raftstate.models.queue.run.changes.unreplayed import read_history
 from raftstate.models.queue.run.claim import Suspended
-from raftstate.models.queue.run.escaping import is_cancel, names_cancel
+from raftstate.models.queue.run.escaping import is_cancel
+from raftstate.models.queue.run.introspection import names_cancel
 from raftstate.models.queue.run.journal.open_call import Call
 from raftstate.models.queue.run.raised import Made
 from raftstate.models.queue.run.state import JobRun
