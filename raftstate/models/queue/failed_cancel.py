@@ -27,6 +27,8 @@ async def needs_worker(rows: JobRows, job: JobRecord, timeout: Timeout) -> bool:
     keys = rows.keys_of(job)
     if job.status == "running" or job.has_lost_try:
         return True
+    if job.generation and not (job.is_idle and job.is_keyless):  # a handler may undo an earlier round
+        return True
     if job.is_idle:
         work = (StepRow.RESULT, StepRow.KEPT_ERROR, StepRow.ATTEMPTED, StepRow.CUT, StepRow.HAS_SLOW_STEPS)
         spans = [(keys.of_run(kind), below(keys.of_run(kind))[1]) for kind in work] + [keys.children]

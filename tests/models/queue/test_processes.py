@@ -93,3 +93,20 @@ def test_a_child_process_knows_its_payments(url: str, tmp_path: Path) -> None:
 
     assert seen == [["go"], ["held: payment charge"], []]
     assert job._async._record.until_ms / 1_000 > time.time() + 29 * 86_400
+
+
+def log_and_hang(job) -> None:
+    job.log("begun")
+    job.progress(1)
+    time.sleep(600)
+
+
+def test_a_cancel_ends_a_child_process_that_has_only_logged(url: str) -> None:
+    with raftstate.connect(url, timeout=60) as client:
+        queue = client.queue("q")
+        job = queue.add()
+        with queue.worker(log_and_hang, processes=1):
+            next(update for update in job.follow() if update.kind == "progress")
+            job.cancel()
+            with pytest.raises(raftstate.JobFailedError, match="cancelled"):
+                job.result()

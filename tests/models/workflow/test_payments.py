@@ -310,6 +310,26 @@ def test_a_loop_that_goes_on_after_an_error_repeats_that_item(store):
     assert paid == ["b", "c", "a"]
 
 
+@pytest.mark.parametrize(("has_next_item", "shipped"), [(False, []), (True, ["b", "a"])])
+def test_a_function_that_is_used_again_is_a_refund_unless_the_failed_one_follows(
+    store, has_next_item, shipped
+):
+    seen = []
+
+    def ship(item, broken):
+        seen.append(fail() if item == broken else item)
+
+    for broken in ("a", None):
+        with store.workflow("w").claim() as run:
+            run.step("charge a", pay)
+            with suppress(ShippingError):
+                run.step("ship a", ship, "a", broken)
+            run.step("charge b, or refund a", pay)
+            if has_next_item:
+                run.step("ship b", ship, "b", broken)
+    assert seen == shipped
+
+
 def test_a_program_may_call_a_step_again_after_a_payment(store):
     def order(first):
         with store.workflow("w").claim() as run:

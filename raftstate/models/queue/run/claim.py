@@ -55,7 +55,7 @@ from raftstate.models.base.scan import scan
 from raftstate.models.base.steps.stored import Shortcut, StoredRows
 from raftstate.models.base.store import Row, clocks_of
 from raftstate.models.base.tuples import Element, unpack
-from raftstate.models.codec.codec import decode_row
+from raftstate.models.codec.codec import decode_row, encode
 from raftstate.models.codec.note_bytes import attach
 from raftstate.models.queue.run.kept_rows import Kept
 from raftstate.models.queue.stored.labels import (
@@ -101,6 +101,10 @@ class Paid(NamedTuple):
     name: str
 
 
+class Called(NamedTuple):
+    """The function makes its first call."""
+
+
 class JobClaim:
     """A job's access to its own rows. Without a `token`, this process has no claim, and must not write."""
 
@@ -136,8 +140,8 @@ class JobClaim:
         """The steps whose attempts run, or ran when the run was stopped."""
         self.payments: set[str] = set()
         """The calls that this run knows to be payments; see `timeline.payments`."""
-        self.tell_parent: Callable[[Stepped | Paid], None] | None = None
-        """In a child process, this passes `note_step` and `note_payment` on to the worker."""
+        self.tell_parent: Callable[[Called | Stepped | Paid], None] | None = None
+        """In a child process, this tells the worker."""
 
     @property
     def queue_name(self) -> str:
@@ -364,6 +368,11 @@ class JobClaim:
             if held in change.compares:  # a commit without the fence may not be safe to repeat
                 with suppress(InvalidArgumentError, ClockOffsetError):  # the child has been refused, too
                     await self.lasting_rows.commit(change)
+
+    @property
+    def attempt_marker(self) -> Put:
+        """The put that goes with the entry of a failed attempt."""
+        return Put(self.keys.of_run(StepRow.ATTEMPTED), encode(True))
 
     def entry(self, entry: TimelineRow) -> Put:
         """Return the put that adds an entry to the timeline."""

@@ -11,11 +11,14 @@ import asyncio
 from collections import Counter
 from typing import Any, NamedTuple
 
+from raftstate.models.base.failures import Failure
 from raftstate.models.codec import codec
 from raftstate.models.queue.run.claim import JobClaim
 from raftstate.models.queue.run.introspection import errors_held_by
-from raftstate.models.queue.run.raised import Made
+from raftstate.models.queue.run.journal.delivery import Journal
+from raftstate.models.queue.run.journal.open_call import Call
 from raftstate.models.queue.stored.wait_keys import StepRow
+from raftstate.models.queue.timeline.events import TimelineRow
 from raftstate.protocol.operations import Delete, Put
 
 _MARGIN_S = 2.0
@@ -42,49 +45,64 @@ class Cuts:
         """The cuts of each step, in the order of its calls."""
         self._repeated = Counter[str]()
         """How many of them this run has had."""
-        self.unstored: dict[str, Made] = {}
+        self._journals: dict[str, Journal] = {}
+        """Where each of these steps was called. Another attempt of its outer step begins anew."""
+        self.unstored: dict[str, Call] = {}
         """The steps with new cuts, each with its last call."""
 
-    def note(self, call: Made, seconds: float) -> None:
+    def note(self, call: Call, seconds: float) -> None:
         """Take note that the function has cut a step."""
         self._cuts.setdefault(call.name, []).append(_Cut(seconds))
         self._repeated[call.name] += 1
+        self._journals[call.name] = call.journal
         self.unstored[call.name] = call
 
-    async def store_before(self, call: Made) -> None:
+    async def store_before(self, call: Call) -> None:
         """Store the cuts that a new call may react to. Calling the same step again is no reaction."""
         held = (call.handling, *(error for task in call.lineage[:-1] for error in errors_held_by(task)))
         is_timeout = any(isinstance(error, TimeoutError) for error in held)
         for name, cut in list(self.unstored.items()):
-            is_same_way = cut.caller in call.lineage or call.caller in cut.lineage
             if name == call.name:
-                self._forget_last(name)
-            elif is_timeout or is_same_way:
+                del self.unstored[name]  # until it is cut once more
+            elif cut.journal is not call.journal:
+                continue
+            elif is_timeout or cut.caller in call.lineage:
                 self._cuts[name][-1] = self._cuts[name][-1]._replace(is_timeout=is_timeout)
+                await self._store(name, *self._attempt_of_payment(name))
+            elif call.caller in cut.lineage:  # as the loser of a race, which a replay need not come to
                 await self._store(name)
 
-    def _forget_last(self, name: str) -> None:
-        del self.unstored[name], self._cuts[name][-1]
-        self._repeated[name] -= 1
+    def _attempt_of_payment(self, name: str) -> tuple[Put, ...]:
+        """Return the rows of a failed attempt if a step has got its key, so that it counts as a payment."""
+        claim = self._claim
+        if name not in claim.payments:
+            return ()
+        failure = Failure("the job's function has cancelled it halfway")
+        entry = TimelineRow("attempt", name, self._cuts[name][-1].seconds, 1, failure)
+        return claim.entry(entry), claim.attempt_marker
 
     async def store_all(self) -> None:
         """Store the new cuts."""
         for name in list(self.unstored):
             await self._store(name)
 
-    async def _store(self, name: str) -> None:
+    async def _store(self, name: str, *more: Put) -> None:
         key = self._claim.keys.named(StepRow.CUT, name)
         cuts = self._cuts[name]
-        await self._claim.write(Put(key, codec.encode_row(cuts)) if cuts else Delete(key))
+        await self._claim.write(Put(key, codec.encode_row(cuts)) if cuts else Delete(key), *more)
         self.unstored.pop(name, None)
 
-    async def take(self, name: str) -> _Cut | None:
+    async def take(self, name: str, journal: Journal) -> _Cut | None:
         """Return how an earlier run has cut the call of this step that is made now; None: it has not."""
+        if self._journals.get(name, journal) is not journal:
+            del self._cuts[name], self._repeated[name], self._journals[name]
+            self.unstored.pop(name, None)
         if name not in self._cuts:
             if (row := await self._claim.stored(self._claim.keys.named(StepRow.CUT, name))) is None:
                 return None
             stored = codec.decode_row(row.value, _STORED, "a cancelled step")
             self._cuts[name] = stored if isinstance(stored, list) else [_Cut(stored)]
+            self._journals[name] = journal
         if self._repeated[name] == len(self._cuts[name]):
             return None
         self._repeated[name] += 1

@@ -15,7 +15,7 @@ import random
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 
-from raftstate.errors import LeaseNotFoundError, OutOfRangeError
+from raftstate.errors import LeaseNotFoundError, OutOfRangeError, PermissionDeniedError
 from raftstate.migrations.jobs import migrate_queue
 from raftstate.models.base.names import gather_in_batches
 from raftstate.models.base.scan import ListReader, has_keys, scan
@@ -149,16 +149,21 @@ class Peers:
     async def end_if_cancelled(self, running: RunningJob) -> None:
         """End a job that has a tidy cancel, and has made no call that could raise it.
 
-        A child finishes, as a step would, so that its parent's handler knows what it has done.
+        The child of a cancelled job finishes, as a step would, so that the handler knows what it has done.
         """
         rows = self._rows
         job = running.job
-        if not running.may_interrupt or job._record.parent is not None or _may_have_calls(job):
+        if not running.may_interrupt or _may_have_calls(job):
             return
         keys = rows.keys_of(job._record)
         if await rows.store.get(keys.tidy) is None or await has_keys(rows.store, *keys.steps, None):
             return
-        if not _may_have_calls(job):  # a call that comes from now on sees the cancel, and begins nothing
+        parent = job._record.parent
+        if parent is not None:
+            with suppress(PermissionDeniedError):
+                if await rows.store.get(rows.of_queue(parent.queue).keys_of(parent).tidy) is None:
+                    parent = None
+        if parent is None and not _may_have_calls(job):  # a later call sees the cancel, and begins nothing
             await cancel(rows, job._record, False, job._rules.keep_s, None)
 
     async def _check_own_tries(self) -> None:
@@ -207,4 +212,5 @@ class Peers:
 
 
 def _may_have_calls(job: AsyncJob) -> bool:
-    return job._run.has_calls or job._run.has_asked_store or job._record.has_lost_try
+    record = job._record
+    return job._run.has_calls or job._run.has_calls_in_process or record.has_lost_try or record.generation > 0

@@ -81,6 +81,9 @@ class FollowedErrors:
         """The errors that are stored, though no payment has followed yet."""
         self._functions: dict[Hashable, int] = {}
         """The functions of the run's steps, numbered in the order of their first use."""
+        self._function_of: dict[str, Hashable] = {}
+        self._in_loops: list[str] = []
+        """The stored errors after which a function was used once more, as by a loop or by a refund."""
         self.calls: Counter[str] = Counter()
         """How often each step was called, in the present attempt of the steps around it."""
 
@@ -91,6 +94,7 @@ class FollowedErrors:
     def raise_kept(self, name: str, function: Hashable) -> None:
         """Count a call of a step, and raise its error if that stays."""
         self._functions.setdefault(function, len(self._functions))
+        self._function_of[name] = function
         self.calls[name] += 1
         kept = self._kept.get(name)
         if kept is not None and self.calls[name] <= kept.calls:
@@ -117,12 +121,18 @@ class FollowedErrors:
             for step, failed in [*self._unfollowed.items()]:
                 if not failed.is_followed_by(call):
                     continue
-                # A loop that goes on with its next item undoes nothing.
-                if call.is_in_handler or self._functions[function] >= failed.functions:
+                is_reused = not call.is_in_handler and self._functions[function] < failed.functions
+                if not (is_reused and self._function_of[step] == function):
                     put = put_error(self._rows, failed.record)
                     await self._rows.store.put(put.key, put.value)
                     self._undecided[step] = failed.record
+                    self._in_loops += [step] * is_reused
                 del self._unfollowed[step]
+            # A loop that has come to the same step of its next item has undone nothing.
+            for step in [it for it in self._in_loops if self._function_of[it] == function and it != name]:
+                self._in_loops.remove(step)
+                self._kept.pop(step, None)
+                await self._withdraw([step])
 
     def note_payment(self) -> None:
         """Keep the errors that are stored. This runs on the step's thread."""
@@ -134,6 +144,7 @@ class FollowedErrors:
         """Forget all errors, because the workflow was deleted."""
         self._kept.clear()
         self._unfollowed.clear()
+        self._in_loops.clear()
         self._undecided.clear()
 
     async def end(self) -> None:

@@ -336,14 +336,16 @@ async def test_a_held_job_refuses_a_tidy_cancel(store, bank, caplog) -> None:
     [
         ("charge", True, ["charge", "handler"], None),
         ("charge", False, ["charge", "handler"], "`except Exception` has caught the cancel"),
-        ("mail", False, [], None),
+        ("mail", True, ["handler"], None),
+        (None, False, [], None),
     ],
 )
 async def test_a_plain_job_cannot_swallow_its_cancel(store, bank, first, raises, booked, warning) -> None:
     async def order(job):
-        await job.step(first, bank.pay if first == "charge" else str, first)
+        if first:
+            await job.step(first, bank.pay if first == "charge" else str, first)
         try:
-            await job.receive("go")
+            await asyncio.gather(job.receive("go"))
         except Exception:
             await job.step("handler", bank.pay, "handler")
             if raises:
@@ -364,7 +366,112 @@ async def test_a_plain_job_cannot_swallow_its_cancel(store, bank, first, raises,
     assert [warning in text for text in warnings] == [True] * bool(warning)
 
 
+async def test_naming_the_cancel_elsewhere_lets_no_plain_loop_swallow_it(store, bank) -> None:
+    async def order(job):
+        with suppress(raftstate.JobCancelledError):
+            for part in "ab":
+                with suppress(Exception):
+                    await job.step(f"charge {part}", bank.pay, part)
+                    await job.receive(part)
+
+    orders = store.queue("orders")
+    job = await orders.add()
+    await orders.work(order, until_empty=True)
+    await job.cancel()
+    await orders.work(order, until_empty=True)
+    await job.refresh()
+
+    assert (job.status, bank.booked) == ("cancelled", ["a"])
+
+
+async def test_a_cancel_reaches_the_handler_of_a_round_without_steps(store, bank) -> None:
+    async def order(job):
+        if job.round == 1:
+            await job.step("charge", bank.pay, "charge")
+            await job.again()
+        try:
+            await job.receive("go")
+        except Exception:
+            await job.step("refund", bank.pay, "refund")
+            raise
+
+    orders = store.queue("orders")
+    job = await orders.add()
+    await orders.work(order, until_empty=True)
+    await job.cancel()
+    await orders.work(order, until_empty=True)
+
+    assert bank.booked == ["charge", "refund"]
+
+
+@pytest.mark.parametrize("is_parent_cancelled", [False, True])
+async def test_a_child_without_calls_finishes_only_for_its_parent_s_cancel(
+    store, is_parent_cancelled
+) -> None:
+    @raftstate.job
+    async def ship(job: raftstate.AsyncJobContext) -> None:
+        await (parent if is_parent_cancelled else await store.queue(ship).job(job.id)).cancel()
+        await asyncio.sleep(0.5 if is_parent_cancelled else 600)
+
+    @raftstate.job(retries=0)
+    async def order(job: raftstate.AsyncJobContext) -> None:
+        await job.call("ship", ship)
+
+    parent = await store.queue(order).add()
+    await store.work(order, ship, until_empty=True)
+
+    assert [it.status async for it in store.queue(ship).jobs()] == [
+        "done" if is_parent_cancelled else "cancelled"
+    ]
+
+
 # ---- timeouts of asyncio
+
+
+async def test_a_payment_that_a_timeout_has_cut_counts_as_one(store, bank) -> None:
+    async def charge():
+        bank.pay("charge")
+        await asyncio.Future()
+
+    @version
+    async def old(job: raftstate.AsyncJobContext) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0.5):
+                await job.step("charge", charge)
+        await job.receive(A)
+
+    job = await deployed(store, old, paying(bank, "card"))
+
+    assert (hold_of(job), bank.booked) == ("held: payment charge", ["charge"])
+
+
+@pytest.mark.parametrize("form", ["two attempts", "within a step"])
+async def test_each_cut_before_a_refund_is_repeated(store, bank, form) -> None:
+    effects = []
+    bugs = [form == "within a step"]
+
+    async def ship():
+        await asyncio.sleep(0 if effects else 60)
+        effects.append("ship")
+
+    async def deliver(job):
+        for _ in range(2 if form == "two attempts" else 1):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0.5):
+                    return await job.step("ship", ship)
+        await job.step("refund", effects.append, "refund")
+        if bugs and bugs.pop():
+            raise KeyError("a bug")
+        return None
+
+    @version
+    async def order(job: raftstate.AsyncJobContext) -> None:
+        await (deliver(job) if form == "two attempts" else job.step("deliver", deliver, job))
+        await job.receive(A)
+
+    job = await deployed(store, order, order)
+
+    assert (job.status, effects) == ("done", ["refund"])
 
 
 @pytest.mark.parametrize("way", ["timeout", "wait_for", "timeout that began earlier"])

@@ -1,10 +1,9 @@
 """Keeps a plain job from swallowing its tidy cancel, which is an ordinary exception there.
 
-A function that names `JobCancelledError` knows what it has caught, and may go on like a typed job. But
-`except Exception` may be a refund as well as a fallback or a loop that skips errors. Then:
+So only the calls within the handler run, and the next one after it ends the job. A function that names
+`JobCancelledError` knows what it has caught. But `except Exception` may be a fallback as well as a refund:
 
-- Only the calls within that handler run. The next one after it ends the job.
-- It gets no idempotency key if the job has no payment to undo.
+- It gets no idempotency key if the job has no step or child to undo.
 - If it pays, and doesn't raise the cancel again, the job warns.
 """
 
@@ -12,7 +11,7 @@ from __future__ import annotations
 
 from typing import NoReturn
 
-from raftstate.models.queue.run.changes.unreplayed import read_history
+from raftstate.models.queue.run.changes.unreplayed import finished_calls
 from raftstate.models.queue.run.claim import Suspended
 from raftstate.models.queue.run.escaping import is_cancel
 from raftstate.models.queue.run.introspection import names_cancel
@@ -20,30 +19,32 @@ from raftstate.models.queue.run.journal.open_call import Call
 from raftstate.models.queue.run.raised import Made
 from raftstate.models.queue.run.state import JobRun
 from raftstate.models.queue.stored.wait_record import Tidied
-from raftstate.models.queue.timeline.payments import payments_in
+from raftstate.models.queue.timeline.history import History
+
+
+def _follows_cancel(run: JobRun, call: Made) -> bool:
+    handlers = run.calls.handlers
+    return not run.claim.is_typed and handlers.is_later(call) and not handlers.is_owed(call)
 
 
 def _follows_unnamed_catch(run: JobRun, call: Made) -> bool:
     """Return whether a call's task has got the cancel, which no function on its way has named."""
-    calls = run.calls
-    if run.claim.is_typed or not calls.handlers.is_later(call) or calls.handlers.is_owed(call):
-        return False
-    cancels = (each.error for _, each in calls.errors.raised if is_cancel(each.error))
-    return not any(map(names_cancel, cancels))
+    cancels = (each.error for _, each in run.calls.errors.raised if is_cancel(each.error))
+    return _follows_cancel(run, call) and not any(map(names_cancel, cancels))
 
 
 def has_swallowed(run: JobRun, call: Call) -> bool:
-    """Return whether a new call comes after such a handler."""
+    """Return whether a new call comes after the handler of the cancel."""
     is_in_handler = call.journal.scope is not None or call.journal.errors.is_in_handler(call)
-    return not is_in_handler and _follows_unnamed_catch(run, call)
+    return not is_in_handler and _follows_cancel(run, call)
 
 
 async def has_nothing_to_refund(run: JobRun, call: Call) -> bool:
     """Return whether a payment in this step could only be a fallback."""
     claim = run.claim
-    if claim.payments or not _follows_unnamed_catch(run, call):
+    if claim.record.generation or not _follows_unnamed_catch(run, call):
         return False
-    return not await payments_in(await read_history(run), claim.rows, claim.record, None)
+    return not (claim.payments or finished_calls(await History.read(claim.rows, claim.record, 0, None)))
 
 
 def end(run: JobRun) -> NoReturn:

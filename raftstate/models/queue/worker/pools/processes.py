@@ -31,7 +31,7 @@ from raftstate.models.base.failures import Failure
 from raftstate.models.base.middleware import send
 from raftstate.models.base.store import Store, clocks_of
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.run.claim import Paid, Stepped
+from raftstate.models.queue.run.claim import Called, Paid, Stepped
 from raftstate.models.queue.stored.record import PROCESS_EXITED, PROCESS_KILLED, JobRecord, Rules
 from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.worker.pools.pool import STOP_S, Calls, OnLateResult, Pool, TryEnd, cannot_start
@@ -210,6 +210,9 @@ class _Child:
                 if isinstance(message, Paid) and self.job is not None:
                     self.job._run.claim.note_payment(message.name)
                     continue
+                if isinstance(message, Called) and self.job is not None:
+                    self.job._run.has_calls_in_process = True
+                    continue
                 if isinstance(message, Last):
                     self.is_gone = True
                     message = message.outcome
@@ -233,7 +236,6 @@ class _Child:
         store = self.job._rows.store
         if request.method == "send":
             return await self._commit(store, *request.args)
-        self.job._run.has_asked_store = True
         return await getattr(store, request.method)(*request.args, **request.named)
 
     async def _commit(self, store: Store, has_no_deadline: bool, change: Change, *others: Any) -> object:
