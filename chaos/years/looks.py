@@ -15,7 +15,7 @@ from raftstate.models.base.tuples import unpack
 
 KEYS = "keys like "
 AHEAD_S = 400 * 86_400
-"""Markers that guard against late writers stay for 30 days, and the web UI's notes for 90."""
+"""The markers of deletes stay for 30 days, and the web UI's notes for 90."""
 _LINGER_S = 0.2
 
 

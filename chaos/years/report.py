@@ -60,7 +60,7 @@ def render(verdict: Verdict) -> str:
 <p class="about">{count_parts(verdict)} made {verdict.operations:,} operations in {verdict.seconds:.0f} s,
 and judged {judged}. Each plot has a point for each round, taken at rest.
 A line may rise a little: a gain counts only above a threshold, such as 256 kB of a file in a round.
-The keys include the markers of deleted LangGraph threads, which stay for 30 days.
+The keys include the markers of deleted LangGraph threads and workflows, which stay for 30 days.
 <a href="verdict.json">verdict.json</a> has the numbers.</p>
 {_list(skips)}{parts}
 </body></html>

@@ -28,8 +28,8 @@ STORE = "store"
 ROUNDS_MIN = 3
 FAILED_SHARE_MAX = 0.1
 """Things are kept for seconds here. So on a busy machine, a few expire while they are in use."""
-MARKERS = (f"{KEYS}langgraph-ended/",)
-"""These keys guard against late writers for 30 days. So they may rise, but must be gone a year later."""
+MARKERS = f"{KEYS}langgraph-ended/", f"{KEYS}workflow life/"
+"""These keys remember a delete for 30 days. So they may rise, but must be gone a year later."""
 TOMBSTONES = f"{KEYS}keys/forgotten/"
 """The record that an owner was forgotten stays for good. It tells her destroyed key from a lost one."""
 _RISES_OF_A_LEAK = (7, 10)
