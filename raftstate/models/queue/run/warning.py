@@ -82,6 +82,7 @@ async def _unhandled_payments(run: JobRun, history: History) -> list[str]:
     made = calls.journal.errors.calls
     landed_at = min((it.at for it in calls.journal.errors.raised if is_cancel(it.error)), default=0)
     work = (it for it in made if it.kind in WORK and it.name not in calls.cancels.raised_in)
+    work = (it for it in work if history.get(it.name) is not None)  # else the job has ended in its place
     handling = [it for it in work if it.made_at > landed_at and not calls.handlers.is_owed(it)]
     by_name = {each.name: each for each in made}
 

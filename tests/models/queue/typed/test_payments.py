@@ -382,6 +382,7 @@ async def test_naming_the_cancel_elsewhere_lets_no_plain_loop_swallow_it(store, 
     await job.refresh()
 
     assert (job.status, bank.booked) == ("cancelled", ["a"])
+    assert job._record.warning.startswith("'charge a' may not have been undone")
 
 
 async def test_a_cancel_reaches_the_handler_of_a_round_without_steps(store, bank) -> None:
