@@ -9,7 +9,7 @@ SHIPPED = raftstate.Topic("shipped", bool)
 REASON = (
     "It is being cancelled, and a deploy has put the new call '<audit>' before the recorded 'charge'. If the"
     " call was added, answer true: it runs, and the cancel comes later. If the recorded calls were removed,"
-    " answer false: the new call gets the cancel."
+    " answer false: the new call gets the cancel. If one was renamed, give it its old name."
 )
 WARNING = (
     "'charge' may not have been undone: the function has not come to the finished 'charge'; a deploy has"

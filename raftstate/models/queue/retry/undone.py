@@ -149,8 +149,13 @@ class _Past:
     def _explain(self, handlers: Collection[str], cause: str, needed: list[Call], drop: Drop) -> str:
         dropped = set(drop.calls)
         kept = format_names([call.name for call in needed if call not in dropped])
+        calls = filter(None, map(self._history.get, handlers))
+        failed = [call.name for call in calls if call.last("attempt") and not call.last("step")]
+        caution = f" But {format_names(failed)} has only failed, so check whether it has worked." * bool(
+            failed
+        )
         return (
-            f"it has run {format_names([*handlers])} after {cause}, which may have undone {kept}."
+            f"it has run {format_names([*handlers])} after {cause}, which may have undone {kept}.{caution}"
             f" {self._advise(needed)}"
         )
 

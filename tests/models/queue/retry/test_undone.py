@@ -398,3 +398,18 @@ def test_a_message_of_the_wrong_type_is_replaced(shop: Shop) -> None:
     assert job.retry(from_step="packed")
     pack(shop, job)
     assert shop.books() == SHIPPED
+
+
+async def test_a_refusal_says_that_the_refund_has_only_failed(store) -> None:
+    async def order(job: AsyncJob) -> None:
+        await job.step("charge", raftstate.idempotency_key)
+        try:
+            await job.step("ship", int, "no number")
+        except ValueError:
+            await job.step("refund", int, "no number")
+
+    queue = store.queue("q", retries=0)
+    job = await queue.add()
+    await settle(queue, order)
+    with refused("'refund' has only failed"):
+        await job.retry(from_step="ship")

@@ -83,7 +83,8 @@ async def ask_before_cancel(run: JobRun, call: Call, unreplayed: list[str]) -> b
     question = (
         f"it is being cancelled, and a deploy has put the new call {call.name!r:.80} before the recorded"
         f" {format_names(unreplayed)}. If the call was added, answer true: it runs, and the cancel comes"
-        " later. If the recorded calls were removed, answer false: the new call gets the cancel"
+        " later. If the recorded calls were removed, answer false: the new call gets the cancel. If one was"
+        " renamed, give it its old name"
     )
     answer = await ask(run, f"cancel {call.name}", call.name, question)
     await leave_if_held(run, call)
