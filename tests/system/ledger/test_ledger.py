@@ -303,3 +303,11 @@ def test_the_holds_of_harmless_edits_are_counted_on_each_side() -> None:
         "1 cases went from right to held, and 1 back."
         " Of 2 with a harmless edit, 2 were held, and 1 are held now."
     )
+
+
+@pytest.mark.gate
+@pytest.mark.sqlite
+def test_a_hold_does_not_hide_the_step_of_a_lost_try() -> None:
+    name = "saga | rename charge a | deploy at the kill | kill and cancel after ship a"
+
+    assert run_apart(cases_named(name), lanes=1, processes=1)[name]["verdict"] == "held"
