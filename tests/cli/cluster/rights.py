@@ -87,6 +87,7 @@ ROWS = (
     Row("queue run-now mail rare", (READ_MAIL, WRITE_MAIL)),
     Row("queue pause mail", (READ_MAIL, WRITE_MAIL)),
     Row("queue resume mail", (READ_MAIL, WRITE_MAIL)),
+    Row("queue held mail", (READ_MAIL,)),
     Row("queue limits mail", (READ_MAIL,)),
     Row("queue limits mail --limit 5", (READ_MAIL, WRITE_MAIL)),
     Row("queue work builtins:repr --queue mail --ttl 60 --until-empty", (READ_MAIL, WRITE_MAIL)),

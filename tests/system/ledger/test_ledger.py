@@ -311,3 +311,11 @@ def test_a_hold_does_not_hide_the_step_of_a_lost_try() -> None:
     name = "saga | rename charge a | deploy at the kill | kill and cancel after ship a"
 
     assert run_apart(cases_named(name), lanes=1, processes=1)[name]["verdict"] == "held"
+
+
+@pytest.mark.gate
+@pytest.mark.sqlite
+def test_an_answer_spares_no_listener_beside_an_interrupted_payment() -> None:
+    edit = "add a flaky step before charge a | deploy at the kill"
+
+    assert_none_is_wrong(cases_named(f"background | {edit} | kill and cancel long after charge a"))

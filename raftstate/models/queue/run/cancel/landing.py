@@ -108,7 +108,10 @@ async def _meet_deploy(run: JobRun, call: Call) -> None:
         await calls.journal.let_record_go_first(call)
     if is_known or (is_whole and _runs_in_spared_step(run, call)):
         return
-    unreplayed = await unreplayed_calls(run) or (await payments.missed_by(run, call) if is_whole else [])
+    unreplayed = await unreplayed_calls(run)
+    # An interrupted payment has no place in the order. A listed wait was open beside it, and is not new.
+    if is_whole and not unreplayed and not (call.waits and call.key in call.journal.record.listed):
+        unreplayed = await payments.missed_by(run, call)
     if not unreplayed:
         return
     if not is_whole:
