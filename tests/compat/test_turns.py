@@ -183,8 +183,8 @@ class Table:
     def steps(self, queue: str, label: str) -> Counter[str]:
         return Counter(name for _, name in self.effects(queue, label) if not name.startswith("saw "))
 
-    def check(self, also: tuple[str, ...] = (), changed: tuple[str, ...] = ()) -> None:
-        """Check each job's end, its effects, its changes and warnings. `also`: further expected effects."""
+    def check(self, changed: tuple[str, ...] = ()) -> None:
+        """Check each job's end, its effects, its changes and warnings."""
         found, expected = {}, {}
         for queue in self.queues:
             for job in self.store.queue(queue).jobs():
@@ -192,8 +192,7 @@ class Table:
                 kinds = ("changed",) if changed else ("changed", "warning")
                 events = tuple(each.name for each in job.timeline() if each.kind in kinds)
                 found[queue, label] = job.status, self.steps(queue, label), events
-                wanted = steps_of(label) + Counter(also)
-                expected[queue, label] = STATUSES.get(label, "done"), wanted, changed
+                expected[queue, label] = STATUSES.get(label, "done"), steps_of(label), changed
         assert found
         assert found == expected
 
@@ -274,12 +273,10 @@ def test_jobs_go_on_after_an_export_by_one_side_and_an_import_by_the_other(
             assert [copy.orders_seen(begun_here, label) for label in ORDERED] == [{"ba"}] * len(ORDERED)
 
 
-def test_code_is_not_blamed_if_the_release_has_repeated_a_step_whose_error_was_forgotten(
-    table: Table,
-) -> None:
+def test_the_release_repeats_no_step_whose_error_a_plain_job_has_kept(table: Table) -> None:
     table.add("plain", "nrnn", ["refunds_and_fails"])
     table.play(*range(4))
-    table.check(also=("ship",))  # in a plain job, only a wait keeps an error
+    table.check()
 
 
 def test_a_job_goes_on_if_the_release_has_gone_another_way_after_a_retry_from_a_step(table: Table) -> None:
@@ -401,7 +398,12 @@ def test_stored_jobs_that_two_releases_have_run_repeat_no_step(sample: Path, tmp
                 assert table.steps(queue, "inserted") == steps_of("inserted")
                 assert store.queue(queue).job("inserted").status == "done"
             elif programs == ["refunds_and_fails"]:
-                table.check(also=("ship",))  # in a plain job, only a wait keeps an error
+                # The release has shipped after its refund, so a person must look before the job ends.
+                [label] = programs
+                assert table.steps(queue, label) == steps_of(label) + Counter(["ship"])
+                assert [it.name for it in store.queue(queue).job(label).waiting_for] == [
+                    "held: payment refund"
+                ]
             elif programs == ["other_way"] and sample.name in with_turns.UNORDERED:
                 table.check(changed=("by air",))  # it has replaced results, and left their old order
             else:

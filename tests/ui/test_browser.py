@@ -367,7 +367,7 @@ def test_a_person_cancels_a_job_restores_a_checkpoint_and_ends_a_session(browser
     with store.session() as session:
         session.log_in("desk")
     for path, label, will, then in [
-        (link("job", queue="desk", id="j"), "Cancel job", "will end", "cancelled the job"),
+        (link("job", queue="desk", id="j"), "Cancel job", "run its handlers", "cancelled the job"),
         (link("workflow/checkpoint", name="desk", id="tag 1"), "Restore", "in place of #2", "restored"),
         (link("session", handle=session.handle), "End session", "will be logged out", "Web sessions\nOwner"),
     ]:
