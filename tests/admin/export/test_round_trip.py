@@ -324,6 +324,10 @@ def check_cuts(lines: list[dict[str, Any]], target: Place, folder: Path, model: 
             return False
         return True
 
+    def exported() -> list[dict[str, Any]]:
+        # Half a workflow is removed as an expired one, which leaves the number for the name's next life.
+        return [line for line in target.export() if line["type"] != "deleted workflow"]
+
     assert not is_complete(1)
     if model != "threads":  # they have no owners without keys
         client.forget("ann", plain=True)
@@ -334,9 +338,9 @@ def check_cuts(lines: list[dict[str, Any]], target: Place, folder: Path, model: 
     for commits in range(2, 1_000):
         if is_complete(commits):
             break
-        assert [each[0] for each in things_of(target.export()) if each not in whole] == []
+        assert [each[0] for each in things_of(exported()) if each not in whole] == []
     assert commits > 2 or model in ("agents", "sessions")
-    assert in_order(target.export()) == in_order(lines)
+    assert in_order(exported()) == in_order(lines)
 
 
 @pytest.mark.gate
