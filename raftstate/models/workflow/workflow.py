@@ -207,12 +207,16 @@ class AsyncWorkflow(StateCalls):
         # The checkpoint is written last, so a fork that has it is complete.
         life = None
         with suppress(PermissionDeniedError):  # such a user gets no idempotency keys
-            life, _ = await lives.life_of(self._store, fork._rows.prefix)
+            life, _ = await lives.life_of(self._store, fork._rows.prefix, timeout)
         if life is not None:  # with steps and no number, it would pass for a first life
-            await commit_all(fork._rows.store, [Change((), (lives.put_own(fork._rows.prefix, life),))])
-        async for revision, error in followed_errors(self._rows):
+            await commit_all(
+                fork._rows.store, [Change((), (lives.put_own(fork._rows.prefix, life),))], timeout=timeout
+            )
+        async for revision, error in followed_errors(self._rows, timeout):
             if revision <= source.checkpoint.revision:
-                await commit_all(fork._rows.store, [Change((), (put_error(fork._rows, error),))])
+                await commit_all(
+                    fork._rows.store, [Change((), (put_error(fork._rows, error),))], timeout=timeout
+                )
         await copy_steps(self._rows, fork._rows, source.checkpoint.revision, timeout)
         await self.events._share(fork.events, source.checkpoint.revision, timeout)
         metadata = source.record.metadata

@@ -22,6 +22,7 @@ from raftstate.models.base.change import Change, commit_all
 from raftstate.models.base.failures import add_note
 from raftstate.models.base.scan import scan
 from raftstate.models.base.steps.caught import Caught
+from raftstate.models.base.store import Timeout
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.workflow.rows import CheckpointRows
@@ -170,7 +171,9 @@ def put_error(rows: CheckpointRows, record: FollowedError) -> Put:
     return Put(_key(rows, record.step), encode_row(msgspec.structs.replace(record, workflow=rows.workflow)))
 
 
-async def followed_errors(rows: CheckpointRows) -> AsyncIterator[tuple[int, FollowedError]]:
+async def followed_errors(
+    rows: CheckpointRows, timeout: Timeout = None
+) -> AsyncIterator[tuple[int, FollowedError]]:
     """Yield the errors that stay, each with its revision. Raises DataLossError."""
-    async for row in scan(rows.store, *prefix_range((*rows.prefix, _KIND))):
+    async for row in scan(rows.store, *prefix_range((*rows.prefix, _KIND)), timeout=timeout):
         yield row.mod_revision, decode_row(row.value, FollowedError, "the error of a step")

@@ -68,13 +68,15 @@ def put_own(prefix: Prefix, life: Life) -> Put:
     return Put(own_key(prefix), encode_row(Life(life.workflow, life.number)))
 
 
-async def life_of(store: Store, prefix: Prefix) -> tuple[Life | None, bool]:
+async def life_of(store: Store, prefix: Prefix, timeout: Timeout = None) -> tuple[Life | None, bool]:
     """Return a workflow's life, and whether `put_own` must still store it. None: it is the first.
 
     Raises PermissionDeniedError if this user can't tell.
     """
     own, left = await asyncio.gather(
-        read_life(store, own_key(prefix)), read_life(store, next_key(prefix)), return_exceptions=True
+        read_life(store, own_key(prefix), timeout),
+        read_life(store, next_key(prefix), timeout),
+        return_exceptions=True,
     )
     if isinstance(own, BaseException):
         raise own
@@ -83,7 +85,7 @@ async def life_of(store: Store, prefix: Prefix) -> tuple[Life | None, bool]:
     if isinstance(left, BaseException):
         raise left
     # A first life that a restore or an import has brought back must keep its keys.
-    if left is None or await _has_rows(store, _spans_of_runs(prefix), None):
+    if left is None or await _has_rows(store, _spans_of_runs(prefix), timeout):
         return None, False
     return left, True
 
