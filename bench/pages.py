@@ -119,7 +119,8 @@ def _opened(server: Server, view: str) -> Iterator[None]:
     """Read the stream of a page, as its script does."""
     where, heard = urlsplit(server.url), []
     with create_connection((where.hostname, where.port)) as connection:
-        connection.sendall(f"GET /live/{view} HTTP/1.1\r\nHost: {where.netloc}\r\n\r\n".encode())
+        head = f"Host: {where.netloc}\r\nCookie: {server.headers['Cookie']}"
+        connection.sendall(f"GET /live/{view} HTTP/1.1\r\n{head}\r\n\r\n".encode())
         assert connection.recv(12).endswith(b"200"), view
         reader = threading.Thread(target=lambda: heard.extend(iter(lambda: connection.recv(1 << 16), b"")))
         reader.start()

@@ -9,7 +9,7 @@ yourself:
     export RAFTSTATE_URL=embedded:./state
     python examples/support_desk.py web 8000     # then: curl -N localhost:8000/case-7
     python examples/support_desk.py worker
-    raftstate ui --app examples                  # then ask at localhost:8080/app/chat.html?name=case-7
+    raftstate ui --app examples                  # follow its link, then ask at /app/chat.html?name=case-7
 """
 
 from __future__ import annotations

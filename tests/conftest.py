@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import tempfile
 import threading
 from collections.abc import Generator, Iterator
 
@@ -61,12 +62,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Keep the developer's master keys and clouds away from the tests."""
+    """Keep the developer's master keys, access tokens and clouds away from the tests."""
     os.environ.pop(KEYS_FILE_VARIABLE, None)
     os.environ.pop(KEYS_VARIABLE, None)
     if config.getoption("with_keys"):
         os.environ[KEYS_VARIABLE] = new_master_key("tests")
     keep_clouds_away()
+    settings_folder = tempfile.TemporaryDirectory()
+    config.add_cleanup(settings_folder.cleanup)
+    os.environ["XDG_CONFIG_HOME"] = settings_folder.name
 
 
 @pytest.hookimpl(wrapper=True)

@@ -18,6 +18,14 @@ def escaped(raw: bytes) -> str:
     return "".join(chr(byte) if byte in _PLAIN else f"\\x{byte:02x}" for byte in raw)
 
 
+def ends_within_name(prefix: bytes) -> bool:
+    """Return whether a right's prefix looks like a whole name, though it covers longer ones, too.
+
+    The prefixes of the models are exempt: `\\x07workflow` is meant to cover all rows of workflows.
+    """
+    return prefix.decode(errors="replace")[-1:].isalnum() and not prefix.startswith(b"\x07")
+
+
 def unescaped(text: str, field: str) -> bytes:
     """Return the bytes that a text stands for. Raises `InvalidArgumentError` about `field`."""
     raw = text.encode("utf-8", "surrogateescape")

@@ -10,7 +10,7 @@ import msgspec
 
 from raftstate._util.logs import calling_line, hiding_logger, warn_once
 from raftstate.errors import InvalidArgumentError
-from raftstate.protocol.escapes import escaped
+from raftstate.protocol.escapes import ends_within_name, escaped
 
 log = hiding_logger("raftstate.client")
 
@@ -159,7 +159,8 @@ class RightStatus(msgspec.Struct, frozen=True):
     prefix: bytes = b""
 
     def __str__(self) -> str:
-        return f"{self.action} {escaped(self.prefix)}" if self.prefix else self.action
+        star = "*" if ends_within_name(self.prefix) or self.prefix.endswith(b"*") else ""
+        return f"{self.action} {escaped(self.prefix)}{star}" if self.prefix else self.action
 
 
 class UserStatus(msgspec.Struct, frozen=True):

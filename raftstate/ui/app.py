@@ -88,7 +88,7 @@ class Site:
         routes: list[BaseRoute] = [
             Mount("/static", StaticFiles(directory=Path(__file__).with_name("static"))),
             Mount(APP_PATH, self._own_page),
-            route("/login", self._login_form),
+            route("/login", self._follow_link),
             route("/login", self._log_in, post=True),
             route("/logout", self._log_out, post=True),
             route("/work", self._work),
@@ -184,9 +184,21 @@ class Site:
         drawn = await _call(agents.drawing, await self._guard.visitor(request), in_query(request))
         return Response(drawn, media_type="image/svg+xml")
 
+    async def _follow_link(self, request: Request) -> Response:
+        """Log in by the printed link, or show the form. A user's token doesn't belong into an address."""
+        token = request.query_params.get("token")
+        if token is None:
+            return await self._login_form(request)
+        if not self._guard.is_access_token(token):
+            return await self._login_form(request, "this is not the link that the server has printed", 401)
+        response = RedirectResponse(_next_url(request), 303)
+        await self._guard.log_in(request, token, response)
+        return response
+
     async def _login_form(self, request: Request, error: str = "", status: int = 200) -> Response:
         frame = self._frame(request, None)
-        return HTMLResponse(pages.render("login", frame, onward=_next_url(request), error=error), status)
+        values = {"onward": _next_url(request), "error": error, "has_link": self._guard.has_access_token}
+        return HTMLResponse(pages.render("login", frame, **values), status)
 
     async def _log_in(self, request: Request) -> Response:
         typed = await in_form(request)

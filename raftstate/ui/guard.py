@@ -1,8 +1,8 @@
-"""Keeps other web sites from using a visitor's browser against the server.
+"""Finds out who sends a request, and keeps other web sites from using a visitor's browser against the server.
 
-On loopback the server gives its own rights to every request. A site could reach it by a name of its own that
-it points at 127.0.0.1, so only local names are answered. And any site can make a browser send a form, so a
-change needs a token that only our own pages can read.
+On loopback the server gives its own rights to a request with the access token. A site could reach it by a
+name of its own that it points at 127.0.0.1, so only local names are answered. And any site can make a browser
+send a form, so a change needs a token that only our own pages can read.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import hmac
 import re
 import secrets
+import time
 from urllib.parse import urlsplit
 
 from starlette.datastructures import Headers, MutableHeaders
@@ -85,23 +86,51 @@ def _is_local(host: str) -> bool:
 
 
 class Guard:
-    """Finds out who sends a request. `port` keeps the cookies of two servers on one host apart."""
+    """Finds out who sends a request.
 
-    def __init__(self, visitors: Visitors, port: int) -> None:
+    Args:
+        visitors: all visitors of the server.
+        port: keeps the cookies of two servers on one host apart.
+        access_token: it gives the rights of this process; None: nobody gets those.
+    """
+
+    def __init__(self, visitors: Visitors, port: int, access_token: str | None) -> None:
         self._visitors = visitors
+        self._access_token = access_token
         self._cookie = f"raftstate_ui_{port}"
         self._secret = secrets.token_bytes(32)
 
     async def visitor(self, request: Request) -> Visitor:
         """Return who sends a request. Raises as `Visitors.with_token`."""
-        return await self._visitors.with_token(_bearer(request) or self._token_of_login(request))
+        token = _bearer(request) or self._token_of_login(request)
+        if token is None:
+            raise UnauthenticatedError("log in, or send a token as `Authorization: Bearer TOKEN`")
+        return await self._visitors.with_token(None if self.is_access_token(token) else token)
+
+    @property
+    def has_access_token(self) -> bool:
+        """Whether the server lends its own rights at all."""
+        return self._access_token is not None
+
+    def is_access_token(self, token: str) -> bool:
+        """Return whether a token gives the rights of this process."""
+        return self._access_token is not None and _is_same(token, self._access_token)
 
     def is_logged_in(self, request: Request) -> bool:
         """Return whether a request has the cookie of a login."""
         return self._token_of_login(request) is not None
 
     def _token_of_login(self, request: Request) -> str | None:
-        return self._visitors.token_of(request.cookies.get(self._cookie, ""))
+        cookie = request.cookies.get(self._cookie, "")
+        ends_at = cookie.partition(".")[0]
+        if self._access_token is not None and _is_same(cookie, self._signed(ends_at, self._access_token)):
+            return self._access_token if int(ends_at) > time.time() else None
+        return self._visitors.token_of(cookie)
+
+    def _signed(self, ends_at: str, access_token: str) -> str:
+        """Return the cookie of a login with the access token. It is signed, so that it outlasts a restart."""
+        signature = hmac.new(access_token.encode(), f"{self._cookie} {ends_at}".encode(), "sha256")
+        return f"{ends_at}.{signature.hexdigest()}"
 
     def page_token(self, request: Request) -> str:
         """Return the token that this browser must send with a change."""
@@ -116,7 +145,7 @@ class Guard:
             raise PermissionDeniedError("another site has sent this request; nothing was done")
         if _bearer(request):
             return  # no browser adds this header by itself
-        if not hmac.compare_digest(page_token.encode(), self.page_token(request).encode()):
+        if not _is_same(page_token, self.page_token(request)):
             raise PermissionDeniedError(
                 "the request lacks the token of its page, or that is out of date; nothing was done. Load the"
                 f" page again. A program sends `page_token` of /api/me in the header {TOKEN_HEADER}",
@@ -127,12 +156,15 @@ class Guard:
         """As `check_change`, for the login form. After a link from another site, the browser asks for the
         form without its cookie, and sends the form with it.
         """
-        is_anonymous = hmac.compare_digest(page_token.encode(), self._token_for("").encode())
+        is_anonymous = _is_same(page_token, self._token_for(""))
         self.check_change(request, self.page_token(request) if is_anonymous else page_token)
 
     async def log_in(self, request: Request, token: str, response: Response) -> None:
         """Give a browser the cookie of a new login. Raises as `Visitors.with_token`."""
-        secret = await self._visitors.log_in(token)
+        if self.is_access_token(token):
+            secret = self._signed(str(int(time.time()) + LOGIN_S), token)
+        else:
+            secret = await self._visitors.log_in(token)
         self._visitors.log_out(request.cookies.get(self._cookie, ""))
         # A proxy says so. A caller that lies here only keeps its own cookie from being sent.
         outermost = request.headers.get("x-forwarded-proto", "").partition(",")[0].strip().lower()
@@ -146,6 +178,10 @@ class Guard:
         """End a browser's login."""
         self._visitors.log_out(request.cookies.get(self._cookie, ""))
         response.delete_cookie(self._cookie, base_path.get() or "/", httponly=True, samesite="strict")
+
+
+def _is_same(given: str, secret: str) -> bool:
+    return hmac.compare_digest(given.encode(), secret.encode())
 
 
 def _bearer(request: Request) -> str | None:

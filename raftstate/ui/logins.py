@@ -18,13 +18,15 @@ from raftstate._connect import certificates_for, connect_async
 from raftstate._util.tasks import Tasks, cancel_all
 from raftstate.admin.looking import allow_making
 from raftstate.client import AsyncClient
-from raftstate.client.connection.url import parse_url
+from raftstate.client.connection.engine import engine_of
+from raftstate.client.connection.url import endpoints_of, parse_url
 from raftstate.errors import UnauthenticatedError
 from raftstate.protocol.types import RightStatus
 from raftstate.ui.spans import Span, overlap, span_of
 from raftstate.ui.status_poller import EVERY_S, StatusPoller
 
 LOGIN_S = 12 * 3_600
+_NO_USERS = "this store has no users, and this is not the token that `raftstate ui` has printed"
 _LOGINS_MAX = 10_000
 _IDLE_S = 900
 """A token's client is closed when no page has used it for so long. Its logins stay."""
@@ -56,7 +58,7 @@ class Visitor:
 
     @property
     def name(self) -> str:
-        """The name for notes. Without users, only this machine's own visitor gets in."""
+        """The name for notes. Without users, only the account that runs the server gets in."""
         try:
             return self.user or f"{getpass.getuser()} on {socket.gethostname()}"
         except (KeyError, OSError):  # a container may run under a number without a name
@@ -81,13 +83,11 @@ class Visitors:
     Args:
         url: the cluster; see `raftstate.connect`.
         timeout_s: the timeout of each request to it.
-        must_log_in: nobody gets the rights of this process.
     """
 
-    def __init__(self, url: str | None, timeout_s: float, *, must_log_in: bool) -> None:
+    def __init__(self, url: str | None, timeout_s: float) -> None:
         self._url = url
         self._timeout_s = timeout_s
-        self.must_log_in = must_log_in
         self._by_token: dict[str | None, Visitor] = {}
         """None is the token of this process, wherever `connect` finds it."""
         self._logins: dict[str, _Login] = {}
@@ -95,8 +95,7 @@ class Visitors:
 
     def start(self) -> None:
         """Begin to watch the cluster, so that the first page has a past to show. Raises `ConfigError`."""
-        if not self.must_log_in:
-            self._open(None)
+        self._open(None)
 
     async def close(self) -> None:
         """Close all clients."""
@@ -132,8 +131,8 @@ class Visitors:
             UnauthenticatedError: the token is no user's.
             NoLeaderError: no node answers, so the token can't be checked.
         """
-        if token is None and self.must_log_in:
-            raise UnauthenticatedError("log in with your token")
+        if token is not None and not engine_of(endpoints_of(self._url)).has("users"):
+            raise UnauthenticatedError(_NO_USERS)
         visitor = self._open(token)
         visitor.used_at = time.monotonic()
         await visitor.poller.has_asked.wait()
@@ -141,7 +140,7 @@ class Visitors:
         if isinstance(error, UnauthenticatedError):
             raise UnauthenticatedError("this token belongs to no user" if token else "log in with your token")
         if token is not None and not visitor.user:
-            raise error or UnauthenticatedError("this cluster is open, so it knows nobody by a token")
+            raise error or UnauthenticatedError(_NO_USERS)
         visitor.poller.watch_at_leader()
         return visitor
 

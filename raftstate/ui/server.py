@@ -11,12 +11,13 @@ from typing import NamedTuple
 
 import uvicorn
 
+from raftstate._connect import certificates_for
 from raftstate._util.address import is_loopback, join_address
 from raftstate._util.port_check import listen_error
-from raftstate._util.tls import CERTIFICATE_FILE, KEY_FILE, Renewable
+from raftstate._util.tls import CERTIFICATE_FILE, KEY_FILE, Certificates, Renewable, opens_peer_port
 from raftstate.admin.doctor.access import is_open
 from raftstate.client.connection.engine import engine_of
-from raftstate.client.connection.url import endpoints_of
+from raftstate.client.connection.url import endpoints_of, parse_url
 from raftstate.client.runtime.event_loops import run_for
 from raftstate.errors import ConfigError, FailedPreconditionError
 from raftstate.ui import pages
@@ -82,17 +83,22 @@ class _Server(uvicorn.Server):
         await self._visitors.close()
 
 
-def serve(settings: Settings, announce: Callable[[str], None]) -> None:
-    """Serve until a signal comes. `announce` is called with the address as soon as the port is open."""
+def serve(settings: Settings, access_token: str | None, announce: Callable[[str], None]) -> None:
+    """Serve until a signal comes. `announce` is called with the address as soon as the port is open.
+
+    `access_token`: it gives the rights of this process; None if `settings.must_log_in`.
+    """
     check(settings)
     with _listen(settings.host, settings.port) as listener:
-        run_for(settings.url, _serve(settings, listener, announce))
+        run_for(settings.url, _serve(settings, access_token, listener, announce))
 
 
-async def _serve(settings: Settings, listener: socket.socket, announce: Callable[[str], None]) -> None:
+async def _serve(
+    settings: Settings, access_token: str | None, listener: socket.socket, announce: Callable[[str], None]
+) -> None:
     port = listener.getsockname()[1]
-    visitors = Visitors(settings.url, settings.timeout_s, must_log_in=settings.must_log_in)
-    site = Site(Guard(visitors, port), settings.app)
+    visitors = Visitors(settings.url, settings.timeout_s)
+    site = Site(Guard(visitors, port, access_token), settings.app)
     config = uvicorn.Config(
         Fence(site, local_only=not settings.must_log_in),
         lifespan="off",
@@ -104,17 +110,20 @@ async def _serve(settings: Settings, listener: socket.socket, announce: Callable
     )
     config.load()
     if settings.https:
-        config.ssl = _renewing_context(settings.https)
-    visitors.start()
+        config.ssl = _renewing_context(settings.https, settings.url)
+    if access_token is not None:
+        visitors.start()
     pages.prepare()
     announce(f"{'https' if settings.https else 'http'}://{join_address(settings.host, port)}/")
     await _Server(config, site, visitors).serve([listener])
 
 
-def _renewing_context(folder: Path) -> ssl.SSLContext:
+def _renewing_context(folder: Path, url: str | None) -> ssl.SSLContext:
     """Return a context that gives each connection the folder's current certificate. Raises `ConfigError`."""
+    tls = certificates_for(parse_url(url))
+    of_cluster = Certificates(Path(tls).expanduser()) if tls else None
     files = folder / CERTIFICATE_FILE, folder / KEY_FILE
-    contexts = Renewable(folder, lambda: files, partial(_load_context, *files))
+    contexts = Renewable(folder, lambda: files, partial(_load_context, *files, of_cluster))
 
     def use_current(connection: ssl.SSLSocket | ssl.SSLObject, *_: object) -> None:
         connection.context = contexts.now()
@@ -124,15 +133,20 @@ def _renewing_context(folder: Path) -> ssl.SSLContext:
     return first
 
 
-def _load_context(certificate: Path, key: Path) -> ssl.SSLContext:
+def _load_context(certificate: Path, key: Path, of_cluster: Certificates | None) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
         context.load_cert_chain(certificate, key)
     except OSError as error:  # includes TLS errors
         raise ConfigError(
             f"can't use tls.crt and tls.key in {key.parent}: {error}. `raftstate certs issue NAME --host"
-            " HOST` makes such a folder"
+            " HOST --web` makes such a folder"
         ) from None
+    if of_cluster is not None and opens_peer_port(certificate, key, of_cluster.now().ca):
+        raise ConfigError(
+            f"the nodes take {certificate} for a node's certificate, so its key gives every right. Issue one"
+            " with `raftstate certs issue NAME --host HOST --web`"
+        )
     return context
 
 

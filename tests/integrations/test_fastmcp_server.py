@@ -17,9 +17,10 @@ from urllib.parse import urlsplit
 import pytest
 
 import raftstate
+from raftstate.cli._shared.private import access_token
 from raftstate.config.owner_token import read_owner_token
 from raftstate.supervisor import LocalCluster
-from tests.support.waiting import until_async
+from tests.support.waiting import until
 
 pytest.importorskip("fastmcp", reason="pip install '.[fastmcp]'")
 
@@ -56,6 +57,10 @@ def over_http(*arguments: str, **environment: str) -> Iterator[str]:
     assert server.returncode == 0
 
 
+def own_token() -> str:
+    return access_token("mcp").text
+
+
 async def call(client: Client, tool: str, **arguments: object):
     content = (await client.call_tool(tool, arguments)).structured_content
     return content["result"] if tool in ("recall", "recent") else content
@@ -87,7 +92,7 @@ async def test_what_one_session_notes_over_stdio_the_next_finds_over_http(url: s
         await call(client, "outcome", id=made["id"], result="accepted", score=0)
 
     with over_http("--url", url) as address:
-        async with Client(address) as client:
+        async with Client(address, auth=own_token()) as client:
             [found] = await call(client, "recall", query="who is loyal?")
             assert (found["text"], found["result"], found["score"]) == ("10 % off", "accepted", 0)
             first, second = await call(client, "recent", limit=2)
@@ -104,7 +109,9 @@ async def test_what_one_session_notes_over_stdio_the_next_finds_over_http(url: s
                 await call(client, "read", id=long["id"])
             with pytest.raises(ToolError, match="text must be a str that is not empty"):
                 await call(client, "remember", text="")
-        assert status_of(address) == 200
+        assert status_of(address, Authorization=f"Bearer {own_token()}") == 200
+        for wrong in ("", "Bearer", "Bearer wrong", "Bearer é", f"Bearer {access_token('ui').text}"):
+            assert status_of(address, Authorization=wrong) == 401
         assert status_of(address, Host="other.example") == 421
         assert status_of(address, Origin="https://other.example") == 403
 
@@ -215,6 +222,19 @@ def test_a_store_without_users_is_not_served_beyond_loopback(
     assert (refused.code, "this store has no users" in refused.err) == (2, True)
 
 
+def test_tokens_travel_beyond_loopback_only_with_consent(tmp_path: Path, monkeypatch, run) -> None:
+    def listener(*_: object) -> None:
+        raise raftstate.ConfigError("about to listen")
+
+    monkeypatch.setattr("raftstate.cli.run.mcp._listener", listener)
+    with LocalCluster(tmp_path, nodes=1, port=0) as cluster:
+        cluster.wait_for_leader()
+        assert run("user", "add", "root", "--role", "admin", "--data", tmp_path).code == 0
+        command = "mcp", "--url", cluster.url, "--timeout", 60, "--http", "--host", "0.0.0.0"
+        assert "give --insecure" in run(*command).err
+        assert "about to listen" in run(*command, "--insecure").err
+
+
 @pytest.mark.slow
 async def test_optional_arguments_may_be_empty_and_stdout_has_only_the_protocol(url, tmp_path) -> None:
     (tmp_path / "noisy.py").write_text(
@@ -259,15 +279,11 @@ async def test_a_running_server_wants_tokens_once_the_cluster_has_users(tmp_path
             over_http("--url", cluster.url) as address,
             raftstate.connect(cluster.url, token=owner, timeout=60) as root,
         ):
-            async with Client(address) as anybody:
-                await call(anybody, "remember", text="likes tea")
+            async with Client(address, auth=own_token()) as client:
+                await call(client, "remember", text="likes tea")
             token = root.add_user("root", ["admin"])
             root.memory("root").add("likes coffee")
+            until(lambda: status_of(address, Authorization=f"Bearer {token}") == 200)
             async with Client(address, auth=token) as client:
-
-                async def is_served() -> bool:
-                    return not (await client.call_tool("recent", raise_on_error=False)).is_error
-
-                await until_async(is_served)
                 assert [each["text"] for each in await call(client, "recent")] == ["likes coffee"]
-            assert status_of(address) == 401
+            assert status_of(address) == status_of(address, Authorization=f"Bearer {own_token()}") == 401

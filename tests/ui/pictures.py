@@ -86,6 +86,7 @@ def main() -> None:
             serving(cluster.url, token=token) as server,
             raftstate.connect(cluster.url, token=token) as store,
         ):
+            browser.open(server.link)
             keep_busy(store, 10 if folder else 20)
             if folder is None:
                 take(browser, server.url, DOCS / "ui-home.png", width=1_000, dark=False)

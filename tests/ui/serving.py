@@ -36,12 +36,21 @@ class Answer(NamedTuple):
 
 
 class Server(NamedTuple):
-    """A running server. `headers` go with each request."""
+    """A running server. `headers` go with each request. `link` logs in; empty: only users get in."""
 
     url: str
     pid: int
     headers: dict[str, str] = {}  # noqa: RUF012 (never changed)
     tls: ssl.SSLContext | None = None
+    link: str = ""
+
+    def as_stranger(self) -> Server:
+        return self._replace(headers={})
+
+    def after_link(self) -> Server:
+        """Return the server as a browser sees it that has followed the link."""
+        answer = self.ask(self.link.removeprefix(self.url))
+        return self.having(Cookie=answer.headers["set-cookie"].partition(";")[0])
 
     def having(self, **headers: str) -> Server:
         return self._replace(headers=self.headers | {k.replace("_", "-"): v for k, v in headers.items()})
@@ -122,7 +131,9 @@ def serving(url: str, *options: object, token: str = "") -> Iterator[Server]:
     ):
         try:
             if line := process.stdout.readline():
-                yield Server(json.loads(line)["url"].rstrip("/"), process.pid)
+                told = json.loads(line)
+                server = Server(told["url"].rstrip("/"), process.pid, link=told.get("link", ""))
+                yield server.after_link() if server.link else server
         finally:
             process.terminate()
             try:

@@ -70,7 +70,9 @@ def _chromium(tmp_path_factory):
 
 
 @pytest.fixture
-def browser(_chromium):
+def browser(_chromium, server):
+    _chromium.open(server.link)
+    _chromium.open("about:blank")
     _chromium.look()
     _chromium.complaints()
     yield _chromium
@@ -410,6 +412,7 @@ def test_the_example_chat_misses_and_doubles_nothing_over_a_restart_of_the_serve
     chat.append({"role": "user", "content": "Why?"}, id="q", pending=True)
     with chat.answer("q") as answer:
         with serving(cluster.url, *options) as server:
+            browser.open(server.link)
             browser.open(server.url + "/app/chat.html?name=restart")
             answer.write("one ")
             browser.sees("one", "#growing")
@@ -474,7 +477,7 @@ def test_open_pages_go_on_when_the_leader_is_killed(browser, tmp_path):
     with LocalCluster(tmp_path, nodes=3, port=0) as cluster:
         leader = cluster.wait_for_leader()
         with serving(cluster.url) as server, raftstate.connect(cluster.url, timeout=TIMEOUT_S) as store:
-            browser.open(server.url)
+            browser.open(server.link)
             browser.js("window.same = true")
             browser.sees(f"{leader} leads, with 3 of 3 voters")
             browser.sees(" ms", "#lag .figure")
@@ -517,7 +520,7 @@ def test_a_user_logs_in_and_sees_only_what_the_token_may_read(browser, tmp_path)
             browser.find("[name=token]").send_keys(token, Keys.ENTER)
             browser.sees("jobs/", "#tree")
             assert browser.js("document.cookie") == ""
-            [cookie] = browser.driver.get_cookies()
+            cookie = browser.driver.get_cookie(f"raftstate_ui_{server.url.rpartition(':')[2]}")
             assert (cookie["httpOnly"], cookie["sameSite"]) == (True, "Strict")
             seen, to_visit = set(), {"/"}
             while to_visit:
@@ -568,6 +571,7 @@ def test_a_question_is_drawn_in_the_order_in_which_the_job_reads_it(browser, tmp
     with raftstate.connect(url, timeout=TIMEOUT_S) as store, serving(url, "--timeout", TIMEOUT_S) as server:
         jobs = [store.queue(pay).add(id=id) for id in questions]
         store.work(pay, until_empty=True)
+        browser.open(server.link)
         browser.open(server.url + link("search", text=account))
         assert browser.find("input[name=text]").get_property("value") == account  # a form sends it back
         for page in ("/", link("jobs", queue="pay"), *(link("job", queue="pay", id=id) for id in questions)):

@@ -238,7 +238,7 @@ def test_a_person_approves_on_home_and_reads_the_dialogue_on_a_phone(store, serv
     start(store, reply, "phone")
     with chromium(tmp_path) as browser:
         browser.look(width=360)
-        browser.open(server.url)
+        browser.open(server.link)
         browser.sees(markup, ".asks .tool dd")
         browser.click("Yes…", "[data-key^='desk phone']")
         browser.click("Answer yes", "dialog")

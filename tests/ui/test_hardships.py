@@ -169,7 +169,7 @@ def test_a_stream_outlasts_an_outage_and_the_server_ends_tidily_in_one(tmp_path)
         with ExitStack() as stack:
             with serving(cluster.url, "--timeout", TIMEOUT_S) as server:
                 waiting = stack.enter_context(closing(HTTPConnection(urlsplit(server.url).netloc)))
-                waiting.request("GET", "/workflows")
+                waiting.request("GET", "/workflows", headers=server.headers)
                 assert server.ask("/static/ui.css").status == 200
             assert waiting.getresponse().status == 503
 

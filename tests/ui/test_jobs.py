@@ -173,6 +173,7 @@ def test_a_person_answers_in_a_form_and_corrects_a_field(store, server, queue, t
     job.send("sure", True)
     settle(store)
     with chromium(tmp_path) as browser:
+        browser.open(server.link)
         browser.open(f"{server.url}/job?queue=research&id=j")
         browser.click("Answer…")
         for name, keys in (("publish", "no"), ("level", "final"), ("budget", "1.5")):

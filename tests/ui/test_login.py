@@ -9,8 +9,10 @@ from urllib.parse import urlencode, urlsplit
 import pytest
 
 import raftstate
+from raftstate._util.tls import opens_peer_port
 from raftstate.cli.run import ui
 from raftstate.supervisor import LocalCluster
+from tests.support.clouds import NOWHERE
 from tests.support.waiting import until
 from tests.ui import shop
 from tests.ui.serving import TIMEOUT_S, close, serving
@@ -25,7 +27,7 @@ def tokens(cluster):
     with raftstate.connect(cluster.url, timeout=60) as store:
         store.put_many([("jobs/1", b"one"), ("jobs-secret/1", b"two")])
     rights = {"reader": ["r jobs/"], "mailer": [MAIL], "desk": [MAIL, r"rw \x07ui note\x00"]}
-    return close(cluster, **rights, leaving=["r"], parts=["r stock/berlin/0001", "r stock/leeds/"])
+    return close(cluster, **rights, leaving=["r"], parts=["r stock/berlin/0001*", "r stock/leeds/"])
 
 
 @pytest.fixture(scope="module")
@@ -220,8 +222,11 @@ def test_without_the_extra_the_command_says_what_to_install(run, monkeypatch):
 
 
 @pytest.mark.slow
-def test_on_loopback_a_server_has_the_rights_of_its_token_or_asks_for_a_login(cluster, tokens):
+def test_on_loopback_the_link_gives_the_rights_of_the_servers_token(cluster, tokens):
     with serving(cluster.url, token=tokens["reader"]) as server:
+        assert server.as_stranger().ask("/api/me").status == 401
+        assert log_in(server.as_stranger(), "").status == 401
+        assert server.as_stranger().ask("/login", token=tokens["alice"]).status == 401
         assert server.get("me")["rights"] == ["r jobs/"]
         assert logged_in(server, tokens["alice"]).get("me")["name"] == "alice"
     with serving(cluster.url) as server:
@@ -232,7 +237,7 @@ def test_on_loopback_a_server_has_the_rights_of_its_token_or_asks_for_a_login(cl
 @pytest.mark.slow
 def test_with_https_the_cookie_is_secure(cluster, tokens, run, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    assert run("certs", "init").code == run("certs", "issue", "ui", "--host", "127.0.0.1").code == 0
+    assert run("certs", "init").code == run("certs", "issue", "ui", "--host", "127.0.0.1", "--web").code == 0
     assert "can't use tls.crt" in run("ui", "--url", cluster.url, "--port", 0, "--https", "certs").err
     with serving(cluster.url, "--login", "--https", "certs/ui") as server:
         secure = server._replace(tls=ssl.create_default_context(cafile="certs/ca.crt"))
@@ -242,7 +247,7 @@ def test_with_https_the_cookie_is_secure(cluster, tokens, run, tmp_path, monkeyp
 @pytest.mark.slow
 def test_a_renewed_certificate_needs_no_restart(cluster, tokens, run, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    issue = "certs", "issue", "ui", "--host", "127.0.0.1"
+    issue = "certs", "issue", "ui", "--host", "127.0.0.1", "--web"
     assert run("certs", "init").code == run(*issue).code == 0
     with serving(cluster.url, "--login", "--https", "certs/ui") as server:
         place = "127.0.0.1", urlsplit(server.url).port
@@ -252,6 +257,22 @@ def test_a_renewed_certificate_needs_no_restart(cluster, tokens, run, tmp_path, 
             until(lambda renewed=renewed: ssl.get_server_certificate(place) == renewed)
         secure = server._replace(tls=ssl.create_default_context(cafile="certs/ca.crt"))
         assert secure.ask("/login").status == 200
+
+
+@pytest.mark.gate
+def test_a_certificate_that_opens_the_peer_port_is_not_served(run, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    host = "--host", "127.0.0.1"
+    for words in (["init"], ["issue", "n1", *host], ["issue", "ui", *host, "--web"], ["issue", "app"]):
+        assert run("certs", *words).code == 0
+    assert run("certs", "init", "--dir", "other").code == 0
+    assert run("certs", "issue", "public", *host, "--dir", "other").code == 0
+    assert "--web needs --host" in run("certs", "issue", "ui", "--web").err
+    ca = (tmp_path / "certs/ca.crt").read_bytes()
+    for folder, opens in {"certs/n1": True, "certs/ui": False, "other/public": False}.items():
+        assert opens_peer_port(tmp_path / folder / "tls.crt", tmp_path / folder / "tls.key", ca) == opens
+    refused = run("ui", "--url", f"{NOWHERE}?tls=certs/app", "--port", 0, "--https", "certs/n1")
+    assert (refused.code, "its key gives every right" in refused.err) == (2, True)
 
 
 def test_a_form_that_came_without_the_cookie_logs_in(server, tokens):

@@ -229,7 +229,7 @@ def test_a_person_goes_from_the_search_box_to_last_month_s_charge(store, server,
     renew(store, "ann", 1, 2)
     add(store, "mail", "welcome", labels={"city": "New York"})
     with chromium(tmp_path) as browser:
-        browser.open(server.url)
+        browser.open(server.link)
         browser.find("header [type=search]").send_keys("plan=pro", Keys.ENTER)
         browser.sees("Jobs for “plan=pro”", "h1")
         assert "welcome" not in browser.text("table")

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
-from urllib.request import urlopen
 
 import pydantic
 import pytest
@@ -444,7 +443,7 @@ def test_a_filter_sends_back_a_choice_that_its_list_lacks(url: str) -> None:
     state = "on  \u200fhold"
     with (
         serving(url, "--timeout", TIMEOUT_S) as server,
-        urlopen(server.url + link("agents", state=state)) as page,
+        server.opened(link("agents", state=state)) as page,
     ):
         assert f'<option value="{state}" selected>on  \\u200fhold<' in page.read().decode()
 

@@ -223,8 +223,8 @@ def test_the_web_ui_shows_a_queue(url: str) -> None:
     with raftstate.connect(url) as store:
         store.queue("invoices").add(1)
     with started("ui", "--port", "0") as ui:
-        address = re.search(r"http://127\.0\.0\.1:\d+", ui.stdout.readline())[0]
-        with build_opener(ProxyHandler({}), HTTPCookieProcessor()).open(f"{address}/queues") as page:
+        link = re.search(r"http://\S+", ui.stdout.readline())[0]
+        with build_opener(ProxyHandler({}), HTTPCookieProcessor()).open(f"{link}&next=/queues") as page:
             assert b"invoices" in page.read()
         assert interrupt(ui) == 0
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from urllib.parse import urlencode
 
 from chaos.years.activities import Activity
@@ -25,9 +26,10 @@ _LISTS = (
 
 
 async def start_ui(world: World, *words: str) -> None:
-    """Start the web UI."""
-    found = await world.start_command("ui", "ui", "--port", "0", *words, ready=r"http://([\d.]+:\d+)")
-    world.shared["ui"] = found[1]
+    """Start the web UI, and note its address and the access token of its link."""
+    link = r"http://([\d.]+:\d+)/(?:login\?token=(\S+))? in"
+    found = await world.start_command("ui", "ui", "--port", "0", *words, ready=link)
+    world.shared["ui"], world.shared["ui token"] = found.groups()
 
 
 async def start_ui_with_logins(world: World) -> None:
@@ -37,11 +39,13 @@ async def start_ui_with_logins(world: World) -> None:
 
 async def pages(world: World, n: int) -> None:
     """Load a list and a missing page, and drop two streams."""
-    address = world.shared["ui"]
-    await request(address, f"/{_LISTS[n % len(_LISTS)]}")
-    await request(address, f"/missing/{n}", status=404)
-    await request(address, f"/api/follow/conversation?name=chat{n}", until=b"retry")
-    await request(address, f"/live/keys?prefix=line{n}", until=b"retry")
+    get = partial(
+        request, world.shared["ui"], headers={"Authorization": f"Bearer {world.shared['ui token']}"}
+    )
+    await get(f"/{_LISTS[n % len(_LISTS)]}")
+    await get(f"/missing/{n}", status=404)
+    await get(f"/api/follow/conversation?name=chat{n}", until=b"retry")
+    await get(f"/live/keys?prefix=line{n}", until=b"retry")
 
 
 async def logins(world: World, n: int) -> None:

@@ -31,6 +31,7 @@ spec:
             - {{ if $https }}--https=/https{{ else }}--insecure{{ end }}
             {{- end }}
           {{- include "raftstate.container" . | nindent 10 }}
+            - {name: XDG_CONFIG_HOME, value: /tmp}  # for the access token
           {{- with $ui.envSecret }}
           envFrom: [{secretRef: {name: {{ quote . }}}}]
           {{- end }}

@@ -57,6 +57,7 @@ def issue(
     host: list[str] | None = None,
     folder: FolderOption = Path("certs"),
     days: Annotated[int, typer.Option(min=1)] = DAYS,
+    web: bool = False,
 ) -> None:
     """Make a certificate: the folder DIR/NAME with ca.crt, tls.crt and tls.key. Copy it as a whole.
 
@@ -66,12 +67,17 @@ def issue(
         name: The name of the node, or of the user or program that connects.
         host: For a node: an address or host name where others reach it. Can be repeated. Without hosts, the
             certificate is for a client.
+        web: With --host: it is for the web UI, and no node accepts it from a caller.
         days: How long it is valid. It expires with its CA at the latest.
     """
     if not re.fullmatch(NAME_PATTERN, name):
         raise ConfigError(f"{name!r} is not a valid name; a name has {NAME_FORM}", field="name")
+    if web and not host:
+        raise ConfigError(
+            "--web needs --host, with the name by which browsers reach the web UI", field="host"
+        )
     from raftstate.cli.cluster.make_certificates import make_certificate
 
-    end = make_certificate(folder, name, host or (), days)
+    end = make_certificate(folder, name, host or (), days, is_for_web=web)
     what = f"for {', '.join(host)}" if host else "of a client"
     typer.echo(f"a certificate {what}, valid until {end:%Y-%m-%d}: {folder / name}")

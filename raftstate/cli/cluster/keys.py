@@ -24,6 +24,7 @@ from raftstate.cli._shared.common import (
     print_text,
     printable,
 )
+from raftstate.cli._shared.private import make_stdout_private
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.cluster.erase import members_after_erase
 from raftstate.client import Client
@@ -76,6 +77,7 @@ def new(
         name: The key's name, which the store and all messages use for it.
     """
     key = new_master_key(name or f"{datetime.now(UTC):%Y-%m-%d}")
+    make_stdout_private()
     if json:
         print_json({"key": key})
     else:

@@ -47,14 +47,17 @@ def make_authority(folder: Path, days: int) -> datetime.datetime:
     return _end_of(certificate)
 
 
-def make_certificate(folder: Path, name: str, hosts: Sequence[str], days: int) -> datetime.datetime:
+def make_certificate(
+    folder: Path, name: str, hosts: Sequence[str], days: int, *, is_for_web: bool = False
+) -> datetime.datetime:
     """Make FOLDER/NAME with a key and a certificate of the CA in FOLDER. Return when the certificate ends.
 
-    `hosts`: where others reach the node; empty: the certificate is for a client.
+    `hosts`: where others reach the node; empty: the certificate is for a client. `is_for_web`: it only
+    serves, and so opens no port of a node.
     """
     ca_certificate, ca_key = _load_authority(folder)
     key = _new_key()
-    purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
+    purposes = [] if is_for_web else [ExtendedKeyUsageOID.CLIENT_AUTH]
     builder = (
         _builder(_named(name), ca_certificate.subject, key, days, ca_certificate.not_valid_after_utc)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)

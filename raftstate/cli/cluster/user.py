@@ -14,6 +14,7 @@ import typer
 from raftstate._connect import connect
 from raftstate._util.address import is_wildcard, join_address, split_address
 from raftstate.cli._shared.common import group, new_table, print_json, print_text
+from raftstate.cli._shared.private import make_stdout_private
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client
 from raftstate.config.owner_token import read_owner_token
@@ -98,6 +99,7 @@ def add(
     Args:
         role: Give the user this role. Can be repeated. `admin` has every right.
     """
+    make_stdout_private()
     with options.managing() as client:
         _print_token(name, client.add_user(name, role or []), options.json)
         with suppress(RaftstateError):  # the user was added, and the token can't be shown again
@@ -119,6 +121,7 @@ def rotate(
     Args:
         keep: Keep the old token valid until the next rotation.
     """
+    make_stdout_private()
     with options.managing() as client:
         token = client.rotate_token(name, keep=keep)
     _print_token(name, token, options.json)
@@ -177,7 +180,8 @@ def set_role(
 
     Args:
         rights: All rights of the role: "r PREFIX", "w PREFIX" or "rw PREFIX" for keys with this prefix, or
-            members, erase, compact, defragment, transfer-leader, backup, status, users.
+            members, erase, compact, defragment, transfer-leader, backup, status, users. A prefix that ends in
+            a letter or digit needs a `*` after it.
     """
     with options.managing() as client:
         client.set_role(name, rights)

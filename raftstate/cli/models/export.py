@@ -40,6 +40,7 @@ from raftstate.cli._shared.common import (
     write_out,
 )
 from raftstate.cli._shared.periods import SinceOption, period_of
+from raftstate.cli._shared.private import make_stdout_private
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import (
     DataLossError,
@@ -209,6 +210,7 @@ def _kinds_of(models: list[str], wanted: Wanted, chats: bool | None) -> list[typ
 def _output(file: str, overwrite: bool) -> Iterator[Callable[[bytes], object]]:
     """Yield a function that writes to a file. The file appears only when it is complete and on disk."""
     if file == "-":
+        make_stdout_private()
         yield write_out
         return
     path = Path(file).resolve()

@@ -17,7 +17,8 @@ import typer
 from raftstate._connect import connect_async
 from raftstate._util.address import is_loopback, join_address
 from raftstate._util.port_check import listen_error
-from raftstate.cli._shared.common import interrupted_once, tell
+from raftstate.cli._shared.common import interrupted_once
+from raftstate.cli._shared.private import access_token
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.memory import (
     EmbedOption,
@@ -44,6 +45,7 @@ def mcp(
     http: bool = False,
     host: Annotated[str | None, typer.Option(show_default=_HOST)] = None,
     port: Annotated[int | None, typer.Option(min=0, max=65_535, show_default=str(_PORT))] = None,
+    insecure: bool = False,
     embed: EmbedOption = None,
     embed_query: EmbedQueryOption = None,
     keep: KeepOption = None,
@@ -56,16 +58,20 @@ def mcp(
     The tools are remember, recall, recent, read, decide, outcome and forget. This needs the extra `fastmcp`.
 
     Over HTTP, a cluster with users requires each caller's own token as a bearer token. The call runs with
-    that user's rights. A store without users is served on loopback only.
+    that user's rights. A store without users is served on loopback only, to callers with the access token
+    from a private file, which the command names.
 
     Args:
         owner: The owner whose memories are served.
         http: Serve over HTTP, and print the URL.
         host: The address to listen on, with --http.
         port: The port to listen on, with --http; 0: a free one.
+        insecure: Listen beyond loopback, although tokens and memories travel there in plain text.
     """
-    if not http and (host is not None or port is not None or options.json):
-        raise InvalidArgumentError("--host, --port and --json go with --http; add that", field="http")
+    if not http and (host is not None or port is not None or insecure or options.json):
+        raise InvalidArgumentError(
+            "--host, --port, --insecure and --json go with --http; add that", field="http"
+        )
     if find_spec("fastmcp") is None:
         raise ConfigError(
             "raftstate mcp needs the extra `fastmcp`: run `pip install '.[fastmcp]'` in a clone of"
@@ -99,12 +105,15 @@ def mcp(
                     os.dup2(2, 1)  # for buffers and exit handlers
             name = host or _HOST
             wants_tokens = await service.wants_tokens()
-            _check_exposure(name, wants_tokens)
+            _check_exposure(name, wants_tokens, insecure)
+            access = None if wants_tokens else access_token("mcp")
             with _listener(name, _PORT if port is None else port) as listener:
                 url = f"http://{join_address(name, listener.getsockname()[1])}/mcp"
-                needs = "; callers need a token of the cluster" if wants_tokens else ""
-                options.report({"url": url, "tokens": wants_tokens}, f"serving {url}{needs}")
-                return await service.serve_http(listener, wants_tokens, is_local=is_loopback(name))
+                needs = "a token of the cluster" if access is None else f"the bearer token in {access.file}"
+                fields = {"url": url, "tokens": wants_tokens, "token_file": access and str(access.file)}
+                options.report(fields, f"serving {url}; callers need {needs}")
+                token = None if access is None else access.text
+                return await service.serve_http(listener, token, is_local=is_loopback(name))
 
     if http:
         with suppress(KeyboardInterrupt), interrupted_once():
@@ -128,7 +137,7 @@ def _stdout_to_stderr() -> Iterator[None]:
         os.close(stdout)
 
 
-def _check_exposure(host: str, wants_tokens: bool) -> None:
+def _check_exposure(host: str, wants_tokens: bool, insecure: bool) -> None:
     if is_loopback(host):
         return
     if not wants_tokens:
@@ -137,7 +146,12 @@ def _check_exposure(host: str, wants_tokens: bool) -> None:
             " Leave out --host, or use a cluster with users (`raftstate user add --help`)",
             field="host",
         )
-    tell("tokens and memories travel unencrypted; put a proxy with TLS in front")
+    if not insecure:
+        raise ConfigError(
+            f"other machines can reach {host}, and tokens and memories would travel there in plain text. Stay"
+            " on loopback behind a proxy with TLS, or give --insecure if you trust the network",
+            field="host",
+        )
 
 
 def _listener(host: str, port: int) -> socket.socket:

@@ -6,11 +6,13 @@ from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated
+from urllib.parse import urlencode
 
 import typer
 
 from raftstate.admin.looking import require_store_of_others
 from raftstate.cli._shared.common import interrupted_once
+from raftstate.cli._shared.private import access_token, make_stdout_private
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import FailedPreconditionError
 
@@ -29,12 +31,12 @@ def ui(
 ) -> None:
     """Serve the web UI and its JSON API, which show the cluster and its work, until SIGINT or SIGTERM.
 
-    On loopback, every program of this machine gets the rights of this command's token. Elsewhere, everybody
-    logs in with a token of their own.
+    On loopback, this prints a link that logs in with the rights of this command. Its access token is kept in
+    a private file, which the command names. Elsewhere, everybody logs in with a token of their own.
 
-    The token stays in the server's memory; the browser gets an HttpOnly, SameSite=Strict cookie. Every change
-    takes a POST with a CSRF token. The content security policy allows only the server's own scripts and
-    styles, except below /app/.
+    A user's token stays in the server's memory; the browser gets an HttpOnly, SameSite=Strict cookie. Every
+    change takes a POST with a CSRF token. The content security policy allows only the server's own scripts
+    and styles, except below /app/.
 
     A proxy with TLS must send `X-Forwarded-Proto: https`. To serve the web UI under a path such as /ops, it
     removes that path from each request, and sends `X-Forwarded-Prefix: /ops`.
@@ -42,7 +44,7 @@ def ui(
     Args:
         port: The port to listen on; 0: any free one.
         host: The address to listen on. Unless it is loopback, the cluster must have users.
-        login: Require a login on loopback, too, and accept any host name. Use it behind a proxy.
+        login: Require a user's token on loopback, too, and accept any host name. Use it behind a proxy.
         https: A folder with tls.crt and tls.key, as `raftstate certs issue` makes it. New files need no
             restart.
         insecure: Serve other machines without --https.
@@ -55,9 +57,19 @@ def ui(
     from raftstate.ui.server import Settings, serve
 
     require_store_of_others(options.url)
+    settings = Settings(options.url, options.timeout, host, port, login, https, insecure, app)
+    access = None if settings.must_log_in else access_token("ui")
 
     def announce(address: str) -> None:
-        options.report({"url": address}, f"open {address} in a browser; interrupt to stop")
+        if access is None:
+            options.report({"url": address}, f"open {address} in a browser; interrupt to stop")
+            return
+        make_stdout_private()
+        link = f"{address}login?{urlencode({'token': access.text})}"
+        options.report(
+            {"url": address, "link": link, "token_file": str(access.file)},
+            f"open {link} in a browser; interrupt to stop\nprograms send the bearer token in {access.file}",
+        )
 
     with suppress(KeyboardInterrupt), interrupted_once():
-        serve(Settings(options.url, options.timeout, host, port, login, https, insecure, app), announce)
+        serve(settings, None if access is None else access.text, announce)

@@ -11,7 +11,7 @@ from raftstate.client.connection.methods import USER_CHANGE, USER_LIST
 from raftstate.errors import InvalidArgumentError
 from raftstate.pb.v1 import users_pb2
 from raftstate.protocol import limits
-from raftstate.protocol.escapes import unescaped
+from raftstate.protocol.escapes import ends_within_name, unescaped
 from raftstate.protocol.types import RightStatus, Timeout, UserList, UserStatus
 
 TOKEN_PREFIX = "raftstate_"
@@ -118,6 +118,7 @@ class UserCalls(BaseClient):
             rights: "r PREFIX", "w PREFIX" or "rw PREFIX" to read or write keys with this prefix ("rw": all
                 keys); "members", "erase", "compact", "defragment", "transfer-leader", "backup", "status" or
                 "users" to manage the cluster. In a prefix, `\\xNN` is any byte, and `\\\\` a backslash.
+                A `*` at its end says that anything may follow; after a letter or digit, it is required.
             timeout: seconds for the whole call; None: the client's.
 
         Raises:
@@ -167,7 +168,14 @@ def parse_right(text: str) -> users_pb2.Right:
             f"{text!r} has a space but no prefix after it; write {action!r} if all keys are meant",
             field="rights",
         )
-    return users_pb2.Right(action=action, prefix=unescaped(prefix, "rights"))
+    raw = unescaped(prefix.removesuffix("*"), "rights")
+    if ends_within_name(raw) and not prefix.endswith("*"):
+        raise InvalidArgumentError(
+            f"'{text}' would also cover longer names, such as {prefix}0. Write '{text}/' for the keys below"
+            f" it, or '{text}*' for all keys that begin so",
+            field="rights",
+        )
+    return users_pb2.Right(action=action, prefix=raw)
 
 
 def _name(name: str) -> str:

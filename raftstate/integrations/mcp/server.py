@@ -1,17 +1,19 @@
 """Serves the tools of `raftstate mcp`, and finds out who calls them.
 
-The server has no rights of its own to lend. Over HTTP, each call reaches a closed cluster through a new
-client with the caller's token. So the cluster decides, also about a token that was withdrawn.
+Over HTTP, each call reaches a closed cluster through a new client with the caller's token. So the cluster
+decides, also about a token that was withdrawn. A store without users can't, so there the caller needs the
+access token of the account that runs the server.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hmac
 import inspect
 import socket
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -34,6 +36,9 @@ DEFAULT_OWNER = "default"
 _CALLER = "raftstate.caller"
 """Where a request's scope has its token and its user."""
 _SEND_TOKEN = "send the token of one of the cluster's users, as `Authorization: Bearer TOKEN`"
+_SEND_ACCESS_TOKEN = (
+    "send the token from the file that `raftstate mcp` names, as `Authorization: Bearer TOKEN`"
+)
 _OPEN_S = 3.0
 """How long an HTTP server trusts that a cluster has no users. Asking takes a request to each node."""
 
@@ -92,15 +97,17 @@ class Service:
         """Serve on stdin and stdout, until stdin ends."""
         await self._server.run_stdio_async(show_banner=False, log_level="WARNING")
 
-    async def serve_http(self, listener: socket.socket, wants_tokens: bool, *, is_local: bool) -> None:
+    async def serve_http(self, listener: socket.socket, access_token: str | None, *, is_local: bool) -> None:
         """Serve until a signal comes. Requests from other sites are refused, and with `is_local` also those
         for other hosts. A web page could otherwise reach the server through its visitor's browser.
+
+        `access_token`: what callers send while the store has no users; None: it has users.
         """
-        self._wants_tokens = wants_tokens
+        self._wants_tokens = access_token is None
         self._open_until = 0.0
         host, port = listener.getsockname()[:2]
         middleware = [] if is_local else [Middleware(_SameOrigin)]
-        middleware.append(Middleware(_TokenCheck, self._connect, lambda: self._wants_tokens))
+        middleware.append(Middleware(_TokenCheck, partial(self._admit, access_token)))
         await self._server.run_http_async(
             show_banner=False,  # it would also ask the package index for a newer version
             log_level="WARNING",
@@ -112,6 +119,18 @@ class Service:
             host_origin_protection=is_local,
             middleware=middleware,
         )
+
+    async def _admit(self, access_token: str | None, scope: Any) -> None:
+        """Raise `UnauthenticatedError` unless a request has the token that the store needs now."""
+        has_access = access_token is not None and hmac.compare_digest(
+            _bearer(scope).encode(), access_token.encode()
+        )
+        if not has_access:
+            await self._notice_users()
+        if self._wants_tokens:
+            scope[_CALLER] = await _caller_of(scope, self._connect)
+        elif not has_access:
+            raise UnauthenticatedError(_SEND_ACCESS_TOKEN)
 
     async def _notice_users(self) -> None:
         """Want tokens once the cluster has users. Otherwise callers would act as the certificate's user."""
@@ -158,32 +177,39 @@ class _SameOrigin:
 
 
 class _TokenCheck:
-    """ASGI middleware that lets only requests with a user's token pass."""
+    """ASGI middleware that lets a request pass unless `admit` raises."""
 
-    def __init__(self, app: Any, connect: Callable[..., AsyncClient], is_on: Callable[[], bool]) -> None:
+    def __init__(self, app: Any, admit: Callable[[Any], Awaitable[None]]) -> None:
         self._app = app
-        self._connect = connect
-        self._is_on = is_on
+        self._admit = admit
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         app = self._app
-        if scope["type"] != "lifespan" and self._is_on():
+        if scope["type"] != "lifespan":
             try:
-                scope[_CALLER] = await _caller_of(scope, self._connect)
-            except (UnauthenticatedError, InvalidArgumentError):
-                app = PlainTextResponse(_SEND_TOKEN, 401, {"WWW-Authenticate": "Bearer"})
+                await self._admit(scope)
+            except UnauthenticatedError as error:
+                app = PlainTextResponse(error.message, 401, {"WWW-Authenticate": "Bearer"})
             except RaftstateError:  # its message would name the nodes to an unknown caller
                 app = PlainTextResponse("the cluster does not answer; try again", 503)
         await app(scope, receive, send)
 
 
+def _bearer(scope: Any) -> str:
+    """Return the token of a request; empty: it has none."""
+    scheme, _, token = Headers(scope=scope).get("authorization", "").partition(" ")
+    return token.strip() if scheme.lower() == "bearer" else ""
+
+
 async def _caller_of(scope: Any, connect: Callable[..., AsyncClient]) -> tuple[str, str]:
     """Return the token of a request, and its user. Raises `UnauthenticatedError`."""
-    scheme, _, token = Headers(scope=scope).get("authorization", "").partition(" ")
-    if scheme.lower() == "bearer":
-        async with connect(token=token.strip()) as client:
-            if user := await _user_of(client):  # a cluster that was opened again takes any token
-                return token.strip(), user
+    token = _bearer(scope)
+    # The cluster's own refusal would name the nodes to an unknown caller.
+    with suppress(UnauthenticatedError, InvalidArgumentError):
+        if token:
+            async with connect(token=token) as client:
+                if user := await _user_of(client):  # a cluster that was opened again takes any token
+                    return token, user
     raise UnauthenticatedError(_SEND_TOKEN)
 
 

@@ -38,8 +38,8 @@ def test_commands_close_a_cluster_and_manage_its_users(
         assert "user add" not in refused.err  # adding an administrator would close the cluster
 
     assert (
-        run("role", "set", "jobs", "rw jobs/", r"r \x00x", "--data", folder).out
-        == b"jobs: rw jobs/, r \\x00x\n"
+        run("role", "set", "jobs", "rw jobs/", r"r \x00x*", "--data", folder).out
+        == b"jobs: rw jobs/, r \\x00x*\n"
     )
     bob = run("user", "add", "bob", "--role", "jobs", "--data", folder)
     assert "the cluster is still open to everybody" in bob.err
@@ -53,7 +53,7 @@ def test_commands_close_a_cluster_and_manage_its_users(
         {"name": "bob", "roles": ["jobs"], "tokens": 1},
     ]
     assert json.loads(run("role", "list", "--json").out) == [
-        {"name": "jobs", "rights": ["rw jobs/", r"r \x00x"]}
+        {"name": "jobs", "rights": ["rw jobs/", r"r \x00x*"]}
     ]
     assert b"rw jobs/" in run("role", "list").out
     rotated = run("user", "rotate", "bob", "--keep").out.decode().strip()

@@ -103,10 +103,12 @@ def test_other_stores_take_no_token(url: str) -> None:
     [
         ("rw jobs/", "rw", b"jobs/"),
         ("r", "r", b""),
-        ("w with space", "w", b"with space"),
-        ("r ümlaut", "r", "ümlaut".encode()),
+        ("w with space*", "w", b"with space"),
+        ("r ümlaut*", "r", "ümlaut".encode()),
         (r"rw \x07workflow\x00", "rw", b"\x07workflow\x00"),
-        (r"r a\\b", "r", rb"a\b"),
+        (r"r a\\b*", "r", rb"a\b"),
+        (r"r \x07workflow", "r", b"\x07workflow"),
+        ("r a**", "r", b"a*"),
         ("users", "users", b""),
     ],
 )
@@ -119,6 +121,16 @@ def test_a_right_can_be_parsed_from_its_written_form(text: str, action: str, pre
 def test_a_lone_backslash_is_refused() -> None:
     with pytest.raises(InvalidArgumentError, match="a backslash in a prefix"):
         parse_right(r"r a\b")
+
+
+@pytest.mark.parametrize("text", ["rw tenant1", "r jobs", "w café", r"r a/\x62"])
+def test_a_prefix_that_looks_like_a_whole_name_must_say_that_it_is_none(text: str) -> None:
+    with pytest.raises(InvalidArgumentError, match="would also cover longer names"):
+        parse_right(text)
+
+
+def test_a_star_may_follow_any_prefix() -> None:
+    assert [parse_right(each).prefix for each in ("r jobs/*", "r *", r"r a\x2a")] == [b"jobs/", b"", b"a*"]
 
 
 @pytest.mark.parametrize("text", ["rw ", "r ", "w ", "users "])

@@ -138,7 +138,7 @@ def test_a_backup_follows_long_keys_and_restores_them(tmp_path: Path, run: Run) 
 def test_a_right_with_a_long_prefix_ends_at_its_last_byte(tmp_path: Path) -> None:
     prefix = LONG[:-1]
     with serving(tmp_path / "node") as (owner, address):
-        owner.set_role("long", ["rw " + prefix.decode()])
+        owner.set_role("long", [f"rw {prefix.decode()}*"])
         token = owner.add_user("ann", ["long"])
         owner.add_user("root", ["admin"])
         with connect(address, timeout=60, token=token) as ann:
