@@ -3,6 +3,8 @@
 Kubernetes doesn't do that for pods that start in parallel: it restarts the last one whatever the others do.
 Pods that start in order would wait for ever, because none is ready without a majority.
 
+It also notes that the cluster exists, so that pods never begin a second one on empty volumes.
+
 This file comes with the chart and needs only the standard library, so it runs in every version of the image.
 """
 
@@ -45,6 +47,7 @@ class Updater:
         self._call, self._name, self._checksum = call, name, checksum
         self._set = f"/apis/apps/v1/namespaces/{namespace}/statefulsets/{name}"
         self._pods = f"/api/v1/namespaces/{namespace}/pods"
+        self._founded = f"/api/v1/namespaces/{namespace}/configmaps/{name}-founded"
         self._since_s: dict[tuple[str, bool, str], float] = {}
 
     def step(self, now_s: float) -> str:
@@ -53,6 +56,8 @@ class Updater:
         if nodes is None or nodes["metadata"].get("annotations", {}).get("raftstate/pod") != self._checksum:
             return "the StatefulSet belongs to another revision of the release"
         status = nodes["status"]
+        if status.get("readyReplicas"):
+            self._note_founded()
         if status.get("observedGeneration") != nodes["metadata"]["generation"]:
             return "waiting for Kubernetes to see the change"
         revision = status["updateRevision"]
@@ -85,6 +90,7 @@ class Updater:
         if len(ready) < len(names):
             return f"waiting for {', '.join(sorted(set(names) - ready))} to be ready"
         if not old:
+            self._note_founded()  # the StatefulSet may not have counted them yet
             return ""
         if min(steady_s.values()) < nodes["spec"]["minReadySeconds"]:
             return "waiting for all pods to stay ready"
@@ -97,6 +103,12 @@ class Updater:
         }
         self._ask("POST", f"{self._pods}/{old[0]}/eviction", eviction)
         return f"restarting {old[0]}"
+
+    def _note_founded(self) -> None:
+        """Look each time, because Argo CD makes this ConfigMap anew at each sync."""
+        noted = self._ask("GET", self._founded)
+        if noted is not None and noted["data"]["founded"] != "true":
+            self._ask("PATCH", self._founded, {"data": {"founded": "true"}}, "merge-patch+json")
 
     def _ask(self, method: str, path: str, body: Any = None, kind: str = "json") -> Any:
         """Return the answer to a call; None: there is no such object. Raises `ApiError`."""

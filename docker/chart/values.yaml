@@ -16,7 +16,7 @@ storage:
   className: ""  # empty: the default class
 
 # true: the cluster exists, so the pods don't begin a new one even if all their volumes are empty.
-# null: `helm upgrade` sets it once it has seen a ready pod.
+# null: the updater sets it once it has seen a ready pod, and so does `helm upgrade`.
 founded: null
 
 tls:
@@ -52,7 +52,8 @@ podSecurityContext:
   seccompProfile: {type: RuntimeDefault}
 
 updater:
-  # It restarts a ready node only while all others are ready. It needs a Role, and must reach the API server.
+  # It sets `founded`, and restarts a ready node only while all others are ready.
+  # It needs a Role, and must reach the API server.
   # false: Kubernetes restarts the nodes, even if that costs the majority.
   enabled: true
   resources:

@@ -73,7 +73,7 @@ def settings_alone(
 
     Raises:
         FailedPreconditionError: the folder contains other files, or this user may not use it; or the data
-            directory is missing although the settings require it.
+            directory is missing although the settings require it, or other machines would reach the node.
         ConfigError: the folder has data without settings, or its settings are unreadable or invalid.
         StorageError: the disk failed.
     """
@@ -105,7 +105,12 @@ def settings_of(file: Path, arguments: Mapping[str, object], skipped: Collection
     """
     if os.path.exists(file.parent / "new"):  # False if it can't be seen; reading the file reports that
         arguments = {**arguments, "bootstrap": True}
-    return load_settings(file, arguments, skipped=skipped)
+    settings = load_settings(file, arguments, skipped=skipped)
+    is_given = arguments.get("bootstrap") or "bootstrap" in environment(skipped)
+    if settings.bootstrap and settings.founds_alone and not is_given:
+        # The file outlasts the disk, and this node has nobody to ask whether it has had data.
+        return settings.model_copy(update={"bootstrap": False})
+    return settings
 
 
 def require_directory(path: Path) -> None:
@@ -303,25 +308,33 @@ def _settings_without_file(
     data = (folder / environment().get("data_dir", default)).absolute()
     settings = load_settings(
         None,
-        {**arguments, "data_dir": data, "bootstrap": True},
+        {**arguments, "data_dir": data},
         unwritten={"name": NAME_DEFAULT, "cluster": {}},
         skipped=skipped,
     )
-    _check_place(folder, data, settings)
+    _check_place(folder, data, settings, skipped)
     if data == folder.absolute() / "data" and not data.exists():
         check_unused(folder, _LEFTOVERS)
-    return settings
+    return settings.model_copy(update={"bootstrap": True})
 
 
-def _check_place(folder: Path, data: Path, settings: NodeSettings) -> None:
+def _check_place(folder: Path, data: Path, settings: NodeSettings, skipped: Collection[str]) -> None:
     """Check that a node's folder and data directory exist if they must, or can be created.
 
     Raises `FailedPreconditionError`.
     """
-    if settings.require_data:
-        require_directory(folder)
-        if data.parent != folder.absolute():
-            require_directory(data)
+    for path in (folder,) if data.parent == folder.absolute() else (folder, data):
+        if settings.require_data:
+            require_directory(path)
+        # A program's own store has no such setting.
+        elif not (settings.is_local or settings.bootstrap or "bootstrap" in skipped or os.path.isdir(path)):
+            require_access(path, write=False)  # it also looks missing if this user may not enter its parent
+            raise FailedPreconditionError(
+                f"there is no directory {path}: its disk may not be mounted. Mount it. If this is the node's"
+                " very first start, give --bootstrap this once, or make the directory below the mount point."
+                " If the disk is lost, have the node replaced: `raftstate member replace NAME --out DIR` on"
+                " any machine that reaches the cluster, then start DIR"
+            )
     require_access(folder)
 
 
@@ -335,7 +348,7 @@ def _create_single_node(
     config = _single_node_config(None, None)
     unwritten = {"name": config.members[0].name, "data_dir": "data", "cluster": config.model_dump()}
     settings = load_settings(None, arguments, unwritten=unwritten, skipped=skipped)
-    _check_place(folder, (folder / settings.data_dir).absolute(), settings)
+    _check_place(folder, (folder / settings.data_dir).absolute(), settings, skipped)
     check(settings)
     make_folder(folder)
     with locked_folder(folder):

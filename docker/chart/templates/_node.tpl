@@ -10,7 +10,8 @@
 {{- if not .Values.tls.enabled }}
 - {name: RAFTSTATE_INSECURE, value: "true"}
 {{- end }}
-{{- $listeners := dict "listen_client" "0.0.0.0:7001" "listen_peer" "0.0.0.0:7101" "listen_metrics" "0.0.0.0:7201" "listen_streams" "0.0.0.0:7301" }}
+{{- /* A new volume lacks the node's folder, and no pod starts without its volume. */}}
+{{- $defaults := dict "bootstrap" true "listen_client" "0.0.0.0:7001" "listen_peer" "0.0.0.0:7101" "listen_metrics" "0.0.0.0:7201" "listen_streams" "0.0.0.0:7301" }}
 {{- /* In parentheses, because with --reuse-values, the values of an older chart have no `etcd`. */}}
 {{- $etcd := dict }}
 {{- if (.Values.etcd).json }}
@@ -23,7 +24,7 @@
 {{- fail (printf "settings.%s: etcd.api or etcd.json sets this; leave it out" $key) }}
 {{- end }}
 {{- end }}
-{{- range $key, $value := mergeOverwrite $listeners $etcd .Values.settings }}
+{{- range $key, $value := mergeOverwrite $defaults $etcd .Values.settings }}
 {{- if has (lower $key) (list "name" "join" "data_dir" "tls" "cluster" "cluster__members" "cluster__cluster_id") }}
 {{- fail (printf "settings.%s: the chart sets this itself; leave it out" $key) }}
 {{- end }}

@@ -258,7 +258,7 @@ def _restore_if_new(
 def _member_settings(folder: Path) -> NodeSettings:
     """Return the settings with which `serve --data` will run a member of a cluster of several."""
     # Without a cluster in the environment, loading the settings would begin one.
-    settings = settings_alone(folder, {}) if is_cluster_in_environment() else None
+    settings = settings_alone(folder, {"bootstrap": True}) if is_cluster_in_environment() else None
     if settings is None or len(settings.cluster.members) == 1:
         raise InvalidArgumentError(
             "--if-new needs several members in RAFTSTATE_CLUSTER__MEMBERS, because a lone node has nobody to"

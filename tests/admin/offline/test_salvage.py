@@ -15,7 +15,6 @@ import pytest
 from raftstate import Keyring, connect
 from raftstate.admin.offline.check import check, examine
 from raftstate.admin.offline.recover import look, recover
-from raftstate.config.folder import keep_settings
 from raftstate.config.tomlfile import read_toml
 from raftstate.errors import ClosedError, DataLossError, RaftstateError
 from raftstate.models.queue.stored import adding
@@ -169,7 +168,8 @@ def test_the_backup_of_another_birth_gives_no_values(folder: Path, tmp_path: Pat
         until(lambda: store.status()[0].birth)
     anew = tmp_path / "anew"
     anew.mkdir()
-    keep_settings(Path(shutil.copy(folder / "node.toml", anew)), {"bootstrap": True})
+    shutil.copy(folder / "node.toml", anew)
+    (anew / "new").touch()
     assert run("backup", tmp_path / "backup", "--url", f"embedded:{anew}").code == 0
     shutil.rmtree(folder / "data" / "log")
     wipe(state_file(folder), b"hit here")

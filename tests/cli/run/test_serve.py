@@ -107,11 +107,16 @@ def test_the_advertised_address_is_the_listening_one_unless_it_is_set(tmp_path: 
 
 
 def test_a_restart_without_options_keeps_the_addresses_of_the_first_start(tmp_path: Path) -> None:
-    first = start(tmp_path / "a", listen_client="h:1", listen_peer="h:2", insecure=True)
+    first = start(tmp_path / "a", listen_client="h:1", listen_peer="h:2", insecure=True, bootstrap=True)
     assert places(first) == ("h:1", "h:1", "h:2", "h:2")
     assert places(start(tmp_path / "a")) == places(first)
     first = start(
-        tmp_path / "b", listen_client="0.0.0.0:1", advertise="a:9", advertise_peer="a:8", insecure=True
+        tmp_path / "b",
+        listen_client="0.0.0.0:1",
+        advertise="a:9",
+        advertise_peer="a:8",
+        insecure=True,
+        bootstrap=True,
     )
     assert places(first) == ("0.0.0.0:1", "a:9", "127.0.0.1:7101", "a:8")
     assert places(start(tmp_path / "b")) == places(first)
@@ -135,7 +140,7 @@ def test_the_last_given_addresses_are_kept_and_the_environment_overrides_them(
 def test_insecure_is_kept_only_with_an_address_that_needs_it(tmp_path: Path) -> None:
     start(tmp_path / "a", insecure=True)
     assert not start(tmp_path / "a").insecure
-    start(tmp_path / "b", listen_client="h:1", insecure=True)
+    start(tmp_path / "b", listen_client="h:1", insecure=True, bootstrap=True)
     assert start(tmp_path / "b").insecure
 
 
@@ -227,6 +232,32 @@ def test_require_data_never_creates_the_node_s_directory(
     with pytest.raises(FailedPreconditionError, match="may not be mounted"):
         open_directory(settings)
     assert not folder.exists()
+
+
+@pytest.mark.parametrize("environment", [True, False])
+@pytest.mark.parametrize("listener", ["listen_client", "listen_peer"])
+def test_beyond_loopback_a_missing_directory_needs_bootstrap(
+    tmp_path: Path, request: pytest.FixtureRequest, environment: bool, listener: str
+) -> None:
+    if environment:
+        request.getfixturevalue("in_environment")
+    usual = {listener: "0.0.0.0:7009", "insecure": True}
+    with pytest.raises(FailedPreconditionError, match=r"may not be mounted.* --bootstrap"):
+        settings_for(None, tmp_path / "missing", usual)
+    assert list(tmp_path.iterdir()) == []
+    (tmp_path / "made").mkdir()
+    assert settings_for(None, tmp_path / "made", usual).bootstrap
+    assert settings_for(None, tmp_path / "missing", {**usual, "bootstrap": True}).bootstrap
+
+
+def test_a_single_node_takes_no_bootstrap_from_its_file(tmp_path: Path) -> None:
+    settings_for(None, tmp_path, {})
+    (tmp_path / "new").unlink()
+    keep_settings(file := tmp_path / "node.toml", {"bootstrap": True})
+    with pytest.raises(FailedPreconditionError, match="a single node doesn't take it from its file"):
+        open_directory(settings_for(file, None, {"bootstrap": None}))
+    open_directory(settings_for(file, None, {"bootstrap": True})).close()
+    open_directory(settings_for(file, None, {})).close()
 
 
 def test_require_data_never_creates_a_separate_data_directory(

@@ -30,8 +30,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "a member that had joined and starts empty gets a log at once, with its old incarnation",
         Edit(
             "raftstate/server/app/stores.py",
-            "        if founds_alone:",
-            "        if founds_alone or settings.join:",
+            "        if settings.founds_alone:",
+            "        if settings.founds_alone or settings.join:",
         ),
         caught_by="test_a_joining_member_has_no_log_until_it_is_admitted",
     ),
@@ -40,8 +40,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "a cluster of one goes on serving clients while nodes of another cluster with its id call it",
         Edit(
             "raftstate/server/node/members/cluster_identity.py",
-            "self.refuse_clients(hello.from_id)",
-            "pass",
+            "self.refuse_clients(hello.from_id)\n                else:",
+            "pass\n                else:",
         ),
         caught_by="test_a_node_that_begins_alone_ends_no_other",
     ),

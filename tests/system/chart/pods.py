@@ -143,7 +143,9 @@ class Pods:
         [port] = [each["containerPort"] for each in container["ports"] if each["name"] == asked["port"]]
         return self.get(pod, port, asked["path"], is_tls=asked["scheme"] == "HTTPS")[0] == 200
 
-    def get(self, pod: str, port: int, path: str, *, is_tls: bool = False) -> tuple[int, str]:
+    def get(
+        self, pod: str, port: int, path: str, *, is_tls: bool = False, token: str = ""
+    ) -> tuple[int, str]:
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
         place = "127.0.0.1", self.ports[pod, port]
@@ -151,7 +153,7 @@ class Pods:
             http.client.HTTPSConnection(*place, context=tls) if is_tls else http.client.HTTPConnection(*place)
         )
         try:
-            link.request("GET", path)
+            link.request("GET", path, headers={"Authorization": f"Bearer {token}"} if token else {})
             answer = link.getresponse()
             return answer.status, answer.read().decode()
         finally:

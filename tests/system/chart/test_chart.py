@@ -219,6 +219,12 @@ def test_the_certificate_of_the_nodes_has_the_names_that_they_announce() -> None
     assert service["spec"]["publishNotReadyAddresses"]
 
 
+def test_a_node_may_make_its_folder_on_a_new_volume() -> None:
+    """`Pods` can't show this, because its nodes listen on loopback."""
+    [container] = pod_of(render()[NODES_SET])["spec"]["containers"]
+    assert {"name": "RAFTSTATE_BOOTSTRAP", "value": "true"} in container["env"]
+
+
 def wait_without_place(pods: Pods, *names: str) -> None:
     """Wait until these pods have reported what they wait for, and see that they are alive but not ready."""
     eventually(lambda: all(".first_start" in pods.logs(name) for name in names), pods.logs)
@@ -277,7 +283,9 @@ def test_the_pages_a_restore_into_the_cluster_and_the_first_user_work(tmp_path: 
         pods.start(*NODES, UI)
         pods.wait("readiness", *NODES)
         pods.run(first, "put", "greeting", "hello")
-        eventually(lambda: "greeting" in pods.get(UI, 8080, "/keys")[1], pods.logs)
+        eventually(lambda: "/login?token=" in pods.logs(UI), pods.logs)
+        access = pods.logs(UI).partition("/login?token=")[2].split()[0]
+        eventually(lambda: "greeting" in pods.get(UI, 8080, "/keys", token=access)[1], pods.logs)
 
         pods.run(BACKUP)
         pods.run(first, "delete", "greeting")

@@ -190,6 +190,20 @@ def test_without_the_updater_kubernetes_restarts_the_pods(release: Release) -> N
     assert strategy == {"type": "RollingUpdate", "rollingUpdate": {"partition": 0}}
 
 
+def test_an_install_alone_notes_that_the_cluster_exists(release: Release) -> None:
+    release.helm("install", CHART, PLAIN)
+    release.set_ready()
+    release.start_updater()
+    release.expect("waiting for raftstate-0, raftstate-1, raftstate-2 to be ready")
+    assert release.founded() == "false"
+    release.set_ready(1, 2)
+    release.expect("waiting for raftstate-0 to be ready")
+    assert release.founded() == "true"
+    release.set_ready()
+    release.helm("upgrade", CHART, PLAIN)
+    assert release.founded() == "true"
+
+
 def test_founded_lasts_as_long_as_a_volume(release: Release) -> None:
     release.helm("install", CHART, PLAIN)
     release.set_ready(0, 1, 2)

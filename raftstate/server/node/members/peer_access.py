@@ -54,6 +54,8 @@ class OwnMember(NamedTuple):
     """The other members, as known without a state."""
     lowest_id: int = 1
     """The lowest id among its cluster's founders, if it knows them. Later members have higher ones."""
+    began_empty: bool = False
+    """Whether it has founded its cluster in an empty directory, unlike a restored or recovered node."""
 
 
 class PeerAccess:
@@ -126,6 +128,9 @@ class PeerAccess:
         """
         own = self._own
         if hello.cluster_id != own.cluster_id:
+            # The members of a lost cluster may still call the node that was recovered from it.
+            if own.began_empty:
+                self.identity.note_call_for_other_cluster(hello)
             return Welcome(
                 f"this node is of cluster {own.cluster_id:016x}, the caller of {hello.cluster_id:016x}",
                 reason=Reason.WRONG_CLUSTER,
