@@ -264,6 +264,28 @@ async def test_the_rights_in_the_docs_are_enough(closed: Closed, what: str) -> N
 
 
 @pytest.mark.gate
+def test_a_role_for_one_model_reads_no_others_logs(closed: Closed) -> None:
+    closed.root.conversation("doctor").append("my diagnosis")
+    closed.root.workflow("visit").events.append("begun")
+    keys = [pair.key for pair in closed.root.scan(prefix=b"\x07log\x00") if b"diagnosis" in pair.value]
+    assert len(keys) == 1
+    for number, what in enumerate(ROWS):
+        if USES[what] in (workflows, agents, claude):
+            token = closed.token_for(f"other{number}", shlex.split(ROWS[what]))
+            with (
+                raftstate.connect(closed.address, token=token) as store,
+                pytest.raises(PermissionDeniedError),
+            ):
+                store.get(keys[0])
+    wide = closed.token_for("wide", [r"rw \x07conversation", r"rw \x07workflow", r"rw \x07log\x00"])
+    with raftstate.connect(closed.address, token=wide) as store:
+        assert store.conversation("doctor").append("thanks").position == 2
+        assert [event.type for event in store.workflow("visit").events.list()] == ["begun"]
+        store.conversation("doctor").delete()
+        store.workflow("visit").delete()
+
+
+@pytest.mark.gate
 def test_a_role_without_the_keys_of_a_queue_is_told_the_right(closed: Closed) -> None:
     token = closed.token_for("mailer", shlex.split(ROWS["the queue `mail`: to add jobs and to work"]))
     with raftstate.connect(closed.address, token=token) as store:

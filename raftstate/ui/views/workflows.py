@@ -15,8 +15,8 @@ from raftstate.models import AsyncWorkflow, Checkpoint, Event, Restored, Run, St
 from raftstate.models.base.arguments import plain_owner
 from raftstate.models.base.filters import Period
 from raftstate.models.base.index.rows import CLAIMED, OUTCOME, TIME, IndexEntry
-from raftstate.models.base.log.rows import OPEN
-from raftstate.models.base.tuples import Element, prefix_range
+from raftstate.models.base.log.rows import OPEN, family_prefix
+from raftstate.models.base.tuples import Element, pack, prefix_range
 from raftstate.models.codec.diff import differences, path_text
 from raftstate.models.workflow.checkpoints import is_checkpoint_id
 from raftstate.models.workflow.expiry import WorkflowExpiry, workflow_index
@@ -27,7 +27,7 @@ from raftstate.models.workflow.runs import Outcome
 from raftstate.models.workflow.steps import get_step, result_in, step_key, steps_with_rows
 from raftstate.ui.arguments import Input
 from raftstate.ui.logins import Visitor
-from raftstate.ui.spans import Span
+from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import indexed, lists, picture
 from raftstate.ui.views.actions import Action
 from raftstate.ui.views.audit_log import Subject, notes_about, span_about
@@ -36,6 +36,7 @@ from raftstate.ui.views.picture import ROWS, Picture, Rows
 from raftstate.ui.views.timeline import Entry, timeline
 
 KEYS = lists.named("workflow")
+_EVENT_LOGS = span_of(pack(("log", family_prefix(("workflow",))))[:-1])
 _CHOICES_MAX = 100
 _BY_TIME: list[tuple[Element, ...]] = [(TIME,)]
 _GONE_WRONG: list[tuple[Element, ...]] = [(OUTCOME, "failed"), (OUTCOME, "abandoned"), (CLAIMED,)]
@@ -203,7 +204,7 @@ async def workflow(
     """Show the picture of a workflow's runs, and its steps, checkpoints and events, the newest first."""
     opened = visitor.client.workflow(name)
     period = Period(None, lists.moment_in(before, "before"))
-    has_events = visitor.readable(opened.events.interval) and visitor.readable(lists.named("log"))
+    has_events = visitor.readable(opened.events.interval) and visitor.readable(_EVENT_LOGS)
     stored = CheckpointRows(visitor.store, name)
     expiry = WorkflowExpiry(visitor.store, name)
     worker, owner, has_expired = await asyncio.gather(

@@ -254,7 +254,8 @@ async def test_a_fork_created_during_a_delete_keeps_its_entries(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     store = MemoryStore(page_max=1)
-    branches = iter([b"1", b"3", b"4", b"2"])  # this decides the order of the readers' rows in the store
+    # This decides the order of the readers' rows in the store. The first name gets "test/" before it.
+    branches = iter([b"1", b"z3", b"z4", b"z2"])
     monkeypatch.setattr(sys.modules[Log.__module__], "token_bytes", lambda _: next(branches))
     await fill(log(store), *"123")
     await fork(store, "a", "b", 1)
@@ -263,7 +264,7 @@ async def test_a_fork_created_during_a_delete_keeps_its_entries(
 
     async def late(start: bytes, *args: Any, **kwargs: Any) -> RangeResult:
         rows = await range_of(start, *args, **kwargs)
-        if any(pack(("reads", b"3")) in row.key for row in rows.kvs):
+        if any(pack(("reads", b"z3")) in row.key for row in rows.kvs):
             store.range = range_of  # type: ignore[method-assign]
             await fork(store, "c", "d", 3)
             await log(store, "c").delete()

@@ -20,7 +20,7 @@ from raftstate.models.base.follow import (
     position_of,
 )
 from raftstate.models.base.log.log import Log, LogEntry
-from raftstate.models.base.log.rows import LogHead
+from raftstate.models.base.log.rows import BRANCH_RANDOM_BYTES, LogHead
 from raftstate.models.base.store import Store
 
 PAGE = 100
@@ -30,7 +30,7 @@ DELETED = News([FoundUpdate("0", "deleted")], more=True)
 
 def mark_of(branch: bytes) -> int:
     """Return a short number that distinguishes a log from an earlier one of the same name. It is never 0."""
-    return int.from_bytes(branch[:4]) + 1
+    return int.from_bytes(branch[-BRANCH_RANDOM_BYTES:][:4]) + 1
 
 
 async def is_gone(log: Log, head: LogHead | None, position: int, mark: int, last: int) -> bool:

@@ -10,7 +10,8 @@ log. `place` is the log's own key prefix. The rows:
     ("log", family, "id", branch, id)               the position of the entry with this id
 
 Each log writes to its own branch. A fork reads its parent's branches up to a position; nothing is copied.
-Logs that are forks of one another form a family, named after its first branch.
+Logs that are forks of one another form a family, named after its first branch. That name begins with the
+model's, such as `conversation/`.
 
 **An entry and its id live as long as some log reads them.** A log that is deleted or pruned first records, in
 one transaction, which entries it no longer reads. Then it deletes those that no other log of the family
@@ -39,7 +40,7 @@ from raftstate.errors import (
 from raftstate.models.base.arguments import check_bytes, name_component
 from raftstate.models.base.change import Change, claim_ended, commit
 from raftstate.models.base.log.cleanup import delete_entries
-from raftstate.models.base.log.rows import OPEN, LogHead, overlap, unread
+from raftstate.models.base.log.rows import BRANCH_RANDOM_BYTES, OPEN, LogHead, family_prefix, overlap, unread
 from raftstate.models.base.scan import get_with_revision, scan
 from raftstate.models.base.store import Row, Store, Timeout
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
@@ -204,7 +205,7 @@ class Log:
         seen, self._seen = self._seen, None
         is_fresh = seen is None
         seen = seen or fresh or await self._read_head(timeout)
-        head = seen.head or LogHead(self._label, 1, 0, token_bytes(8))
+        head = seen.head or LogHead(self._label, 1, 0, family_prefix(self._place) + _new_branch())
         given_ids = [id for id, _ in items if id is not None and not are_new]
         entries = await self._find(given_ids, head, head.branches if is_fresh else head.past, timeout)
         # If nothing has changed, a retry builds the same compares. That is how `commit` detects a lost claim.
@@ -367,7 +368,7 @@ class Log:
         if head is None or not head.first <= position <= head.length:
             extent = "it is empty" if head is None else f"it has {head.first} to {head.length}"
             raise NotFoundError(f"{self._what} has no {self._unit} {position}: {extent}", field="after")
-        fork_head = LogHead(fork._label, head.first, position, token_bytes(8), head.past_until(position))
+        fork_head = LogHead(fork._label, head.first, position, _new_branch(), head.past_until(position))
         seen = await fork.stored(timeout)
         if seen.head is not None:
             if seen.head.past == fork_head.past:
@@ -547,3 +548,7 @@ class Log:
 
     def _decode(self, row: Row, kind: type[T], what: str) -> T:
         return decode_row(row.value, kind, f"{what} of {self._what}")
+
+
+def _new_branch() -> bytes:
+    return token_bytes(BRANCH_RANDOM_BYTES)

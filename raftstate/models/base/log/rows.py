@@ -16,6 +16,15 @@ from raftstate.models.codec.codec import encode_row
 
 OPEN = (1 << 63) - 1
 """The last position of a branch that can still grow."""
+BRANCH_RANDOM_BYTES = 8
+
+
+def family_prefix(place: tuple[Element, ...]) -> bytes:
+    """Return how the names of a model's new families begin, so that a right can cover that model's alone.
+
+    The model is the first word of a log's place. Older families are named by their random bytes only.
+    """
+    return f"{str(place[0]).partition(' ')[0]}/".encode()
 
 
 class Span(NamedTuple):
