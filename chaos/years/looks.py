@@ -42,7 +42,7 @@ async def _status_of(store: raftstate.AsyncClient) -> dict[str, int]:
 
 
 async def tick(url: str, n: int) -> dict[str, int]:
-    """Return `state_of` the store. Stay for a moment, because a folder's lease clock runs only then."""
+    """Return `state_of` the store. Stay for a moment, so that leases can run out."""
     async with raftstate.connect_async(url, timeout=TIMEOUT_S) as store:
         state = await state_of(store)
         await asyncio.sleep(_LINGER_S)

@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
+import re
 import time
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import raftstate
 from raftstate.errors import OutOfRangeError
-from raftstate.server.app import catch_up
-from raftstate.server.machine import compaction
+from raftstate.server.app import catch_up, closed_time
+from raftstate.server.machine import compaction, verify
+from raftstate.server.machine.rows.tables import Table
 from raftstate.server.node.consensus import housekeeping
 from raftstate.server.node.consensus.ticker import Ticker
 from raftstate.server.node.files import checkpoints, erase, sweep
 from raftstate.server.node.files.applier import StateApplier
+from raftstate.server.node.repair import portions
+from raftstate.server.node.repair.scrub import Scrubber
+from raftstate.server.storage.state.open_generation import ReadTransaction
 
 MARGIN_BYTES = 1 << 20
 VALUE_BYTES = 100_000
@@ -122,8 +130,91 @@ def test_leases_end(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
         with folder.connect() as store:
             if store.get("draft") is None:
                 return
-            time.sleep(0.05)  # the lease clock counts the time for which the folder is open
+            time.sleep(0.05)
     pytest.fail("the lease has not ended")
+
+
+@pytest.mark.parametrize("are_killed", [False, True], ids=["closed", "killed"])
+def test_ttls_run_while_the_folder_is_closed(
+    folder: Folder, monkeypatch: pytest.MonkeyPatch, are_killed: bool
+) -> None:
+    if are_killed:
+        as_if_killed(monkeypatch)
+    with folder.connect() as store:
+        store.put("code", b"", ttl=1_000)
+        store.put("draft", b"", ttl=10_000)
+    found = []
+    for after_s in (450, 0, 450, 250, -5_000):
+        with folder.connect(after_s=after_s) as store:
+            found.append([pair.key for pair in store.range()])
+    assert found == [[b"code", b"draft"]] * 3 + [[b"draft"]] * 2
+
+
+def test_no_time_counts_before_the_first_opening_that_counts_it(
+    folder: Folder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with folder.connect() as store:
+        store.put("code", b"", ttl=1_000)
+    (folder.path / "data" / closed_time.SINCE).unlink()
+    as_if_killed(monkeypatch)  # so the first opening leaves no entry with its time
+    found = []
+    for after_s in (100_000, 900, 300):
+        with folder.connect(after_s=after_s) as store:
+            found.append(len(store.range()))
+    assert found == [1, 1, 0]
+
+
+@pytest.fixture
+def scrubbed_slowly(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> Folder:
+    """A pass over its rows takes many programs."""
+    monkeypatch.setattr(Scrubber, "_repeat_passes", lambda self: asyncio.sleep(0))
+    monkeypatch.setattr(verify, "SLICE_WORK", 20 * verify.ROW_WORK)
+    monkeypatch.setattr(portions, "SLICES", 1)
+    with folder.connect() as store:
+        store.put_many((f"key/{number}", b"") for number in range(60))
+    return folder
+
+
+def test_short_programs_finish_a_scrub_between_their_writes_and_then_rest(
+    scrubbed_slowly: Folder, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    passes, check = [], portions.check_sums
+    monkeypatch.setattr(portions, "check_sums", lambda tables: passes.append(check(tables)))
+    for number in range(20):
+        with scrubbed_slowly.connect(after_s=1_000) as store:
+            store.put(f"key/{number}", b"new")
+            store.delete(f"key/{59 - number}")
+    assert (len(passes), "damage" in caplog.text) == (1, False)
+
+
+def test_short_programs_find_a_hidden_key_and_then_refuse_reads(
+    scrubbed_slowly: Folder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def without_a_key(tables: ReadTransaction, table: Table, *interval: Any) -> Iterator[tuple[bytes, bytes]]:
+        return (row for row in scan(tables, table, *interval) if (table, row[0]) != (Table.INDEX, b"key/7"))
+
+    scan = ReadTransaction.scan
+    monkeypatch.setattr(ReadTransaction, "scan", without_a_key)
+    for _ in range(15):
+        scrubbed_slowly.connect().close()
+    with (
+        scrubbed_slowly.connect() as store,
+        pytest.raises(raftstate.RaftstateError, match="keys have vanished"),
+    ):
+        store.get("key/7", timeout=1)
+
+
+def test_an_erase_also_removes_the_key_at_which_the_scrub_stands(scrubbed_slowly: Folder) -> None:
+    def next_key() -> bytes:
+        [file] = scrubbed_slowly.path.rglob(portions.PROGRESS)
+        found = re.search(rb"key/\d+", file.read_bytes())
+        return found[0] if found else b""
+
+    while not next_key():
+        scrubbed_slowly.connect().close()
+    with scrubbed_slowly.connect() as store:
+        store.erase(next_key())
+    assert not next_key()
 
 
 def test_each_program_deletes_a_part_of_a_long_history(

@@ -33,13 +33,14 @@ _POSITIONS_KEPT = 1_024
 """An estimate from before so many proposals proves nothing any more."""
 
 
-class _Stamp(msgspec.Struct, array_like=True):
-    """The first field of an envelope. The decoder ignores the rest."""
+class Stamp(msgspec.Struct, array_like=True):
+    """The clocks of an envelope. The decoder ignores the rest."""
 
     lease_clock_ms: int
+    wall_clock_ms: int
 
 
-_stamp_decoder = msgspec.msgpack.Decoder(_Stamp)
+_stamp_decoder = msgspec.msgpack.Decoder(Stamp)
 
 
 class EntryFiller:
@@ -110,12 +111,12 @@ class EntryFiller:
         return min(request.answer_bytes + basis.reads * since_bytes, _REQUEST_ANSWERS_BYTES_MAX)
 
 
-def last_stamp(entries: Sequence[Entry]) -> int | None:
-    """Return the last lease clock stamp (ms) in some entries; None: they have none."""
+def last_stamp(entries: Sequence[Entry]) -> Stamp | None:
+    """Return the last stamp in some entries; None: they have none."""
     for entry in reversed(entries):
         if entry.type is EntryType.NORMAL and entry.data:
             try:
-                return _stamp_decoder.decode(entry.data).lease_clock_ms
+                return _stamp_decoder.decode(entry.data)
             except (msgspec.DecodeError, UnicodeDecodeError):
                 continue  # the machine skips such data, too
     return None
