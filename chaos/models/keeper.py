@@ -1,4 +1,4 @@
-"""A process without RAFTSTATE_MAX_CLOCK_OFFSET. It takes the arguments of a member.
+"""A process with RAFTSTATE_MAX_CLOCK_OFFSET=inf. It takes the arguments of a member.
 
 It writes things with a `keep`, and runs `upkeep` on the whole store. It leaves the members' jobs alone,
 because without the setting their timers would go by its clock. The process ends when its stdin is closed.

@@ -4,7 +4,7 @@ Each of its visitors logs in, and asks some questions. One `together` stores a q
 answers it. That job waits for a child, for the visitor's go-ahead, and for some time. Every third visitor is
 then forgotten, while her jobs wait or run. The process ends when its stdin is closed.
 
-It runs with RAFTSTATE_MAX_CLOCK_OFFSET. While its clock is wrong, its visitors repeat their refused calls.
+While its clock is wrong, its visitors repeat their refused calls.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 MEMBERS = 4
 _PAUSE_S = 2.0
-_LIMITS = {"member": "300", "keeper": ""}
+_LIMITS = {"member": "", "keeper": "inf"}
 """RAFTSTATE_MAX_CLOCK_OFFSET for each program."""
 _JUMP_CHANCES, _RETURN_CHANCES = {"member": 0.5, "keeper": 1.0}, {"member": 0.8, "keeper": 1.0}
 """How likely a clock jumps in a turn, or is set right. Most members must be right, or no job would run."""

@@ -36,7 +36,7 @@ class Person(NamedTuple):
 
 
 class Jump(msgspec.Struct, tag=True):
-    """A jump of a program's time of day. `has_limit`: whether it runs with RAFTSTATE_MAX_CLOCK_OFFSET."""
+    """A jump of a program's time of day. `has_limit`: whether a wrong clock stops its writes."""
 
     member: str
     ahead_s: int

@@ -25,7 +25,9 @@ from raftstate.errors import ClockOffsetError, ConfigError
 
 OFFSET_VARIABLE = "RAFTSTATE_MAX_CLOCK_OFFSET"
 APART_S = 300.0
-"""Clocks that differ by more than this are *apart*: the client warns, and keeps data by both of them."""
+"""Clocks that differ by more than this are *apart*: the client warns, and keeps data by both of them.
+By default, it also refuses the models' writes.
+"""
 VALID_S = 60.0
 """After this time, a client that is in use compares the clocks again."""
 
@@ -103,15 +105,15 @@ def _system_library() -> Any:
 
 
 def offset_limit_s() -> float:
-    """Return the value of RAFTSTATE_MAX_CLOCK_OFFSET; infinite: it is not set. Raises `ConfigError`."""
+    """Return the value of RAFTSTATE_MAX_CLOCK_OFFSET, or its default. Raises `ConfigError`."""
     text = os.environ.get(OFFSET_VARIABLE, "").strip()
     try:
-        limit_s = float(text or "inf")
+        limit_s = float(text or APART_S)
     except ValueError:
         limit_s = math.nan
     if not limit_s >= _RESOLUTION_S:
         raise ConfigError(
-            f"{OFFSET_VARIABLE} must be a number of seconds from 1 up, such as 300; got {text!r:.80}",
+            f"{OFFSET_VARIABLE} must be a number of seconds from 1 up, or inf; got {text!r:.80}",
             field="environment",
         )
     return limit_s

@@ -40,6 +40,12 @@ each_model = pytest.mark.parametrize("model", KEPT.values(), ids=KEPT)
 WITHOUT_SESSIONS = {name: model for name, model in KEPT.items() if name != "web_session"}
 
 
+@pytest.fixture(autouse=True)
+def _without_limit(monkeypatch):
+    """Data must be safe even so. The tests of the default remove the variable again."""
+    monkeypatch.setenv(OFFSET_VARIABLE, "inf")
+
+
 @pytest.fixture
 def url(request, engines):  # noqa: F811
     kind = getattr(request, "param", "process")
@@ -94,7 +100,7 @@ def test_things_still_expire_when_both_clocks_say_so(call, model):
 
 @each_model
 def test_forgetting_waits_for_no_clock(call, model, monkeypatch):
-    monkeypatch.setenv(OFFSET_VARIABLE, "300")
+    monkeypatch.delenv(OFFSET_VARIABLE)
     call(0, model.write, "a", "ann", **KEEP)
     assert call(YEAR_S, lambda store: store.forget("ann", plain=True)).rows == 1
     assert call(0, names, model) == []
@@ -244,16 +250,16 @@ def test_each_engine_with_a_clock_warns_once_and_doctor_warns_too(call, url, wro
     assert "ahead of the store's" in warning
     with wrong_clock.shifted(YEAR_S):
         [advice] = warnings()
-    assert OFFSET_VARIABLE in advice
+    assert "time service" in advice
 
 
-# ---- with the setting
+# ---- with the default limit
 
 
 @each_model
 @pytest.mark.parametrize("ahead_s", [YEAR_S, -600])
-def test_the_setting_refuses_writes_but_no_reads(call, model, ahead_s, monkeypatch):
-    monkeypatch.setenv(OFFSET_VARIABLE, "300")
+def test_a_wrong_clock_stops_writes_but_no_reads(call, model, ahead_s, monkeypatch):
+    monkeypatch.delenv(OFFSET_VARIABLE)
     call(0, model.write, "a", "ann", **KEEP)
     with pytest.raises(
         ClockOffsetError, match="RAFTSTATE_MAX_CLOCK_OFFSET allows 300 s; nothing was written"
@@ -277,7 +283,7 @@ def test_plain_keys_locks_searches_and_logouts_go_on(call, monkeypatch):
     states = {"asking": {"late": "over"}, "over": {}}
     call(0, lambda store: store.agent("g", states=states, timeouts={"asking": (DAY_S, "late")}).declare())
     call(0, KEPT["web_session"].write, "a", "ann", **KEEP)
-    monkeypatch.setenv(OFFSET_VARIABLE, "300")
+    monkeypatch.delenv(OFFSET_VARIABLE)
     call(30 * DAY_S, go_on)
     assert call(0, lambda store: list(store.sessions())) == []
 
@@ -290,7 +296,7 @@ def test_a_visitor_can_read_a_session_and_log_out(call, monkeypatch):
         return user, session.id
 
     _, id = call(0, visit, None, lambda session: session.update(user="ann"))
-    monkeypatch.setenv(OFFSET_VARIABLE, "300")
+    monkeypatch.delenv(OFFSET_VARIABLE)
     assert call(600, visit, id, len) == ("ann", id)
     with pytest.raises(ClockOffsetError):
         call(600, visit, id, lambda session: session.update(cart=1))
@@ -305,7 +311,7 @@ def test_a_step_of_a_workflow_that_has_run_is_stored(url, wrong_clock, monkeypat
         wrong_clock.ahead_s = YEAR_S if len(charges) == 1 else 0
 
     charges = []
-    monkeypatch.setenv(OFFSET_VARIABLE, "300")
+    monkeypatch.delenv(OFFSET_VARIABLE)
     with raftstate.connect(url, timeout=60) as store:
         for _ in range(2):
             wrong_clock.ahead_s = 0
@@ -319,7 +325,7 @@ def test_a_step_of_a_workflow_that_has_run_is_stored(url, wrong_clock, monkeypat
 def test_a_checkpoint_that_passes_the_limit_makes_nothing_look_old(url, wrong_clock, monkeypatch):
     clock = SimpleNamespace(now=lambda zone: datetime.fromtimestamp(time.time(), zone))
     monkeypatch.setattr("raftstate.models.workflow.states.datetime", clock)
-    monkeypatch.setenv(OFFSET_VARIABLE, "300")
+    monkeypatch.delenv(OFFSET_VARIABLE)
     with raftstate.connect(url, timeout=60) as store, store.workflow("w").claim() as run:
         for number, ahead_s in enumerate([0, -YEAR_S, -YEAR_S, 0]):
             wrong_clock.ahead_s = ahead_s
@@ -357,7 +363,7 @@ def test_a_job_that_has_done_its_work_is_done(url, wrong_clock, monkeypatch, whe
             wrong_clock.ahead_s = 0
 
     effects = []
-    monkeypatch.setenv(OFFSET_VARIABLE, "300")
+    monkeypatch.delenv(OFFSET_VARIABLE)
     with raftstate.connect(url, timeout=60) as store:
         queue = store.queue("q", retries=0)
         job = queue.add(id="j")
@@ -393,7 +399,7 @@ async def test_a_cancelled_job_does_not_end_while_a_wrong_clock_has_stopped_a_re
         has_returned.set()
 
     effects, refunds, has_returned = [], [], asyncio.Event()
-    monkeypatch.setenv(OFFSET_VARIABLE, "300")
+    monkeypatch.delenv(OFFSET_VARIABLE)
     async with raftstate.connect_async(url, timeout=60) as store:
         job = await store.queue(order).add()
         await store.work(order, until_empty=True)
@@ -412,7 +418,7 @@ def test_a_commit_of_the_application_knows_both_clocks(call, postgres, monkeypat
 
     for ahead_s in (0, YEAR_S, -YEAR_S):
         call(ahead_s, say)
-    monkeypatch.setenv(OFFSET_VARIABLE, "300")
+    monkeypatch.delenv(OFFSET_VARIABLE)
     with pytest.raises(ClockOffsetError):
         call(YEAR_S, say)
     assert call(0, lambda store: store.conversation("c").length()) == 3
@@ -429,7 +435,7 @@ def test_a_bad_setting_is_named(value, monkeypatch, tmp_path):
 def test_a_test_s_fake_time_is_no_wrong_clock(call, tool, monkeypatch, caplog):
     module = pytest.importorskip(tool)
     monkeypatch.undo()
-    monkeypatch.setenv(OFFSET_VARIABLE, "300")
+    monkeypatch.delenv(OFFSET_VARIABLE)
 
     def at(year):
         moment = datetime(year, 1, 1, tzinfo=UTC)

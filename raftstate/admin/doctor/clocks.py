@@ -7,12 +7,12 @@ from datetime import timedelta
 
 from raftstate.admin.doctor.finding import Finding, note, ok, warning
 from raftstate.client import Client, NodeStatus
-from raftstate.protocol.clocks import OFFSET_VARIABLE, describe
+from raftstate.protocol.clocks import describe
 
 CLOCK_MS_MAX = 500
 """Timers, schedules and restores as of a time are off by as much as the clocks."""
 _CHECK = "wall clocks"
-_ADVICE = f"run a time service (chrony) everywhere, and give your programs {OFFSET_VARIABLE}=300"
+_ADVICE = "run a time service (chrony) everywhere"
 
 
 def judge_nodes(nodes_up: Sequence[NodeStatus], asked_ms: int, answered_ms: int) -> Finding:

@@ -30,7 +30,6 @@ from raftstate.errors import RaftstateError
 from raftstate.pb.v1 import cluster_pb2
 from raftstate.protocol.clocks import (
     APART_S,
-    OFFSET_VARIABLE,
     Clocks,
     Sample,
     boot_s,
@@ -86,13 +85,12 @@ def conclude(clocks: Clocks) -> None:
     was_apart = clocks.has_warned
     clocks.has_warned = bool(clocks.apart_ms)
     if clocks.has_warned and not was_apart:
-        advice = f". With {OFFSET_VARIABLE}=300, its models' writes would be refused"
-        log.warning(
-            "%s. Data are kept as long as either clock says, but timers and schedules go by this machine's."
-            " Set the wrong clock right%s",
-            describe(clocks.offset_s),
-            advice if clocks.limit_s == math.inf else "",
+        effect = (
+            "Its models' writes are refused"
+            if clocks.is_over_limit
+            else "Data are kept as long as either clock says, but timers and schedules go by this machine's"
         )
+        log.warning("%s. %s. Set the wrong clock right", describe(clocks.offset_s), effect)
     elif was_apart and not clocks.has_warned:
         log.info("this machine's clock agrees with the store's again")
 

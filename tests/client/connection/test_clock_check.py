@@ -54,8 +54,7 @@ class Nodes:
 
 
 @pytest.fixture
-def nodes(monkeypatch):
-    monkeypatch.setenv(clocks.OFFSET_VARIABLE, "300")
+def nodes():
     return Nodes()
 
 

@@ -10,6 +10,7 @@ pytest.importorskip("langgraph.graph")
 
 import raftstate
 from raftstate.integrations.langgraph import RaftCache, RaftSaver, RaftStore
+from raftstate.protocol.clocks import OFFSET_VARIABLE
 from tests.integrations.langgraph.lifetimes import assert_refused, begin_and_delete, graph_of, say, thread
 from tests.models.engines import engines  # noqa: F401 - a fixture
 from tests.support.clocks import DAY_S, YEAR_S
@@ -19,7 +20,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.gate, pytest.mark.in_clear]
 
 
 @pytest.fixture
-def url(engines):  # noqa: F811
+def url(engines, monkeypatch):  # noqa: F811
+    monkeypatch.setenv(OFFSET_VARIABLE, "inf")  # by default, these writes are refused
     return emptied(engines.url("process"))
 
 

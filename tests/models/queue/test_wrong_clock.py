@@ -1,4 +1,4 @@
-"""With RAFTSTATE_MAX_CLOCK_OFFSET, a worker whose clock jumps loses its lease. Its jobs never see why."""
+"""A worker whose clock jumps loses its lease. Its jobs never see why."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from raftstate.protocol.clocks import OFFSET_VARIABLE
 from tests.models.engines import engines  # noqa: F401 - a fixture
 from tests.support.stores import emptied
 from tests.support.waiting import until
@@ -109,7 +108,6 @@ def test_the_job_goes_on_once_the_clock_is_right(store, url, tmp_path: Path, poo
     env = {
         "FAKETIME_TIMESTAMP_FILE": str(tmp_path / "clock"),
         "FAKETIME_NO_CACHE": "1",
-        OFFSET_VARIABLE: "300",
     }
     faketime = ["faketime", "--exclude-monotonic", "-m", "-f", "+0", "env", "-u", "FAKETIME"]
     command = [*faketime, sys.executable, tmp_path / "worker.py", url, tmp_path, pool, moment]
