@@ -36,7 +36,7 @@ ESSENTIALS = {
     "Connecting": {
         "connect": "Return a client that threads can share.",
         "connect_async": "Return a client for asyncio, with the same calls.",
-        "RaftstateError": "Catch raftstate's errors. If `definite` is false, a write may have been applied.",
+        "RaftstateError": "Catch raftstate's errors. If `definite` is false, some work may be done.",
     },
     "Keys": {
         "Client.put": "Store a value. With `ttl=`, the key expires.",

@@ -73,14 +73,14 @@ A metric that etcd has, too, has etcd's name with `raftstate_` in place of `etcd
 as well.
 """
 ERRORS = """
-Each of these errors is a `raftstate.RaftstateError`. `error.definite` is true if the request was certainly
-not applied. If it is false, a write was sent and may have been applied. `error.field` names the part of the
+Each of these errors is a `raftstate.RaftstateError`. `error.definite` is true only if the whole call has had
+no effect. If it is false, some or all of its work may be done. So an error that the first table calls "not
+applied" is not definite after an earlier write of the same call. `error.field` names the part of the
 request that is at fault. `error.detail` holds what the answering node knew, such as `term` and `leader_id`.
 """
 WORK = """
-> **`definite` doesn't tell whether a job, a step or the body of a lock has done its work.** It is true for
-each error in the next table, although a payment may have been made. The same holds for any error that a job
-or a child has died of, and that `result()` raises again.
+These errors are not definite, except for the timeout of a wait for a lock or for a watch's event. Nor is any
+error that a step raises, or a job's `result()`.
 """
 WORK_OUTCOMES: dict[type[RaftstateError], str] = {
     errors.StepTimeoutError: "the step may have done its work, or may still do it",
@@ -91,7 +91,7 @@ WORK_OUTCOMES: dict[type[RaftstateError], str] = {
     errors.WaitTimeoutError: "only the wait has ended; an awaited job goes on",
     errors.LockLostError: "the work under the lock is not undone",
 }
-"""These errors answer no single request, so their attribute `outcome` would mislead."""
+"""These errors answer no single request, so the page says what may have happened."""
 EXIT_CODES = {
     0: "done",
     EXIT_FAILED: "refused or failed. A write that was refused is certainly not applied. But a command also"

@@ -1,7 +1,7 @@
 """Every exception that raftstate raises.
 
     RaftstateError
-    ├── definite: the request was not applied, and never will be
+    ├── a request was not applied, and never will be
     │   ├── InvalidArgumentError        malformed, or over a limit; `field` says where
     │   ├── ResourceExhaustedError      a limit, rate or floor was reached; try later
     │   ├── OutOfRangeError             a revision that is compacted or lies in the future
@@ -11,11 +11,6 @@
     │   ├── SessionExpiredError         the client session is gone
     │   ├── LeaseNotFoundError          there is no such lease: never granted, revoked or expired
     │   ├── NeededKeyMissingError       the key that a put needs does not exist
-    │   ├── LockLostError               a lock, or a leadership, is not held any more
-    │   ├── StepFailedError             a step of a workflow or job has failed for good
-    │   ├── JobFailedError              a job was cancelled, or is dead and its exception can't be made again
-    │   ├── JobCancelledError           tells a job's function to undo its work and end
-    │   ├── NonRetryableError           a job's function or a step raises it to fail without retries
     │   ├── UnauthenticatedError        the cluster has users, and no valid token was given
     │   ├── PermissionDeniedError       the user lacks a right; the message names it
     │   ├── WrongClusterError           the node belongs to another cluster
@@ -24,9 +19,15 @@
     │   ├── UnimplementedError          the cluster, or an engine in its place, does not know this command
     │   ├── DataLossError               damaged bytes were found (and not served)
     │   ├── DeadlineError               a read, or a request that was never sent, timed out
-    │   │   ├── WaitTimeoutError        the store answers, but the awaited thing did not happen in time
-    │   │   └── StepTimeoutError        a step's function took longer than its timeout
     │   └── ClosedError                 the client, or the node, was closed
+    ├── the user's code may have done its work
+    │   ├── LockLostError               a lock, or a leadership, is not held any more
+    │   ├── StepFailedError             a step of a workflow or job has failed for good
+    │   ├── JobFailedError              a job was cancelled, or is dead and its exception can't be made again
+    │   ├── JobCancelledError           tells a job's function to undo its work and end
+    │   ├── NonRetryableError           a job's function or a step raises it to fail without retries
+    │   ├── WaitTimeoutError            a DeadlineError: the awaited thing did not happen in time
+    │   └── StepTimeoutError            a DeadlineError: a step's function took longer than its timeout
     ├── IndefiniteError                 a write was sent, and whether it was applied can't be known
     └── for those who run nodes
         ├── ConfigError                 a setting is wrong
@@ -34,8 +35,8 @@
         ├── StorageError                a disk, file or LMDB operation failed
         └── InvariantError              something that must always hold did not: our bug, the node stops
 
-`outcome` of an instance is "not_applied" or "unknown". It is about one request to the store. The errors of
-jobs, steps, waits and locks are definite, too, although the user's code may have done its work.
+`outcome` of an instance is "not_applied" or "unknown". It is about the whole call, so an error of the first
+group has "unknown" if an earlier write of its call was applied (`protocol.effects`).
 
 This module imports none of our modules.
 """
@@ -60,10 +61,7 @@ class RaftstateError(Exception):
 
     @property
     def definite(self) -> bool:
-        """Whether the request was certainly not applied.
-
-        It doesn't tell whether a job, a step or the body of a lock has done its work.
-        """
+        """Whether the whole call has had no effect, and will have none."""
         return self.outcome == "not_applied"
 
 
@@ -108,11 +106,15 @@ class LockLostError(RaftstateError):
     it.
     """
 
+    outcome = "unknown"
+
 
 class StepFailedError(RaftstateError):
     """A step has failed for good. Its error was stored because of `keep_errors`, and the step is not
     repeated.
     """
+
+    outcome = "unknown"
 
 
 class JobFailedError(RaftstateError):
@@ -120,15 +122,21 @@ class JobFailedError(RaftstateError):
     process.
     """
 
+    outcome = "unknown"
+
 
 class JobCancelledError(RaftstateError):
     """A job was cancelled. A plain job's function gets this once, and may still run steps.
     A typed job gets `raftstate.JobCancelled` instead.
     """
 
+    outcome = "unknown"
+
 
 class NonRetryableError(RaftstateError):
     """Raise this in a step or a job's function to fail at once. Neither the step nor the job is retried."""
+
+    outcome = "unknown"
 
 
 class WrongClusterError(RaftstateError):
@@ -150,8 +158,8 @@ class FailedPreconditionError(RaftstateError):
 
 
 class ClockOffsetError(FailedPreconditionError):
-    """This machine's clock differs from the store's by more than RAFTSTATE_MAX_CLOCK_OFFSET allows, so a
-    model's write was refused. `detail["offset_s"]`: how far the store's clock is ahead.
+    """This machine's clock differs from the store's by more than five minutes, or RAFTSTATE_MAX_CLOCK_OFFSET,
+    so a model's write was refused. `detail["offset_s"]`: how far the store's clock is ahead.
     """
 
 
@@ -170,9 +178,13 @@ class DeadlineError(RaftstateError, TimeoutError):
 class WaitTimeoutError(DeadlineError):
     """The store answers, but the awaited thing did not happen in time: a message, a result or a free lock."""
 
+    outcome = "unknown"
+
 
 class StepTimeoutError(DeadlineError):
     """A step's function took longer than its timeout. It may have done its work nevertheless."""
+
+    outcome = "unknown"
 
 
 class ClosedError(RaftstateError):

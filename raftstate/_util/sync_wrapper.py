@@ -224,7 +224,7 @@ def _named_like(method: Callable[..., object], call: F) -> F:
     assert isinstance(call, FunctionType)
     code = call.__code__.replace(co_name=method.__name__)  # for tracebacks
     # Annotations are texts, whose names are looked up in the function's globals.
-    named: Any = FunctionType(code, method.__globals__, closure=call.__closure__)
+    named: Any = FunctionType(code, inspect.unwrap(method).__globals__, closure=call.__closure__)
     update_wrapper(named, method)
     del named.__wrapped__  # frameworks would take the method for a coroutine function
     named.__doc__ = _OF_ASYNCIO.sub("", method.__doc__ or "")

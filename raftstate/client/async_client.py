@@ -32,6 +32,7 @@ from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.pb.v1 import common_pb2, kv_pb2, lease_pb2, watch_pb2
 from raftstate.protocol import limits
 from raftstate.protocol.clocks import without_deadlines
+from raftstate.protocol.effects import WholeCall
 from raftstate.protocol.limits import BytesLike, Key
 from raftstate.protocol.results import lease_status
 from raftstate.protocol.sealed import NO_KEYS
@@ -176,8 +177,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
                 async for event in watch:
                     ...
 
-        Nothing is sent until you enter it or iterate over it. Entering waits until a node has created the
-        watch.
+        The watch of a client for threads has every change after this call, which waits until a node has
+        created it. In asyncio, entering the watch does that.
 
         Args:
             key: the key, or the first key of an interval; None: the lowest.
@@ -291,7 +292,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         function: Callable[[AsyncTogether], Awaitable[T]],
         *,
         connection: object = None,
-        guard_lists: bool = False,
+        guard_lists: bool = True,
         timeout: Timeout = None,
     ) -> T:
         """Call a function, and commit all that it has written in one step, or nothing.
@@ -330,9 +331,9 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
                 transaction, which needs READ COMMITTED. If something that the function has read changes
                 before, that commit fails with a serialization failure, even if the function has written
                 nothing. A READ ONLY transaction is not guarded. None: commit now.
-            guard_lists: with `connection`, your commit also fails if somebody deletes a key that the function
-                has seen only in a range or a list. Without `connection`, such a delete makes the function run
-                again. But if these keys don't fit into the commit, they are checked just before it.
+            guard_lists: also notice the delete of a key that the function has only listed or counted. Without
+                `connection`, each such key takes room in the commit. False, for lists that are too long: the
+                keys that don't fit are counted just before the commit, and with `connection` not at all.
             timeout: in seconds, for the requests that begin and commit; None: the client's.
 
         Returns:
@@ -340,7 +341,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
 
         Raises:
             InvalidArgumentError: it has more than about 1,000 reads and writes of keys, or 8 MiB; on an etcd,
-                more than 120 keys or 1.5 MB. A model's call uses several keys. Nothing was written.
+                more than 120 keys or 1.5 MB. Listed keys count, and a model's call uses several keys. Nothing
+                was written.
             ConflictError: the function ran 200 times, and each commit met a conflict.
             IndefiniteError: the answer to the commit was lost, and its outcome could not be found out.
             RaftstateError: otherwise as `put`.
@@ -434,7 +436,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
                 f"only a client with keys can forget an owner; {NO_KEYS}. If the store is not encrypted,"
                 " plain=True deletes the owner's things"
             )
-        with without_deadlines():
+        with WholeCall(), without_deadlines():
             await migrate_models(self, timeout)  # a stale row may hold a copy of the owner's data
             return ForgetResult(False, 0, await forget_plain(self, owner, timeout))
 
@@ -458,5 +460,6 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         from raftstate.migrations.models import migrate_models
         from raftstate.models.things.upkeep import upkeep
 
-        await migrate_models(self, timeout)
-        return await upkeep(self, timeout)
+        with WholeCall():
+            await migrate_models(self, timeout)
+            return await upkeep(self, timeout)

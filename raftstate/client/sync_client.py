@@ -191,7 +191,7 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
         function: Callable[[Together], T],
         *,
         connection: object = None,
-        guard_lists: bool = False,
+        guard_lists: bool = True,
         timeout: Timeout = None,
     ) -> T:
         """Call a function, and commit all that it has written in one step; see `AsyncClient.together`. The

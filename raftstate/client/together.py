@@ -24,7 +24,7 @@ import os
 import random
 from collections import ChainMap
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import timedelta
 from secrets import token_bytes
 from typing import Any, NamedTuple, NoReturn, Protocol, runtime_checkable
@@ -54,6 +54,7 @@ from raftstate.protocol import limits, wrapped_keys
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.limits import BytesLike, HasId, Key
 from raftstate.protocol.operations import Delete, Get, Put, Range
+from raftstate.protocol.requests import refusing_lone_start
 from raftstate.protocol.sealed import OwnedKeyValue
 from raftstate.protocol.types import (
     DeleteResult,
@@ -148,7 +149,7 @@ class AsyncTogether(ModelCalls):
     returns stay usable.
     """
 
-    def __init__(self, client: raftstate.AsyncClient, timeout: Timeout, guard_lists: bool = False) -> None:
+    def __init__(self, client: raftstate.AsyncClient, timeout: Timeout, guard_lists: bool) -> None:
         self._client = client
         self._guard_lists = limits.check_flag(guard_lists, "guard_lists")
         self._transaction: Transaction | None = None
@@ -193,6 +194,7 @@ class AsyncTogether(ModelCalls):
                 self._reads[key] = await self._client.get(key, revision=self._revision, timeout=timeout)
         return self._written[key] if key in self._written else self._reads[key]
 
+    @refusing_lone_start
     async def range(
         self,
         start: Key | None = None,
@@ -362,13 +364,8 @@ class AsyncTogether(ModelCalls):
         if not range_end:
             row = await self.get(key)
             return [] if row is None else [row]
-        rows: list[KeyValue] = []
         end = None if range_end == limits.ALL_KEYS else range_end
-        more = True
-        while more:
-            page = await self.range(rows[-1].key + b"\x00" if rows else key, end, skip_count=True)
-            rows += page.kvs
-            more = page.more
+        rows = list(await self.range(key, end, skip_count=True))
         self._reads |= {row.key: row for row in rows if row.key not in self._written}
         return rows
 
@@ -483,16 +480,28 @@ class AsyncTogether(ModelCalls):
         return await self._client._as_sent(TxnCommand(tuple(compares), writes, ()), self._timeout)
 
     async def _guard_and_commit(self) -> bool:
-        """Commit with a compare for each listed key. If these don't fit, count the keys just before."""
+        """Commit with a compare for each listed key. If these don't fit, raise `InvalidArgumentError`.
+
+        Without `guard_lists`, count the keys just before the commit instead.
+        """
         with self._reading():
             guards = await self._listed.guards(self._revision, self._reads, limits.TXN_OPERATIONS_MAX)
         if guards == []:
             return await self._commit_with()
+        reason = f"a commit has at most {limits.TXN_OPERATIONS_MAX:,} compares and operations"
         if guards is not None:
             # Only trying shows what fits: an etcd's limits are its own settings, and encryption adds bytes.
-            # A refusal for another reason comes again below.
-            with suppress(InvalidArgumentError):
+            try:
                 return await self._commit_with(*guards)
+            except InvalidArgumentError as error:
+                reason = error.message
+        if self._guard_lists:
+            raise InvalidArgumentError(
+                f"nothing was written: {reason}. Each key that the function has listed or counted takes a"
+                " compare. Read fewer keys, as with limit= and skip_count=True. Or pass guard_lists=False, if"
+                " the commit may miss the delete of such a key",
+                field="guard_lists",
+            )
         with self._reading():
             has_shrunk = await self._listed.has_shrunk(self._spans(), self._revision)
         return not has_shrunk and await self._commit_with()

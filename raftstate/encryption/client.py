@@ -26,6 +26,7 @@ from raftstate.encryption.watching import OpeningWatch
 from raftstate.errors import FailedPreconditionError, WrongClusterError
 from raftstate.pb.v1 import common_pb2, kv_pb2, watch_pb2
 from raftstate.protocol import limits
+from raftstate.protocol.effects import WholeCall
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
 from raftstate.protocol.operations import Delete, Erase, Operation, Put
 from raftstate.protocol.sealed import Owner, bound, checked_owner
@@ -182,9 +183,11 @@ class EncryptingClient(AsyncClient):
                 field="copies_expire",
             )
         limits.check_flag(sweep, "sweep")
-        return await forgetting.forget(self.encryption, str(checked_owner(owner)), sweep, timeout)
+        with WholeCall():
+            return await forgetting.forget(self.encryption, str(checked_owner(owner)), sweep, timeout)
 
     async def upkeep(self, *, timeout: Timeout = None) -> dict[str, int]:
         """See `AsyncClient.upkeep`."""
-        swept = await forgetting.sweep(self.encryption, timeout)
-        return await super().upkeep(timeout=timeout) | {"rows of forgotten owners": swept}
+        with WholeCall():
+            swept = await forgetting.sweep(self.encryption, timeout)
+            return await super().upkeep(timeout=timeout) | {"rows of forgotten owners": swept}

@@ -233,6 +233,7 @@ class Range:
     query: requests.RangeQuery
     size_bytes: int = field(repr=False, compare=False)
 
+    @requests.refusing_lone_start
     def __init__(
         self,
         start: Key | None = None,

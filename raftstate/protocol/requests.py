@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-import warnings
-from typing import NamedTuple
+from collections.abc import Callable
+from functools import wraps
+from inspect import iscoroutinefunction
+from typing import Any, NamedTuple, TypeVar, cast
 
-from raftstate._util.threads import on_own_thread
 from raftstate.errors import InvalidArgumentError
 from raftstate.pb.v1 import common_pb2, kv_pb2, txn_pb2
 from raftstate.protocol import limits
 from raftstate.protocol.limits import Key
 from raftstate.protocol.types import Consistency, IfStale, SortBy
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 _CONSISTENCIES = {
     "linearizable": common_pb2.CONSISTENCY_LINEARIZABLE,
@@ -60,6 +63,31 @@ class RangeQuery(NamedTuple):
 def revision_number(revision: int | None) -> int:
     """Convert a revision to the wire's form: 0 for None, the latest. Raises `InvalidArgumentError`."""
     return 0 if revision is None else limits.check_count(revision, "revision", 1, limits.REVISION_MAX)
+
+
+def refusing_lone_start(method: F) -> F:
+    """Return a method of `(start, end, *, prefix)` that refuses a positional start without the other two.
+
+    Such a start looks like a prefix, but would also read all later keys.
+    """
+
+    def check(args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+        if len(args) == 1 and args[0] is not None and "end" not in kwargs and kwargs.get("prefix") is None:
+            raise InvalidArgumentError(
+                f"write prefix={args[0]!r:.80} for the keys that begin with it, or start={args[0]!r:.80} for"
+                " all keys from there on",
+                field="start",
+            )
+
+    def call(self: object, /, *args: object, **kwargs: object) -> Any:
+        check(args, kwargs)
+        return method(self, *args, **kwargs)
+
+    async def call_async(self: object, /, *args: object, **kwargs: object) -> Any:
+        check(args, kwargs)
+        return await method(self, *args, **kwargs)
+
+    return cast(F, wraps(method)(call_async if iscoroutinefunction(method) else call))
 
 
 def interval_to_read(start: Key | None, end: Key | None, prefix: Key | None) -> tuple[bytes, bytes]:
@@ -154,9 +182,8 @@ def set_freshness(
         request.max_staleness_ms = limits.check_count(max_lag_ms, "max_lag_ms", 1, limits.LAG_MS_MAX)
         request.fail_if_stale = if_stale == "fail"
     elif consistency != "linearizable" and max_lag_ms is not MAX_LAG_MS_OMITTED:
-        warnings.warn(
-            f'max_lag_ms has no effect with consistency="{consistency}": the answer may be of any age. Pass'
-            ' consistency="bounded"',
-            RuntimeWarning,
-            stacklevel=1 if on_own_thread() else 3,  # a sync client's caller is on another thread
+        raise InvalidArgumentError(
+            f'with consistency="{consistency}", the answer may be of any age; pass consistency="bounded", or'
+            " leave out max_lag_ms",
+            field="max_lag_ms",
         )

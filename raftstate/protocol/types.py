@@ -8,11 +8,8 @@ from typing import Literal, TypeVar
 
 import msgspec
 
-from raftstate._util.logs import calling_line, hiding_logger, warn_once
 from raftstate.errors import InvalidArgumentError
 from raftstate.protocol.escapes import ends_within_name, escaped
-
-log = hiding_logger("raftstate.client")
 
 Timeout = float | timedelta | None
 """How long a request may take: seconds, or a `timedelta`. None: the client's timeout."""
@@ -218,12 +215,12 @@ class MemberErase(msgspec.Struct, frozen=True):
 
 
 class RangeResult(_Aged, frozen=True):
-    """One page of pairs, in key order unless sorted otherwise. Iterable, and has a length.
+    """The pairs of a range, in key order unless sorted otherwise. Iterable, and has a length.
 
-    `more`: whether the range has pairs beyond this page; `next_start` is where the next page begins. `count`:
-    the number of keys in the whole range. `revision`: the store's revision at the time of the read. `by_key`:
+    `more`: whether a `limit` has left pairs out; `next_start` is where the next page begins. `count`: the
+    number of keys in the whole range. `revision`: the store's revision at the time of the read. `by_key`:
     whether the pairs are in ascending key order, which paging needs. `staleness_ms`: the maximum age of the
-    page, as in `KeyValue`.
+    pairs, as in `KeyValue`.
     """
 
     kvs: tuple[KeyValue, ...]
@@ -262,7 +259,8 @@ Response = PutResult | KeyValue | None | RangeResult | DeleteResult
 
 
 class TxnResult(msgspec.Struct, frozen=True):
-    """The result of a transaction. Iterating or indexing it gives its `responses`.
+    """The result of a transaction. It is true if it has `succeeded`. Iterating or indexing it gives its
+    `responses`.
 
     `succeeded`: True if all compares held and the `then` operations ran, False if the `otherwise` operations
     ran. `responses`: one for each operation that ran, in order. `revision`: the store's revision after the
@@ -280,13 +278,7 @@ class TxnResult(msgspec.Struct, frozen=True):
         return len(self.responses)
 
     def __bool__(self) -> bool:
-        is_true = bool(self.responses)
-        if is_true != self.succeeded:
-            line = calling_line()
-            message = "%s: the result of a transaction counts as %s. Write `if result.succeeded:`"
-            truth = "true, although it has failed" if is_true else "false, although it has succeeded"
-            warn_once(log, line, message, line, truth)
-        return is_true
+        return self.succeeded
 
     def __getitem__(self, position: int) -> Response:
         return self.responses[position]

@@ -156,7 +156,7 @@ def test_commands_pass_their_options_to_the_client(run: Run, client: FakeClient)
         (b"k", b"m", False, False),
         (b"k", None, True, True),
         {"revision": 9, **freshest},
-        (None, None, None, {**flags, "revision": 9, "sort": "mod", "descending": True, **freshest}),
+        (None, None, 10_000, {**flags, "revision": 9, "sort": "mod", "descending": True, **freshest}),
     ]
 
 
@@ -554,3 +554,16 @@ def test_leadership_can_be_transferred_to_a_name_an_id_or_any_node(run: Run, cli
     assert json.loads(run("transfer-leader", "2", "--json").out) == {"leader_id": 2, "leader": "n2"}
     run("transfer-leader")
     assert client.calls == ["n2", 2, None]
+
+
+@pytest.mark.parametrize("command", ["range", "scan"])
+def test_a_lone_start_must_be_named(run: Run, client: FakeClient, command: str) -> None:
+    for key in (b"a", b"b", b"c"):
+        client.put(key, b"")
+    code, out, err = run(command, "b")
+    assert (code, out, "--prefix" in err, "--start" in err) == (2, b"", True, True)
+    assert run(command, "--start", "b", "--keys-only").out == b"b\nc\n"
+
+
+def test_a_local_read_refuses_a_bound(run: Run, client: FakeClient) -> None:
+    assert run("get", "k", "--consistency", "local", "--max-lag-ms", "50").code == 2

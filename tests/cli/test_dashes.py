@@ -16,7 +16,7 @@ def test_negative_numbers_are_keys_and_values(run: Run, client: FakeClient) -> N
     assert run("put", "-5", "-.5", "--json").code == 0
     assert run("get", "number").out == b"-100"
     assert run("get", "--json", "-5").code == 0
-    assert run("range", "-1").out == b"-5\t-.5\nnumber\t-100\n"
+    assert run("range", "-1", "z").out == b"-5\t-.5\nnumber\t-100\n"
     assert run("delete", "-5").code == 0
     assert list(client.rows) == [b"number"]
 
@@ -25,7 +25,7 @@ def test_no_letter_in_such_a_word_is_taken_for_an_option(run: Run, client: FakeC
     key = f"-1{string.ascii_letters}"
     assert run("put", key, key).code == 0
     assert run("get", key) == (0, key.encode(), "")
-    assert run("range", key, "--keys-only") == (0, f"{key}\n".encode(), "")
+    assert run("range", key, "z", "--keys-only") == (0, f"{key}\n".encode(), "")
 
 
 def test_a_negative_number_after_an_option_is_the_option_s_value(run: Run, client: FakeClient) -> None:
@@ -83,7 +83,7 @@ def test_the_error_about_an_unknown_option_explains_two_dashes(
 def test_after_two_dashes_everything_is_an_argument(run: Run, client: FakeClient) -> None:
     assert run("put", "--json", "--", "-k", "--value").code == 0
     assert run("get", "--", "-k").out == b"--value"
-    assert run("range", "--", "--prefix").out == b"-k\t--value\n"
+    assert run("range", "--", "--prefix", "z").out == b"-k\t--value\n"
 
 
 def test_without_arguments_the_error_does_not_mention_two_dashes(run: Run, client: FakeClient) -> None:

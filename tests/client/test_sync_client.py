@@ -41,7 +41,7 @@ async def test_a_sync_client_has_every_call(cluster: FakeCluster) -> None:
             assert store.put("a", b"1") == raftstate.PutResult(2)
             assert [result.revision for result in store.put_many([("b", b"2"), ("c", b"3")])] == [3, 4]
             assert store.get("a") == raftstate.KeyValue(b"a", b"1", 2, 2, 1, 0)
-            assert [kv.key for kv in store.range("b")] == [b"b", b"c"]
+            assert [kv.key for kv in store.range(start="b")] == [b"b", b"c"]
             assert store.delete("c").deleted == 1
             assert [node.name for node in store.status()] == ["n1", "n2", "n3"]
             assert store.transfer_leader("n3") == 3

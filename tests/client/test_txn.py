@@ -41,7 +41,7 @@ async def test_operations_have_the_same_results_as_single_calls(store: raftstate
         store.txn()
         .then(Put("a", b"x", prev_kv=True), Put("new", b"n", prev_kv=True), Get("a"), Get("absent"))
         .then(Range("a", "c"), Range(prefix="", sort="value", descending=True, limit=2), Get("a", revision=2))
-        .then(Range(count_only=True), Range("b", keys_only=True, limit=1), Delete("b", prev_kv=True))
+        .then(Range(count_only=True), Range(start="b", keys_only=True, limit=1), Delete("b", prev_kv=True))
         .then(Delete("absent"), Range(prefix="b"))
         .commit()
     )

@@ -38,6 +38,14 @@ BROKEN: dict[str, list[str]] = {
     "Give `queue cancel` `--no-tidy` to end a job at once": [
         "commands: queue cancel: --tidy: default: was False, is True",
     ],
+    "pass `guard_lists=False`": [
+        "python: raftstate.AsyncClient: together: the default of guard_lists was False, is True",
+        "python: raftstate.Client: together: the default of guard_lists was False, is True",
+    ],
+    "`max_lag_ms` and `--max-lag-ms` are refused": [
+        "commands: get: --max-lag-ms: default: is gone",
+        "commands: range: --max-lag-ms: default: is gone",
+    ],
     "Give `run_graph` an `answer_type`": [
         "langgraph: langgraph.run_graph: the default of answer_type was ..., is None",
     ],

@@ -2,8 +2,8 @@
 
 import asyncio
 import gc
-import warnings
 import weakref
+from functools import partial
 
 import anyio
 import pytest
@@ -145,15 +145,14 @@ def test_a_thread_waits_for_a_change_of_a_mirror(store, monkeypatch):
         assert mirror.wait_changed(revision, timeout=0) > revision
 
 
-def test_a_read_warns_if_it_ignores_its_bound(store):
-    for read in (store.get, store.range):
+def test_a_read_refuses_a_bound_that_it_would_ignore(store):
+    for read in (store.get, partial(store.range, end="b"), partial(store.scan, end="b")):
         for consistency in ("local", "session"):
-            with pytest.warns(RuntimeWarning, match='Pass consistency="bounded"'):
+            with pytest.raises(raftstate.InvalidArgumentError, match='pass consistency="bounded"'):
                 read("a", consistency=consistency, max_lag_ms=50)
-        with warnings.catch_warnings(action="error"):
-            read("a", consistency="local")
-            read("a", max_lag_ms=50)
-            read("a", consistency="bounded", max_lag_ms=5_000)
+        read("a", consistency="local")
+        read("a", max_lag_ms=50)
+        read("a", consistency="bounded", max_lag_ms=5_000)
 
 
 class Upload(bytearray):

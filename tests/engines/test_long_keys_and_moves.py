@@ -97,7 +97,7 @@ def test_long_keys_survive_an_export_and_a_move_and_work_as_others(
     assert run("import", tmp_path / "all.jsonl", "--url", second).code == 0
     move(run, second, url)
     with raftstate.connect(url, timeout=60) as store:
-        found = [(pair.key, pair.value) for pair in store.scan("a", page_size=2)]
+        found = [(pair.key, pair.value) for pair in store.scan(start="a", page_size=2)]
         assert found == [(key, key[-9:]) for key in keys]
         key, before = KEYS[1], store.get(KEYS[1])
         with store.watch(prefix=KEYS[0]) as watch:

@@ -40,7 +40,7 @@ def test_keys_and_values(store: raftstate.Client) -> None:
     page = store.range(prefix="a/", limit=3)
     assert ([pair.key for pair in page], page.more, page.count) == ([b"a/1", b"a/2", b"a/3"], True, 8)
     assert [pair.key for pair in store.scan(page_size=3)] == [b"a/%d" % number for number in range(1, 9)]
-    assert [pair.value for pair in store.range("a/7", sort="key", descending=True)] == [b"x", b"x"]
+    assert [pair.value for pair in store.range(start="a/7", sort="key", descending=True)] == [b"x", b"x"]
     gone = store.delete("a/", prefix=True, prev_kv=True)
     assert (gone.deleted, gone.prev_kvs[0].value) == (8, b"2")
     assert store.range().kvs == ()

@@ -23,13 +23,10 @@ def logged(caplog: pytest.LogCaptureFixture) -> Logged:
     return lambda pattern: re.findall(pattern, "\n".join(caplog.messages))
 
 
-def test_a_transaction_whose_truth_misleads(store: Client, logged: Logged) -> None:
-    take = store.txn().when(where("a").missing()).then(Put("a", b""))
-    assert ([bool(take.commit()) for _ in range(2)], logged("succeeded")) == ([True, False], [])
-    take.otherwise(Get("a"))
-    assert [bool(take.commit()) for _ in range(2)] == [True, True]
-    assert not store.txn().when(where("a").exists()).commit()
-    assert logged(r"test_mistakes.py:\d+: .* counts as (\w+).*result.succeeded") == ["true", "false"]
+def test_a_transaction_is_true_if_it_has_succeeded(store: Client) -> None:
+    take = store.txn().when(where("a").missing()).then(Put("a", b"")).otherwise(Get("a"))
+    assert [bool(take.commit()) for _ in range(2)] == [True, False]
+    assert store.txn().when(where("a").exists()).commit()
 
 
 def set_options(steps: Any) -> None:

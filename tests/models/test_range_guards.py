@@ -53,7 +53,7 @@ def test_a_delete_just_before_the_commit_makes_the_function_run_again(
 
 @pytest.mark.gate
 @pytest.mark.parametrize("full_of", ["writes", "bytes", "listed keys"])
-def test_a_commit_without_room_for_its_listed_keys_fits_and_notices_a_delete(
+def test_a_commit_without_room_for_its_listed_keys_needs_consent_and_notices_a_delete(
     store: Client, url: str, full_of: str
 ) -> None:
     most_writes, most_bytes = (120, 1_550_000) if url.startswith("etcd") else (1_019, (8 << 20) - 1_000)
@@ -66,7 +66,12 @@ def test_a_commit_without_room_for_its_listed_keys_fits_and_notices_a_delete(
         store.delete(f"old/{0:0400}")
         t.txn().then(*(Put(f"new/{number}", value) for number, value in enumerate(values))).commit()
 
-    store.together(change)
+    with pytest.raises(raftstate.InvalidArgumentError, match="guard_lists=False"):
+        store.together(change)
+    assert not store.range(prefix="new/")
+    store.put(f"old/{0:0400}", b"")
+    counts.clear()
+    store.together(change, guard_lists=False)
     assert (counts, store.range(prefix="new/", count_only=True).count) == ([count, count - 1], len(values))
 
 

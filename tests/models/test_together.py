@@ -249,7 +249,7 @@ async def test_calls_for_keys_give_what_they_give_on_the_store(
     for run in (lambda: program(store), lambda: store.together(program)):
         await store.delete("", prefix=True)
         await store.put_many((key, b"old") for key in "aceg")
-        outcomes.append((await run(), [(row.key, row.value) for row in (await store.range("a")).kvs]))
+        outcomes.append((await run(), [(row.key, row.value) for row in (await store.range(start="a")).kvs]))
     assert outcomes[0] == outcomes[1]
 
 

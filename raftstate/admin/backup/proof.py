@@ -112,5 +112,5 @@ async def count_keys(client: AsyncClient, revision: int) -> int:
     """Return the store's own count of the keys that a chain must have at a revision: all but wrapped keys."""
     start, end = interval_to_read(None, None, wrapped_keys.PREFIX)
     before = await client.range(end=start, revision=revision, count_only=True)
-    after = await client.range(end, revision=revision, count_only=True)
+    after = await client.range(start=end, revision=revision, count_only=True)
     return before.count + after.count

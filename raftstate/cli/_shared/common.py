@@ -186,7 +186,7 @@ def is_number(word: str) -> bool:
 
 
 def interval_arguments(
-    start: str | None, end: str | None, prefix: str | None
+    start: str | None, end: str | None, prefix: str | None, open_start: str | None
 ) -> tuple[bytes | None, bytes | None, bytes | None]:
     """Return START, END and the prefix of a command that reads a range. Raises `InvalidArgumentError`."""
     if prefix == START and start is not None and end is None:
@@ -195,6 +195,16 @@ def interval_arguments(
         raise InvalidArgumentError("give PREFIX --prefix, or --prefix PREFIX, and no END", field="prefix")
     if prefix is not None and (start is not None or end is not None):
         raise InvalidArgumentError("give START and END, or --prefix, not both", field="prefix")
+    if start is not None and end is None:
+        raise InvalidArgumentError(
+            "START needs an END. Give --prefix for the keys that begin with it, or --start for all keys from"
+            " there on",
+            field="start",
+        )
+    if open_start is not None:
+        if start is not None or prefix is not None:
+            raise InvalidArgumentError("give --start without START, END or --prefix", field="start")
+        start = open_start
     first, last, stem = (None if each is None else raw_argument(each) for each in (start, end, prefix))
     return first, last, stem
 

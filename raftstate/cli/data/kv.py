@@ -27,7 +27,7 @@ from raftstate.cli._shared.remote import ClusterOptions, RevisionOption
 from raftstate.client import Client, KeyValue, RangeResult, SortBy
 from raftstate.client.connection.engine import CLUSTER, engine_of
 from raftstate.errors import InvalidArgumentError, RaftstateError
-from raftstate.protocol.limits import MAX_LAG_MS_DEFAULT, VALUE_BYTES_MAX
+from raftstate.protocol.limits import MAX_LAG_MS_DEFAULT, PAGE_PAIRS_MAX, VALUE_BYTES_MAX
 from raftstate.protocol.requests import MAX_LAG_MS_OMITTED
 from raftstate.protocol.types import IfStale
 
@@ -41,7 +41,13 @@ ConsistencyOption = Annotated[
     ),
 ]
 LagOption = Annotated[
-    int, typer.Option("--max-lag-ms", min=1, help="Maximum age in milliseconds for --consistency bounded.")
+    int | None,
+    typer.Option(
+        "--max-lag-ms",
+        min=1,
+        show_default=str(MAX_LAG_MS_DEFAULT),
+        help="Maximum age in milliseconds for --consistency bounded.",
+    ),
 ]
 IfStaleOption = Annotated[
     IfStale,
@@ -87,7 +93,7 @@ def get(
     key: str,
     revision: RevisionOption = None,
     consistency: ConsistencyOption = "linearizable",
-    max_lag_ms: LagOption = MAX_LAG_MS_DEFAULT,
+    max_lag_ms: LagOption = None,
     if_stale: IfStaleOption = "forward",
     verbose: VerboseOption = False,
 ) -> None:
@@ -158,6 +164,7 @@ def range_(
     start: Annotated[str | None, typer.Argument(show_default="the lowest key")] = None,
     end: Annotated[str | None, typer.Argument(show_default="none")] = None,
     prefix: str | None = None,
+    open_start: Annotated[str | None, typer.Option("--start")] = None,
     limit: Annotated[int | None, typer.Option(min=1, show_default="all")] = None,
     revision: RevisionOption = None,
     sort: Annotated[SortBy | None, typer.Option(show_default="key")] = None,
@@ -165,16 +172,14 @@ def range_(
     keys_only: bool = False,
     count_only: bool = False,
     consistency: ConsistencyOption = "linearizable",
-    max_lag_ms: LagOption = MAX_LAG_MS_DEFAULT,
+    max_lag_ms: LagOption = None,
     if_stale: IfStaleOption = "forward",
     verbose: VerboseOption = False,
 ) -> None:
     """Print the pairs of [START, END), one per line, with a tab between key and value.
 
-    Unprintable bytes are escaped as in Python; --json has the exact bytes. A large range is read in several
-    pages, each as fresh as --consistency says. Writes made in between show only in later pages; use `scan` to
-    read everything at one revision. The count, revision, age and node are those of the first page. --sort
-    and --descending work only if the result fits one answer: 10,000 pairs or 3 MiB (on etcd, 1,000 pairs).
+    Unprintable bytes are escaped as in Python; --json has the exact bytes. All pairs are of one revision.
+    --sort and --descending work only if the result fits one answer: 10,000 pairs or 3 MiB (on etcd, 1,000).
     Except on etcd, they refuse a range of more than 100,000 keys, even with --limit. Nodes don't if the order
     is by key.
 
@@ -182,6 +187,7 @@ def range_(
         start: The first key.
         end: End of the range, not included.
         prefix: Print all keys with this prefix, instead of a range. If it has no value, START is the prefix.
+        open_start: Print all keys from this one on, instead of a range.
         limit: Maximum number of pairs to print.
         sort: Sort by key, value, version, create or mod. The last two are the revisions of the first and the
             last put.
@@ -189,15 +195,15 @@ def range_(
         keys_only: Don't fetch the values.
         count_only: Print only the number of keys.
     """
-    interval_start, interval_end, stem = interval_arguments(start, end, prefix)
+    interval_start, interval_end, stem = interval_arguments(start, end, prefix, open_start)
 
-    def read(client: Client, first: bytes | None, wanted: int | None) -> RangeResult:
+    def read(client: Client, first: bytes | None, wanted: int, at: int | None) -> RangeResult:
         return client.range(
             first,
             interval_end,
             prefix=stem,
             limit=wanted,
-            revision=revision,
+            revision=revision or at,
             sort=sort,
             descending=descending,
             keys_only=keys_only,
@@ -220,7 +226,7 @@ def range_(
 
 
 def _pages(
-    read: Callable[[Client, bytes | None, int | None], RangeResult],
+    read: Callable[[Client, bytes | None, int, int | None], RangeResult],
     client: Client,
     first: bytes | None,
     limit: int | None,
@@ -230,8 +236,10 @@ def _pages(
     Raises `InvalidArgumentError` for a sorted range that does not fit one answer.
     """
     left = limit
+    revision = None
     while True:
-        page = read(client, first, left)
+        page = read(client, first, left or PAGE_PAIRS_MAX, revision)
+        revision = revision or page.revision
         left = None if left is None else left - len(page)
         is_last = left == 0 or not page.more or not page.kvs
         if not is_last and not page.by_key:
@@ -302,10 +310,14 @@ def _read_value() -> bytes:
     return raw
 
 
-def _bound(consistency: str, max_lag_ms: int) -> int:
-    """Return a read's `max_lag_ms`. Warn if the read may be older than that, with the options' names."""
-    if consistency == "bounded":
-        return max_lag_ms
-    if consistency != "linearizable" and max_lag_ms != MAX_LAG_MS_DEFAULT:
-        tell("--max-lag-ms has no effect without --consistency bounded")
-    return MAX_LAG_MS_OMITTED
+def _bound(consistency: str, max_lag_ms: int | None) -> int:
+    """Return a read's `max_lag_ms`. The refusal is the client's, with the options' names."""
+    if max_lag_ms is None:
+        return MAX_LAG_MS_OMITTED
+    if consistency == "local":
+        raise InvalidArgumentError(
+            "with --consistency local, the answer may be of any age; give --consistency bounded, or leave out"
+            " --max-lag-ms",
+            field="max_lag_ms",
+        )
+    return max_lag_ms

@@ -122,6 +122,7 @@ def scan(
     start: Annotated[str | None, typer.Argument(show_default="the lowest key")] = None,
     end: Annotated[str | None, typer.Argument(show_default="none")] = None,
     prefix: str | None = None,
+    open_start: Annotated[str | None, typer.Option("--start")] = None,
     revision: RevisionOption = None,
     keys_only: bool = False,
 ) -> None:
@@ -134,9 +135,10 @@ def scan(
         start: The first key.
         end: End of the range, not included.
         prefix: Print all keys with this prefix, instead of a range. If it has no value, START is the prefix.
+        open_start: Print all keys from this one on, instead of a range.
         keys_only: Don't fetch the values.
     """
-    interval_start, interval_end, stem = interval_arguments(start, end, prefix)
+    interval_start, interval_end, stem = interval_arguments(start, end, prefix, open_start)
     with options.reader() as client:
         pairs = client.scan(interval_start, interval_end, prefix=stem, revision=revision, keys_only=keys_only)
         if options.json:

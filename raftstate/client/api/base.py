@@ -24,13 +24,15 @@ from raftstate.client.runtime.borrowing import borrowed_read
 from raftstate.client.runtime.event_loops import require_fitting_loop
 from raftstate.client.runtime.greenlets import require_threads
 from raftstate.client.runtime.pickling import HoldsClient
-from raftstate.errors import ClosedError, NoLeaderError, WrongClusterError
+from raftstate.client.txn import TxnCommand
+from raftstate.errors import ClosedError, NoLeaderError, RaftstateError, WrongClusterError
 from raftstate.pb.v1 import cluster_pb2, kv_pb2
 from raftstate.protocol import limits
 from raftstate.protocol.clocks import Clocks, booted_at_s, offset_limit_s
+from raftstate.protocol.effects import count_writes
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
-from raftstate.protocol.operations import Operation
-from raftstate.protocol.types import Consistency, IfStale, Timeout
+from raftstate.protocol.operations import Delete, Operation, Put
+from raftstate.protocol.types import Consistency, IfStale, Timeout, TxnResult
 from raftstate.protocol.waiting import request_timeout_s
 
 T = TypeVar("T")
@@ -143,13 +145,20 @@ class BaseClient(HoldsClient):
                 check.refresh()
         pipeline = self._connected().pipeline
         write = pipeline.submit(operation, timeout_s, extends=timeout is None, first=first)
+        count_writes(1)
         try:
             result: T = await write.future
+        except RaftstateError as error:
+            if error.definite:
+                count_writes(-1)
+            raise
         except asyncio.CancelledError:
             pipeline.give_up(write)
             raise
         finally:
             del write  # it has the error, whose traceback has this frame: that cycle would keep the value
+        if not _has_written(operation, result):
+            count_writes(-1)
         return result
 
     def _read(
@@ -324,3 +333,11 @@ class BaseClient(HoldsClient):
         fork.kept += [self._connections, self._closing]
         self._connections = {}
         self._closing = set()
+
+
+def _has_written(operation: object, result: object) -> bool:
+    """Return whether an applied operation was more than a transaction that has only compared and read."""
+    if not isinstance(operation, TxnCommand) or not isinstance(result, TxnResult):
+        return True
+    branch = operation.success if result.succeeded else operation.failure
+    return any(isinstance(each, Put | Delete) for each in branch)

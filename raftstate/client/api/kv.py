@@ -14,11 +14,12 @@ from raftstate.client.api.expiring import ExpiringPuts
 from raftstate.client.api.values import ValueCalls
 from raftstate.client.batching.ledger import Write
 from raftstate.client.connection.methods import GET
-from raftstate.client.scan import AsyncScan
+from raftstate.client.scan import AsyncScan, read_whole
 from raftstate.client.txn import AsyncTxn
 from raftstate.errors import IndefiniteError, InvalidArgumentError, RaftstateError
 from raftstate.pb.v1 import kv_pb2
 from raftstate.protocol import limits, requests
+from raftstate.protocol.effects import after_effects
 from raftstate.protocol.limits import BytesLike, HasId, Key
 from raftstate.protocol.operations import Compact, Delete, Erase, Put, Range
 from raftstate.protocol.results import pair_read
@@ -132,7 +133,7 @@ class KvCalls(ValueCalls):
         Raises:
             InvalidArgumentError: one of the items is wrong; nothing was sent.
             RaftstateError: as `put`. If several writes fail, the first error is raised, `IndefiniteError`
-                before others. The other writes may have been applied.
+                before others. It is `definite` only if no write was applied.
         """
         self._timeout_s(timeout)
         if owner is not None and self.encryption is None:
@@ -162,6 +163,8 @@ class KvCalls(ValueCalls):
         if not errors:
             return [outcome for outcome in outcomes if isinstance(outcome, PutResult)]
         try:
+            if len(errors) < len(outcomes):
+                after_effects(errors[0])
             raise next((error for error in errors if isinstance(error, IndefiniteError)), errors[0])
         finally:
             del writes, outcomes, errors  # as in `_execute`
@@ -202,8 +205,8 @@ class KvCalls(ValueCalls):
                 nothing was deleted. A key counts once for each 480 bytes, rounded up.
             FailedPreconditionError: the interval holds encryption keys, and the client has no `keys`; nothing
                 was deleted. An etcd doesn't check that, and deletes them.
-            RaftstateError: otherwise as `put`. With `in_portions`, it is about the portion that failed, and
-                `detail["deleted"]` is the number of keys deleted before, if there are any.
+            RaftstateError: otherwise as `put`. With `in_portions`, `detail["deleted"]` is the number of keys
+                deleted before, if there are any. Then it is not `definite`.
         """
         operation = Delete(key, range_end=range_end, prefix=prefix, prev_kv=prev_kv)
         if not limits.check_flag(in_portions, "in_portions") or not operation.range_end:
@@ -241,7 +244,7 @@ class KvCalls(ValueCalls):
                 raise
             message = f"{deleted:,} keys were deleted before this: {error.message}"
             detail = {**error.detail, "deleted": deleted}
-            raise type(error)(message, field=error.field, detail=detail) from error
+            raise after_effects(type(error)(message, field=error.field, detail=detail)) from error
 
     def txn(self) -> AsyncTxn:
         """Begin a transaction. It checks compares, then runs one of two lists of operations, all in one step.
@@ -329,8 +332,7 @@ class KvCalls(ValueCalls):
             consistency: "linearizable" includes every write acknowledged before the call. "bounded" is at
                 most `max_lag_ms` old. "local" is whatever the asked node has applied. "session" may come from
                 any node, but is never older than what this client has read or written.
-            max_lag_ms: the maximum age for a bounded read, in milliseconds. "local" and "session" ignore it,
-                and warn if it is given.
+            max_lag_ms: the maximum age for a bounded read, in milliseconds. "local" and "session" refuse it.
             if_stale: what to do when the node can't prove that a bounded read is fresh enough. "forward" asks
                 another node. "wait" waits for this node until the timeout. "fail" raises `DeadlineError`
                 after `max_lag_ms`; the error says how old the node's data may be. If the nodes are too far
@@ -355,6 +357,7 @@ class KvCalls(ValueCalls):
         reply = await self._read(GET, self._in_session(request, consistency), timeout, if_stale)
         return await self._opened(request.key, pair_read(reply), timeout)
 
+    @requests.refusing_lone_start
     async def range(
         self,
         start: Key | None = None,
@@ -376,11 +379,11 @@ class KvCalls(ValueCalls):
         """Return the pairs of an interval or a prefix.
 
         Args:
-            start: the first key; None: the lowest.
+            start: the first key; None: the lowest. Without `end` or `prefix`, write it as `start=`.
             end: the first key after the interval; None: read to the highest key.
             prefix: read all keys with this prefix, from `start` on if given. Can't be combined with `end`.
-            limit: the maximum number of pairs; None: as many as fit into a reply (10,000 pairs or 3 MiB; on
-                an etcd, 1,000 values).
+            limit: return one page of at most this many pairs. A page also ends at 10,000 pairs or 3 MiB; on
+                an etcd, at 1,000 values. None: return all pairs, at one revision.
             revision: read as of this revision; None: the latest.
             sort: order by "key", "version", "create" revision, "mod" revision or "value". The order applies
                 before the limit; None: by key. A range can be sorted in any order but ascending keys only if
@@ -392,16 +395,18 @@ class KvCalls(ValueCalls):
             consistency: as in `get`.
             max_lag_ms: as in `get`.
             if_stale: as in `get`.
-            timeout: seconds for the whole call; None: the client's.
+            timeout: seconds for the whole call; None: the client's, for each page.
 
         Returns:
-            The pairs. `more` says whether the interval has more of them, `count` how many in all, and
-            `next_start` where the next page starts. To read all pages at one revision, use `scan`.
+            The pairs. With a `limit`, `more` says whether the interval has more of them, `count` how many in
+            all, and `next_start` where the next page starts.
 
         Raises:
             InvalidArgumentError: an argument is out of its limits, `prefix` was combined with `end`, or
                 `start` does not have the prefix; nothing was sent.
-            ResourceExhaustedError: the range has too many keys to be sorted.
+            ResourceExhaustedError: the range has too many keys to be sorted. Or there is no `limit`, and it
+                has more than 1,000,000 pairs or 256 MiB, or more than a page if it is not sorted by key. Use
+                `scan` then.
             RaftstateError: otherwise as `get`.
         """
         query = Range(
@@ -418,8 +423,12 @@ class KvCalls(ValueCalls):
         request = kv_pb2.RangeRequest(skip_count=limits.check_flag(skip_count, "skip_count"))
         query.fill(request)
         requests.set_freshness(request, consistency, max_lag_ms, if_stale)
-        return (await self._page(self._in_session(request, consistency), timeout, if_stale))[0]
+        self._in_session(request, consistency)
+        if limit is None and not count_only:
+            return await read_whole(self, request, timeout, if_stale)
+        return (await self._page(request, timeout, if_stale))[0]
 
+    @requests.refusing_lone_start
     def scan(
         self,
         start: Key | None = None,
@@ -439,7 +448,7 @@ class KvCalls(ValueCalls):
                 ...
 
         Args:
-            start: the first key; None: the lowest.
+            start: the first key; None: the lowest. Without `end` or `prefix`, write it as `start=`.
             end: the first key after the interval; None: read to the highest key.
             prefix: read all keys with this prefix, from `start` on if given. Can't be combined with `end`.
             revision: read as of this revision; None: the latest when the first page is read.

@@ -27,6 +27,8 @@ class Watch(UntilClosed[AsyncWatch]):
     def __init__(self, inner: AsyncWatch, run: Run) -> None:
         super().__init__(inner, run)
         self._taking = threading.RLock()  # a signal handler may take an event while its thread does
+        if not inner._has_start:
+            self.__enter__()
 
     @property
     def revision(self) -> int:

@@ -21,6 +21,7 @@ from raftstate.errors import (
 )
 from raftstate.pb.v1 import watch_pb2
 from raftstate.protocol import limits
+from raftstate.protocol.effects import without_effects
 from raftstate.protocol.limits import Key
 from raftstate.protocol.requests import interval_to_compare, interval_to_read
 from raftstate.protocol.sealed import refuse_sealed
@@ -81,10 +82,10 @@ def _interval(key: Key | None, range_end: Key | None, prefix: Key | None) -> tup
 class AsyncWatch(HoldsClient, AsyncClosing):
     """The changes to a key, an interval or a prefix: `async for event in watch`.
 
-    A watch begins when you enter `async with`, which waits until a node has created it, or when you ask for
-    the first event. It ends at the end of `async with`, with `close`, or when the object is garbage
-    collected. If its node fails, the watch continues on another one, and no change is missed or repeated. The
-    client buffers up to 4 MiB of events that nobody has taken, and fetches the rest later.
+    A watch begins when you enter `async with`, which waits until a node has created it, or with `async
+    for`. It ends at the end of `async with`, with `close`, or when the object is garbage collected. If its
+    node fails, the watch continues on another one, and no change is missed or repeated. The client buffers up
+    to 4 MiB of events that nobody has taken, and fetches the rest later.
 
     The iteration ends when the watch is closed.
 
@@ -114,6 +115,8 @@ class AsyncWatch(HoldsClient, AsyncClosing):
         self._timeout_s = timeout_s
         self._watcher: Watcher | None = None
         self._inbox = Inbox(request)
+        self._has_start = bool(request.start_revision)
+        """Whether it has the same events, however late it begins."""
         self._closed = False
 
     @property
@@ -139,7 +142,7 @@ class AsyncWatch(HoldsClient, AsyncClosing):
 
     async def __anext__(self) -> WatchEvent:
         try:
-            return await self.next()
+            return await self._next(None)
         except ClosedError:
             if self._closed:
                 raise StopAsyncIteration from None
@@ -183,8 +186,17 @@ class AsyncWatch(HoldsClient, AsyncClosing):
             DeadlineError: the store did not answer, so there may be one; the watch continues.
             ClosedError: the watch or the client was closed.
             OutOfRangeError: the revision to continue from is compacted. Iterating raises this, too.
+            FailedPreconditionError: the watch has no `start_revision`, and was not entered.
             RaftstateError: the watch has ended for another reason.
         """
+        if self._watcher is None and not self._has_start and not self._closed:
+            raise FailedPreconditionError(
+                "this watch has not begun, so it lacks the changes up to now; enter it with `async with`, or"
+                " give it a start_revision"
+            )
+        return await self._next(timeout)
+
+    async def _next(self, timeout: float | timedelta | None) -> WatchEvent:
         event = self._take()
         while event is None:
             await self._arrival(timeout)
@@ -283,7 +295,7 @@ class AsyncWatch(HoldsClient, AsyncClosing):
             async with confirming(message):
                 await self._catch_up()
             if not inbox.events and inbox.error is None:
-                raise WaitTimeoutError(message) from None
+                raise without_effects(WaitTimeoutError(message)) from None
 
     async def _catch_up(self) -> None:
         """Wait until an event has arrived, or the watch has reached the store's latest revision."""

@@ -90,6 +90,17 @@ async def gather_in_batches(
     return results
 
 
+async def write_in_batches(call: Callable[[N], Awaitable[T]], items: Sequence[N], size: int) -> list[T]:
+    """Like `gather_in_batches`, but an error waits for the rest of its batch, so no write follows it."""
+    results: list[T] = []
+    for start in range(0, len(items), size):
+        for outcome in await asyncio.gather(*map(call, items[start : start + size]), return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                raise outcome
+            results.append(outcome)
+    return results
+
+
 async def as_async(items: Iterable[N]) -> AsyncIterator[N]:
     """Turn an iterable into an async iterator."""
     for item in items:

@@ -23,6 +23,7 @@ from raftstate.errors import (
 from raftstate.models.base.chunks import CHUNK_BYTES, ChunkWriter
 from raftstate.models.base.store import Store, Timeout
 from raftstate.models.files.files import FileRecord, Files, exists_already
+from raftstate.protocol.effects import WholeCall
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer as ReadableBuffer
@@ -406,7 +407,8 @@ class AsyncFileWriter(_OpenFile):
                 del self._buffer[: len(chunk)]
                 if self.appends:
                     self._has_appended = True
-                    self._head = await self._files.append(self.name, chunk, self._keep_ms, self._head)
+                    with WholeCall(has_effect=self._head is not None):  # earlier chunks are in the file
+                        self._head = await self._files.append(self.name, chunk, self._keep_ms, self._head)
                 else:
                     await self._draft.add(chunk)
         except BaseException as error:

@@ -40,6 +40,7 @@ from raftstate.models.queue.stored.wait_keys import StepRow, below
 from raftstate.models.queue.stored.wait_record import NEVER_MS, JobLink, Wait
 from raftstate.models.queue.stream.follow import StreamEvent, events
 from raftstate.models.queue.timeline.events import JobEvent, timeline
+from raftstate.protocol.effects import WholeCall
 from raftstate.protocol.limits import check_flag
 from raftstate.protocol.waiting import CONFIRM_S, confirming, limiting_requests, look_s
 
@@ -237,6 +238,10 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
             NotFoundError: it was deleted, or has expired.
         """
         timeout_s = None if timeout is None else duration_s(timeout, "timeout")
+        with WholeCall(has_effect=True):  # the job has run, or goes on
+            return await self._wait_for_result(timeout_s)
+
+    async def _wait_for_result(self, timeout_s: float | None) -> Out:
         end = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         key = self._rows.key_of(self.id)
         while True:
@@ -365,7 +370,8 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
             FailedPreconditionError: the job is held, so no handler can run. Free it, or pass `tidy=False`.
         """
         check_flag(tidy, "tidy")
-        is_cancelled = await self._cancel(lambda job: job.status not in ENDED, timeout, tidy)
+        with WholeCall():
+            is_cancelled = await self._cancel(lambda job: job.status not in ENDED, timeout, tidy)
         if not is_cancelled and self._record.hold is not None:
             raise FailedPreconditionError(
                 f"{self._what} is held, so its handlers can't run. Free it first, or end it without them by"
@@ -413,10 +419,11 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
             FailedPreconditionError: its work may have been undone; then `field` is "undone". Or `from_step`
                 is given, and the job is running. Or it is a cancelled schedule.
         """
-        if from_step is None:
-            return await self._retry(lambda job: job.status in ENDED, None, timeout)
-        await self._read(timeout)
-        return await self._retry_from(from_step, timeout)
+        with WholeCall():
+            if from_step is None:
+                return await self._retry(lambda job: job.status in ENDED, None, timeout)
+            await self._read(timeout)
+            return await self._retry_from(from_step, timeout)
 
     async def _retry_from(self, from_step: str, timeout: Timeout) -> bool:
         # If it had ended and now waits, another caller has retried it. A second drop could pay again.
@@ -529,9 +536,10 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
 
     async def delete(self, *, timeout: Timeout = None) -> None:
         """Delete the job, whatever its status. Its id is free again. Its children stay, and go on."""
-        while (job := await self._rows.stored(self.id, timeout=timeout)) is not None:
-            if await self._rows.move(job, None, self._rows.taken_from_worker(job), timeout):
-                return
+        with WholeCall():
+            while (job := await self._rows.stored(self.id, timeout=timeout)) is not None:
+                if await self._rows.move(job, None, self._rows.taken_from_worker(job), timeout):
+                    return
 
     async def logs(self, *, timeout: Timeout = None) -> list[LogLine]:
         """Return what its workers have logged, in order."""

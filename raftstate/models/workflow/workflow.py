@@ -47,6 +47,7 @@ from raftstate.models.workflow.runs import Run, read_runs
 from raftstate.models.workflow.states import Restored as Restored  # some pickles name this module
 from raftstate.models.workflow.states import StateCalls
 from raftstate.models.workflow.steps import FailedAttempt, Step, copy_steps, list_attempts, list_steps
+from raftstate.protocol.effects import WholeCall
 
 LIST_LIMIT_DEFAULT = 100
 """Few enough to read their rows quickly, states included."""
@@ -163,13 +164,14 @@ class AsyncWorkflow(StateCalls):
             raise InvalidArgumentError("say what to keep: prune(keep=10), or older_than=timedelta(days=30)")
         keep = 1 if keep is None else keep
         check_whole(keep, "keep", 1)
-        async with self._lock.here():
-            await self._expiry.clear(timeout)
-            behind_ms = min(clocks_of(self._rows.store).apart_ms, 0)  # both clocks must find them old
-            now = self._clock() + timedelta(milliseconds=behind_ms)
-            count = await prune(self._rows, keep, older_than_s, keep_tagged, now, timeout)
-            await self._expiry.update_entry(timeout)
-            return count
+        with WholeCall():
+            async with self._lock.here():
+                await self._expiry.clear(timeout)
+                behind_ms = min(clocks_of(self._rows.store).apart_ms, 0)  # both clocks must find them old
+                now = self._clock() + timedelta(milliseconds=behind_ms)
+                count = await prune(self._rows, keep, older_than_s, keep_tagged, now, timeout)
+                await self._expiry.update_entry(timeout)
+                return count
 
     async def verify(self, *, timeout: Timeout = None) -> builtins.list[Damaged]:
         """Read every checkpoint, and return those that can't be restored, because they are damaged or depend
@@ -197,32 +199,35 @@ class AsyncWorkflow(StateCalls):
         """
         choice = Choice(id, tag=tag).checked()
         source = await self._rows.load(await self._id_of(choice, timeout), timeout)
-        fork = self._open(name)
-        await fork._expiry.before_write(timeout)
-        if await fork._rows.exists(timeout):
-            raise ConflictError(
-                f"there is a workflow {name!r} already: fork to another name, or delete that one first"
-            )
-        fork = self._open(name, owner=await self._expiry.owner.stored(timeout))
-        # The checkpoint is written last, so a fork that has it is complete.
-        life = None
-        with suppress(PermissionDeniedError):  # such a user gets no idempotency keys
-            life, _ = await lives.life_of(self._store, fork._rows.prefix, timeout)
-        if life is not None:  # with steps and no number, it would pass for a first life
-            await commit_all(
-                fork._rows.store, [Change((), (lives.put_own(fork._rows.prefix, life),))], timeout=timeout
-            )
-        async for revision, error in followed_errors(self._rows, timeout):
-            if revision <= source.checkpoint.revision:
-                await commit_all(
-                    fork._rows.store, [Change((), (put_error(fork._rows, error),))], timeout=timeout
+        with WholeCall():
+            fork = self._open(name)
+            await fork._expiry.before_write(timeout)
+            if await fork._rows.exists(timeout):
+                raise ConflictError(
+                    f"there is a workflow {name!r} already: fork to another name, or delete that one first"
                 )
-        await copy_steps(self._rows, fork._rows, source.checkpoint.revision, timeout)
-        await self.events._share(fork.events, source.checkpoint.revision, timeout)
-        metadata = source.record.metadata
-        await fork._reporter.watch("save", fork._saver.save(source.state, metadata, None, timeout, source))
-        fork._expiry.leave_as_stored()
-        return fork
+            fork = self._open(name, owner=await self._expiry.owner.stored(timeout))
+            # The checkpoint is written last, so a fork that has it is complete.
+            life = None
+            with suppress(PermissionDeniedError):  # such a user gets no idempotency keys
+                life, _ = await lives.life_of(self._store, fork._rows.prefix, timeout)
+            if life is not None:  # with steps and no number, it would pass for a first life
+                await commit_all(
+                    fork._rows.store, [Change((), (lives.put_own(fork._rows.prefix, life),))], timeout=timeout
+                )
+            async for revision, error in followed_errors(self._rows, timeout):
+                if revision <= source.checkpoint.revision:
+                    await commit_all(
+                        fork._rows.store, [Change((), (put_error(fork._rows, error),))], timeout=timeout
+                    )
+            await copy_steps(self._rows, fork._rows, source.checkpoint.revision, timeout)
+            await self.events._share(fork.events, source.checkpoint.revision, timeout)
+            metadata = source.record.metadata
+            await fork._reporter.watch(
+                "save", fork._saver.save(source.state, metadata, None, timeout, source)
+            )
+            fork._expiry.leave_as_stored()
+            return fork
 
     async def roll_back(
         self, id: str | None = None, *, tag: str | None = None, timeout: Timeout = None
@@ -347,17 +352,18 @@ class AsyncWorkflow(StateCalls):
         If this is interrupted, the workflow is either still restorable or has no checkpoint. Repeat the call,
         or let the next claim finish it.
         """
-        async with self._lock.here():
-            await self._expiry.owner.check(timeout)
-            has_events, _ = await asyncio.gather(
-                self.events._exist(timeout), self._expiry.read_entry(timeout)
-            )
-            await delete_workflow(self._rows, self.events, timeout)
-            if has_events:
-                # Delete what others have added meanwhile. This workflow's own claim, if any, is gone by now.
-                await self._open(self.name).events._delete(timeout, self._expiry.owner)
-            self._saver.last = None
-            self._saver.sequence = None
+        with WholeCall():
+            async with self._lock.here():
+                await self._expiry.owner.check(timeout)
+                has_events, _ = await asyncio.gather(
+                    self.events._exist(timeout), self._expiry.read_entry(timeout)
+                )
+                await delete_workflow(self._rows, self.events, timeout)
+                if has_events:
+                    # Delete what others have added meanwhile. This workflow's own claim is gone by now.
+                    await self._open(self.name).events._delete(timeout, self._expiry.owner)
+                self._saver.last = None
+                self._saver.sequence = None
 
     def claim(
         self,

@@ -116,7 +116,7 @@ async def test_range_takes_ends_prefix_limit_and_count(store: raftstate.AsyncCli
 
     every = [b"a", b"b1", b"b2", "b\xff".encode(), b"c"]
     assert await keys() == await keys(prefix="") == every
-    assert await keys("b2") == every[2:]
+    assert await keys(start="b2") == every[2:]
     assert await keys("a", "b2") == every[:2]
     assert await keys(end="b2") == every[:2]
     assert await keys(prefix="b") == every[1:4]

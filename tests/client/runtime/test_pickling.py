@@ -45,7 +45,7 @@ def unopened(store: Any) -> list[object]:
         store.mirror("k"),
         store.queue("q"),
         store.queue("q").worker(lambda job: None),
-        store.scan("k"),
+        store.scan(prefix="k"),
         store.txn(),
         store.watch("k"),
         store.workflow("w"),

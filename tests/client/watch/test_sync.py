@@ -73,6 +73,8 @@ async def test_a_closed_watch_has_the_last_revision_that_was_handed_out(node):
 class Contended:
     """A watch whose events another thread always takes first. Each event takes 4 s to arrive."""
 
+    _has_start = True
+
     def __init__(self, clock: list[float]) -> None:
         self.clock = clock
         self.waited_s: list[float] = []
@@ -106,12 +108,12 @@ async def test_a_watch_waits_only_for_the_rest_of_its_time(node):
 
 async def test_closing_from_another_thread_ends_a_blocked_iteration(node):
     store = raftstate.connect(node.url, timeout=60)
-    watch = store.watch("k")
+    watch = await asyncio.to_thread(store.watch, "k")
     reading = asyncio.create_task(asyncio.to_thread(list, watch))
     await until_async(lambda: node.watched_keys())
     await asyncio.to_thread(watch.close)
     assert await reading == []
-    other = asyncio.create_task(asyncio.to_thread(list, store.watch("k")))
+    other = asyncio.create_task(asyncio.to_thread(list, await asyncio.to_thread(store.watch, "k")))
     await until_async(lambda: node.watched_keys())
     await asyncio.to_thread(store.close)
     with pytest.raises(ClosedError):

@@ -236,7 +236,7 @@ async def test_closing_the_client_ends_the_iteration_with_its_error(nodes: FakeW
     with pytest.raises(ClosedError, match="client was closed"):
         await waiting
     with pytest.raises(ClosedError):
-        await nodes.watch("k").next()
+        await anext(nodes.watch("k"))
     assert nodes.nodes[0].streams[0].cancelled
 
 

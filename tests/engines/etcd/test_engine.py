@@ -135,8 +135,9 @@ def test_a_mirror_of_an_etcd_is_refused() -> None:
 async def test_a_range_too_large_for_one_answer_comes_in_pages(store: raftstate.AsyncClient) -> None:
     for number in range(16):
         await store.put(f"app/{number:02}", bytes(1_400_000))
-    page = await store.range(prefix="app/")
+    page = await store.range(prefix="app/", limit=100)
     assert (len(page), page.more, page.count) == (15, True, 16)
+    assert len(await store.range(prefix="app/")) == 16
     assert [pair.key async for pair in store.scan(prefix="app/")] == [
         b"app/%02d" % number for number in range(16)
     ]

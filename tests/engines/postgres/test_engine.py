@@ -46,7 +46,7 @@ async def test_a_command_over_a_limit_is_refused_whole_and_its_batch_goes_on(
     refused = [raftstate.ResourceExhaustedError] * 6
     assert list(map(type, outcomes)) == [raftstate.PutResult, *refused, raftstate.PutResult]
     assert [await store.get(key) for key in ("leased", "half")] == [None, None]
-    page = await store.range(prefix="large/")
+    page = await store.range(prefix="large/", limit=2)
     assert (len(page.kvs), page.more, page.count) == (1, True, 2)
     assert [len(row.value) for row in await asyncio.gather(*(store.get(f"large/{n}") for n in (0, 1)))] == [
         5 << 20

@@ -442,7 +442,7 @@ def test_djangos_tasks_commit_with_its_database(postgres: PostgresServer, tmp_pa
 
 
 @pytest.mark.parametrize(("keys", "limit", "writes"), [(2, None, True), (2, 1, False), (1_100, None, True)])
-def test_with_guard_lists_the_delete_of_a_listed_key_fails_the_commit(
+def test_the_delete_of_a_listed_key_fails_the_commit(
     client: raftstate.Client, app: Any, keys: int, limit: int | None, writes: bool
 ) -> None:
     def resign(t: Any) -> None:
@@ -456,10 +456,10 @@ def test_with_guard_lists_the_delete_of_a_listed_key_fails_the_commit(
             client.together(resign, connection=app, **options)
             client.delete(deleted)
 
-    commit("admins/1")
-    commit("another", guard_lists=True)
+    commit("admins/1", guard_lists=False)
+    commit("another")
     with pytest.raises(psycopg.errors.SerializationFailure):
-        commit("admins/1", guard_lists=True)
+        commit("admins/1")
     assert client.get("admins/0") is not None
 
 

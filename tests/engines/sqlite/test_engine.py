@@ -56,7 +56,7 @@ async def test_a_command_over_a_limit_is_refused_whole_and_its_batch_goes_on(sto
     for overlap in (Put("half", b""), Delete("half"), Delete("h", prefix=True)):
         with pytest.raises(raftstate.InvalidArgumentError):
             await store.txn().otherwise(Put("half", b""), overlap).commit()
-    page = await store.range(prefix="large/")
+    page = await store.range(prefix="large/", limit=2)
     assert (len(page.kvs), page.more, page.count) == (1, True, 2)
     assert (await store.range(limit=1)).count == (await store.status())[0].keys == 9
 

@@ -18,7 +18,7 @@ from raftstate.models.queue.stored.adding import DATA_BYTES_MAX
 from raftstate.models.queue.stored.failures import RESULT_BYTES_MAX
 from raftstate.models.queue.stored.retention import KEEP_S
 from raftstate.models.queue.stored.wait_record import WAITS_MAX
-from raftstate.protocol.limits import COMMAND_BYTES_MAX
+from raftstate.protocol.limits import COMMAND_BYTES_MAX, WHOLE_BYTES_MAX, WHOLE_PAIRS_MAX
 from raftstate.server.machine import limits
 from raftstate.server.node.members.change_rules import LEARNERS_MAX
 from raftstate.server.node.watch.pending import WatchLimits
@@ -65,7 +65,8 @@ LIMITS = {
     f" {COMMAND_BYTES_MAX:,} bytes",
     "pairs that one transaction returns": f"{ANSWERS}; {limits.BATCH_PAIRS_MAX:,} for each batch",
     "previous pairs that one delete returns": ANSWERS,
-    "reply to one `range`": f"{kv.RANGE_BYTES_MAX >> 20} MiB or {kv.RANGE_PAIRS_MAX:,} pairs",
+    "`range` without a limit": f"{WHOLE_BYTES_MAX >> 20} MiB or {WHOLE_PAIRS_MAX:,} pairs",
+    "page of a `range` or `scan`": f"{kv.RANGE_BYTES_MAX >> 20} MiB or {kv.RANGE_PAIRS_MAX:,} pairs",
     "range in any order but ascending keys": f"{limits.SORT_KEYS_MAX:,} keys",
     "batch": f"{limits.BATCH_COMMANDS_MAX} commands, {limits.BATCH_BYTES_MAX >> 20} MiB",
     "keys that the range deletes of one batch look at": f"{limits.RANGE_DELETE_KEYS_MAX:,}",

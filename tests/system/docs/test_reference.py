@@ -53,7 +53,7 @@ def test_no_error_about_jobs_steps_waits_or_locks_is_called_not_applied() -> Non
     about_work = [name for name in shown if re.match("Job|Step|Child|Workflow|Wait|Lock|NonRetryable", name)]
     assert "StepTimeoutError" in about_work
     assert [name for name in about_work if shown[name] == "not applied"] == []
-    assert [name for name in about_work if not getattr(raftstate, name)("m").definite] == []
+    assert [name for name in about_work if getattr(raftstate, name)("m").definite] == []
 
 
 def test_refused_and_unanswered_requests_keep_their_outcomes() -> None:

@@ -80,15 +80,7 @@ class Load:
 
 async def check(client: AsyncClient, ledger: Ledger, prefix: str) -> None:
     """Assert that every acknowledged write exists, and that none was applied twice."""
-    found = {}
-    start = f"{prefix}/".encode()
-    end = f"{prefix}0".encode()
-    while True:
-        page = await client.range(start, end, timeout=30)
-        found.update({pair.key: pair for pair in page.kvs})
-        if not page.more:
-            break
-        start = page.kvs[-1].key + b"\x00"
+    found = {pair.key: pair async for pair in client.scan(prefix=f"{prefix}/", timeout=30)}
     lost = [key for key in ledger.acknowledged if key not in found]
     assert lost == []
     moved = [key for key, revision in ledger.acknowledged.items() if found[key].mod_revision != revision]

@@ -21,6 +21,7 @@ from raftstate.models.base.failures import Failure, add_note, escape_surrogates,
 from raftstate.models.base.steps.exact import PackError, pack, unpack
 from raftstate.models.base.steps.http_parts import Headers, HttpPart, StoredHttp, headers_in
 from raftstate.models.codec import codec
+from raftstate.protocol.effects import after_effects
 
 _BYTES_MAX = 100_000
 _DEPTH_MAX = 3
@@ -147,6 +148,7 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def restore_attributes(self, error: Exception) -> Exception:
         """Give an exception the stored attributes, and return it. If one is missing, return a stand-in."""
+        after_effects(error)  # as when its step raised it
         slots = _slots_of(type(error))
         missing = dict(self.missing)
         for name in {**self.attributes, **self.exact, **self.http, **self.headers}:

@@ -28,6 +28,7 @@ from raftstate.models.base.steps.options import Options
 from raftstate.models.base.steps.running import FINISH_S, OpenStep, RunningSteps, log, open_steps
 from raftstate.models.base.steps.threads import TO_THREAD, Args, ThreadCall, code_of, split_to_thread
 from raftstate.models.codec import codec
+from raftstate.protocol.effects import after_effects
 
 P = ParamSpec("P")
 Arguments = tuple[tuple[object, ...], dict[str, object]]
@@ -214,8 +215,9 @@ class StepRunner:
         self._active.add(name)
         try:
             yield
-        except BaseException:
+        except BaseException as error:
             self._forget_step(name)
+            after_effects(error)
             raise
         finally:
             self._active.discard(name)

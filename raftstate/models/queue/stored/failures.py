@@ -13,6 +13,7 @@ from raftstate.models.base.failures import Failure, add_note, failure_of, loaded
 from raftstate.models.base.steps.caught import Caught
 from raftstate.models.base.steps.kept import is_final
 from raftstate.models.codec import codec
+from raftstate.protocol.effects import after_effects
 
 RESULT_BYTES_MAX = 1_000_000
 """A result must fit into a transaction of any store."""
@@ -76,4 +77,4 @@ def exception_of(failure: Failure, what: str) -> Exception:
         error = JobFailedError(message)
     if failure.traceback:
         add_note(error, f"The worker of {what} told:\n{failure.traceback.rstrip()}")
-    return error
+    return after_effects(error)
