@@ -32,6 +32,7 @@ BY_DEFAULT = (
     "etcd3gw",
     "etcdctl",
     "security",
+    "locks",
     "coredns",
 )
 JUDGES = (*BY_DEFAULT, "kubernetes-faults")

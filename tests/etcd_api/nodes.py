@@ -33,6 +33,8 @@ class Nodes(ABC):
     gateways: list[str]
     """The same for JSON."""
     peer_ports: list[int]
+    url: str
+    """For our own client."""
 
     @abstractmethod
     def pid(self, node: int) -> int | None:
@@ -72,6 +74,7 @@ class Nodes(ABC):
 
 class RaftstateNodes(Nodes):
     def __init__(self, cluster: LocalCluster) -> None:
+        self.url = cluster.url
         self.cluster = cluster
         self.endpoints, self.gateways = cluster.etcd_endpoints, cluster.etcd_json_endpoints
         self.peer_ports = [split_address(member.peer_address)[1] for member in self.cluster.members]
@@ -89,6 +92,7 @@ class RaftstateNodes(Nodes):
 class EtcdNodes(Nodes):
     def __init__(self, server: EtcdServer) -> None:
         self._server = server
+        self.url = server.url
         self.endpoints = self.gateways = server.addresses
         self.peer_ports = server.peer_ports
 

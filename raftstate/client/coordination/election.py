@@ -224,7 +224,7 @@ class AsyncObserver(AsyncClosing, Generic[L]):
     def _apply_event(self, event: WatchEvent) -> None:
         if event.kind == "delete":
             self._candidates.pop(event.key, None)
-        elif event.key in self._queue:
+        elif self._queue.has(event.kv):
             self._candidates[event.key] = event.kv
 
 

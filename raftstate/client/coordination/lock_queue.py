@@ -2,7 +2,8 @@
 
 Each contender puts a key `name/<lease id>` under a lease of its own. The key with the oldest create revision
 has the turn. Every other contender watches only the key just before its own, so the end of a turn wakes just
-one of them. The create revision is the fencing token, which grows from turn to turn.
+one of them. The create revision is the fencing token, which grows from turn to turn. etcd's locks and
+elections have the same queue.
 
 Lease ids are random, so a contender reads the queue's keys once to find the one before it. When that one has
 gone from a long queue, the contender reads only the oldest keys.
@@ -41,6 +42,7 @@ from raftstate.errors import (
 )
 from raftstate.protocol import limits
 from raftstate.protocol.compare import where
+from raftstate.protocol.effects import without_effects
 from raftstate.protocol.operations import Put
 from raftstate.protocol.types import KeyValue, Timeout
 from raftstate.protocol.waiting import acquire_within, confirming, look_s
@@ -86,8 +88,7 @@ class LockQueue:
             )
         self.name = name
         self.what = f"{kind} {name!r}"
-        # Match only keys with as many digits as a lease id has, because a name may be the prefix of another.
-        self.first = encoded + b"/0"
+        self.first = encoded + b"/-"  # etcd's clients may choose a negative lease id
         self.end = encoded + b"/g"
         self._stem = encoded + b"/"
         self._pattern = re.compile(re.escape(self._stem) + b"[0-9a-f]{%d}" % _ID_DIGITS)
@@ -96,13 +97,19 @@ class LockQueue:
         """Return the queue's key for this lease."""
         return self._stem + b"%016x" % lease_id
 
-    def __contains__(self, key: bytes) -> bool:
-        return self._pattern.fullmatch(key) is not None
+    def has(self, pair: KeyValue) -> bool:
+        """Return whether a pair is a contender's, and not another key that begins with the name.
+
+        etcd's locks write the id of the key's lease as a signed number, without leading zeros.
+        """
+        signed_id = int.from_bytes(pair.lease.to_bytes(8), signed=True)
+        is_etcds = pair.lease != 0 and pair.key == self._stem + b"%x" % signed_id
+        return is_etcds or self._pattern.fullmatch(pair.key) is not None
 
     async def read(self, client: AsyncClient, *, keys_only: bool) -> tuple[list[KeyValue], int]:
         """Return the pairs in the order of the queue, and the revision of the read."""
         scan = client.scan(self.first, self.end, keys_only=keys_only)
-        pairs = [pair async for pair in scan if pair.key in self]
+        pairs = [pair async for pair in scan if self.has(pair)]
         return sorted(pairs, key=position), scan.revision or 0
 
     async def read_up_to(self, client: AsyncClient, key: bytes) -> tuple[list[KeyValue], int]:
@@ -111,7 +118,7 @@ class LockQueue:
             page = await client.range(
                 self.first, self.end, sort="create", limit=HEAD_KEYS, keys_only=True, skip_count=True
             )
-            pairs = sorted((pair for pair in page if pair.key in self), key=position)
+            pairs = sorted((pair for pair in page if self.has(pair)), key=position)
             if any(pair.key == key for pair in pairs):
                 return pairs, page.revision
         return await self.read(client, keys_only=True)
@@ -257,7 +264,7 @@ class Turn:
                 return
             self._holder = pairs[0]
             if at_once:
-                raise WaitTimeoutError(self._timeout_message(deadline))
+                raise without_effects(WaitTimeoutError(self._timeout_message(deadline)))
             watches = self._client._connected().waiter_watches
             await until_deleted(self._client, pairs[place - 1], revision, watches)
 

@@ -140,7 +140,7 @@ def pair(kv: etcd.KeyValue) -> common_pb2.KeyValue:
         create_revision=kv.create_revision,
         mod_revision=kv.mod_revision,
         version=kv.version,
-        lease=kv.lease,
+        lease=kv.lease % (1 << 64),  # etcd's clients may choose a negative id
     )
 
 
