@@ -149,7 +149,7 @@ class AsyncTogether(ModelCalls):
     returns stay usable.
     """
 
-    def __init__(self, client: raftstate.AsyncClient, timeout: Timeout, guard_lists: bool) -> None:
+    def __init__(self, client: raftstate.AsyncClient, timeout: Timeout, guard_lists: bool = True) -> None:
         self._client = client
         self._guard_lists = limits.check_flag(guard_lists, "guard_lists")
         self._transaction: Transaction | None = None
