@@ -308,8 +308,8 @@ import sys, threading, raftstate
 from raftstate.server.app import Node, Restarts
 from raftstate._util.threads import to_thread
 nodes, start = [], Node.start
-async def noted_start(node):
-    await start(node)
+async def noted_start(node, **named):
+    await start(node, **named)
     nodes.append(node)
     if len(nodes) == 1:
         node._halt(raftstate.StorageError("the disk has failed"))
