@@ -68,8 +68,8 @@ backup:
   keep: 336  # at least a week
   # Copy everything again once the last full copy is this old, such as 7d. Empty: only when that is needed.
   fullEvery: ""
-  # Keep users and roles, too, so that a restored cluster has them.
-  withUsers: false
+  # false: leave out users and roles, so that a restored cluster is open.
+  withUsers: true
   # A backup that takes longer is ended, because no other begins while it runs.
   deadlineSeconds: 21600
   # A secret whose keys become environment variables: the bucket's credentials, and RAFTSTATE_TOKEN.

@@ -49,6 +49,9 @@ BROKEN: dict[str, list[str]] = {
     "Give `run_graph` an `answer_type`": [
         "langgraph: langgraph.run_graph: the default of answer_type was ..., is None",
     ],
+    "Backups have the users": [
+        "commands: backup: --with-users: default: was False, is True",
+    ],
 }
 """Words of a step in the changelog -> what doesn't work without that step. Each begins with its topic."""
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import random
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -25,7 +24,6 @@ DAY_S = 86_400
 SQL = ["sqlite", pytest.param("postgres", marks=ON_POSTGRES)]
 OURS = ["folder", *SQL]
 ALL = [*OURS, pytest.param("etcd", marks=[needs_etcd, pytest.mark.processes])]
-WARNING = "lock tokens start lower"
 
 _chance = random.Random(1)
 KEYS = sorted(
@@ -74,6 +72,15 @@ def move(run, source, url, *options) -> str:
     return done.err
 
 
+def refused_move(run, source, url) -> str:
+    """Return why a move has written nothing. With the option, it must work."""
+    done = run("restore", source, "--into", url, "--prefix", "", "--timeout", 60)
+    with raftstate.connect(url, timeout=60) as store:
+        assert (done.code, "--keep-revisions-low" in done.err, store.get("route")) == (1, True, None)
+        assert (move(run, source, url, "--keep-revisions-low"), store.get("route").value) == ("", b"old")
+    return done.err
+
+
 def next_revision(url) -> int:
     with raftstate.connect(url, timeout=60) as store:
         return store.put("next", b"").revision
@@ -95,7 +102,7 @@ def test_long_keys_survive_an_export_and_a_move_and_work_as_others(
         store.put_many((key, key[-9:]) for key in keys)
     assert run("export", tmp_path / "all.jsonl", "--url", first).code == 0
     assert run("import", tmp_path / "all.jsonl", "--url", second).code == 0
-    move(run, second, url)
+    move(run, second, url, *["--keep-revisions-low"] * url.startswith("etcd"))
     with raftstate.connect(url, timeout=60) as store:
         found = [(pair.key, pair.value) for pair in store.scan(start="a", page_size=2)]
         assert found == [(key, key[-9:]) for key in keys]
@@ -203,21 +210,18 @@ def test_the_option_or_a_prefix_leaves_revisions_low(run, source, url, options):
     assert (done.code, done.err, next_revision(url)) == (0, "", 3)
 
 
-def test_a_store_in_use_gets_the_copy_with_a_warning(run, source, url):
+def test_a_store_in_use_gets_the_copy_only_with_consent(run, source, url):
     next_revision(url)
-    done = run("restore", source, "--into", url, "--prefix", "", "--json")
-    assert (done.code, WARNING in done.err, next_revision(url)) == (0, True, 4)
-    assert json.loads(done.out)["low_revisions"] == "it has had keys already"
+    assert "it has had keys already" in refused_move(run, source, url)
 
 
 @on(ALL[-1:])
-def test_an_etcd_gets_the_copy_with_a_warning(run, source, url, store):
-    assert WARNING in move(run, source, url)
-    assert store.get("route").value == b"old"
+def test_an_etcd_gets_the_copy_only_with_consent(run, source, url):
+    refused_move(run, source, url)
 
 
 @marked(ON_POSTGRES)
-def test_an_old_schema_gets_the_copy_with_a_warning(run, source, postgres):
+def test_an_old_schema_gets_the_copy_only_with_consent(run, source, postgres):
     url = postgres.new_url()
     schema = url.rpartition("=")[2]
     postgres.sql(schemas.script(schema))
@@ -225,14 +229,15 @@ def test_an_old_schema_gets_the_copy_with_a_warning(run, source, postgres):
         f"create or replace function {schema}.store_version() returns int language sql as 'select 4'"
     )
     url = url.replace("//app:", f"//{postgres.new_role(schema)}:")
-    assert "the schema is too old" in move(run, source, url)
+    assert "the schema is too old" in refused_move(run, source, url)
     assert next_revision(url) == 3
 
 
 @on(SQL)
 async def test_a_database_takes_revisions_up_to_its_limit_and_goes_on_above_it(store):
-    assert "at most" in await revisions.raise_revision(store, 1 << 38)
-    assert await revisions.raise_revision(store, (1 << 38) - 1) == ""
+    with pytest.raises(raftstate.FailedPreconditionError, match="at most"):
+        await revisions.raise_revision(store, 1 << 38)
+    await revisions.raise_revision(store, (1 << 38) - 1)
     with pytest.raises(raftstate.FailedPreconditionError, match="has had keys"):
         await store._execute(RaiseRevision(5), None)
     first, second = [(await store.put("a", value)).revision for value in (b"1", b"2")]

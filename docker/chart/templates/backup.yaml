@@ -33,8 +33,8 @@ spec:
                 {{- with $backup.fullEvery }}
                 - --full-every={{ . }}
                 {{- end }}
-                {{- if $backup.withUsers }}
-                - --with-users
+                {{- if not $backup.withUsers }}
+                - --without-users
                 {{- end }}
                 {{- if and $backup.to $backup.serviceAccount }}
                 - --machine-identity

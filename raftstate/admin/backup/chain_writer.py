@@ -31,7 +31,7 @@ from raftstate.admin.backup.locations import Files, run_to_end
 from raftstate.admin.backup.pending import PendingChanges, memory_bytes
 from raftstate.admin.backup.proof import Marks, count_keys
 from raftstate.admin.backup.times import Times
-from raftstate.admin.backup.users import read_users
+from raftstate.admin.backup.users import UserSaver
 from raftstate.client import AsyncClient, AsyncLock
 from raftstate.errors import DataLossError, OutOfRangeError
 from raftstate.server.machine.limits import SHORT_KEY_BYTES_MAX
@@ -80,7 +80,7 @@ class ChainWriter:
     place: PlaceNote
     _warn: Callable[[str], None]
     _progress: Callable[[Progress], None]
-    saves_users: bool
+    _users: UserSaver
     _is_provisional: bool = False
 
     def __post_init__(self) -> None:
@@ -102,10 +102,10 @@ class ChainWriter:
         await self.marks.confirm()
 
     async def _with_users(self, chain: Chain) -> Chain:
-        if not self.saves_users:
+        users = await self._users.read()
+        if users is None:
             return chain
-        version = max(chain.format_version, FORMAT_WITH_USERS)
-        return replace(chain, format_version=version, users=await read_users(self._client))
+        return replace(chain, format_version=max(chain.format_version, FORMAT_WITH_USERS), users=users)
 
     async def update_users(self, chain: Chain) -> Chain:
         """Call `save` if users or roles have changed since the chain was saved."""

@@ -130,6 +130,16 @@ def _select_time(catalog: Catalog, chains: Sequence[Chain], time_ms: int) -> Sel
     for folder, why in catalog.skipped.items():
         if ended and folder > max(ended):
             raise DataLossError(why)
+    later = [chain for chain in chains if chain.last > moment.revision]
+    if later and time_ms > moment.time_ms:
+        following = min(later, key=attrgetter("base_revision"))
+        if following.base_revision > moment.revision + 1:
+            raise OutOfRangeError(
+                f"{catalog.files.name} lacks the changes around {time_text(time_ms)}. Before that, it has"
+                f" revision {moment.revision:,} of {time_text(moment.time_ms)}, and after it revision"
+                f" {following.base_revision:,} of {time_text(following.base_time_ms)}; give one of them with"
+                " --revision"
+            )
     return _select_revision(catalog, chains, moment.revision, moment.time_ms)
 
 

@@ -33,7 +33,6 @@ class RestoredKeys:
         not_needed: skipped, because the store rebuilds them, or they were left over from a delete.
         things_written, things_present: jobs, conversations and so on that came back, and that stayed.
         failed: says what was asked for and did not come back, and why.
-        low_revisions: says why the store's revisions stay below the source's, after a copy of everything.
     """
 
     written: int = 0
@@ -46,7 +45,6 @@ class RestoredKeys:
     things_written: int = 0
     things_present: int = 0
     failed: list[str] = field(default_factory=list)
-    low_revisions: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,7 +37,7 @@ from raftstate.admin.backup.proof import LOCKS_PREFIX, count_keys, read_birth
 from raftstate.admin.backup.retention import listed_points
 from raftstate.admin.backup.status_notes import note_success
 from raftstate.admin.backup.times import latest
-from raftstate.admin.backup.users import newest_users, read_users
+from raftstate.admin.backup.users import UserSaver, newest_users
 from raftstate.admin.loss import check_for_loss
 from raftstate.client import AsyncClient, AsyncLock
 from raftstate.client.connection.engine import require_history
@@ -92,13 +92,11 @@ class Backup:
     """Called with warnings for the user."""
     _progress: Callable[[Progress], None]
     """Called after each part of a full copy."""
-    _with_users: bool = False
-    """Whether to save users and roles, even if the place has none yet."""
-    cluster_has_users: bool = False
+    _users: UserSaver
 
     def __post_init__(self) -> None:
         self._chains = ChainWriter(
-            self._client, self._catalog, self._lock, self._place, self._warn, self._progress, self._with_users
+            self._client, self._catalog, self._lock, self._place, self._warn, self._progress, self._users
         )
         self._marks = self._chains.marks
         self._keys = self._chains.keys
@@ -295,8 +293,7 @@ class Backup:
                 " data. Give another place, or bring the newer data back with `raftstate restore`"
             )
         self._has_checked_revisions = True
-        if newest_users(chains if begun is None else [*chains, begun]) is not None:
-            self._chains.saves_users = True
+        self._users.saved = newest_users(chains if begun is None else [*chains, begun])
         if chain is not None and chain.writer != writer:
             chain = replace(chain, writer=writer)
             await self._chains.save(chain)
@@ -405,7 +402,7 @@ async def begin_backup(
     *,
     warn: Callable[[str], None] = lambda what: None,
     progress: Callable[[Progress], None] = lambda done: None,
-    with_users: bool = False,
+    with_users: bool = True,
 ) -> AsyncIterator[Backup]:
     """Lock a place, and yield an object that takes backups of a cluster into it.
 
@@ -414,7 +411,7 @@ async def begin_backup(
         files: the files of the place.
         warn: called with warnings for the user.
         progress: called after each part of a full copy.
-        with_users: save users and roles, too. Then this also raises as `read_users`.
+        with_users: whether to save users and roles; see `UserSaver`.
 
     Raises:
         WrongClusterError: the place holds backups of another cluster, even if that has the same id.
@@ -430,8 +427,6 @@ async def begin_backup(
     if followers:
         with suppress(InvalidArgumentError):  # the node has just been removed; then any other node will do
             client.read_from(max(followers, key=lambda node: node.applied_index).endpoint)
-    if with_users:
-        await read_users(client)  # if that is refused, fail before anything is written
     catalog = Catalog(files, warn)
     place = await run_to_end(catalog.claim, nodes[0].cluster_id, await read_birth(client))
     lock = client.lock(LOCKS_PREFIX + place.id.encode(), ttl=LOCK_TTL_S)
@@ -442,9 +437,7 @@ async def begin_backup(
             f"another backup into {files.name} is running, or the cluster does not answer"
         ) from error
     try:
-        yield Backup(
-            client, catalog, lock, place, warn, progress, with_users, any(node.user for node in nodes)
-        )
+        yield Backup(client, catalog, lock, place, warn, progress, UserSaver(client, with_users, warn))
     except BaseException:
         with suppress(RaftstateError):  # the first error matters more, and the lock expires by itself
             await lock.release()

@@ -65,7 +65,7 @@ def backup(
     keep: Annotated[int | None, typer.Option(min=1, show_default="all")] = None,
     full: bool = False,
     full_every: Annotated[str | None, typer.Option(metavar="TIME", show_default="when needed")] = None,
-    with_users: bool = False,
+    with_users: Annotated[bool, typer.Option("--with-users/--without-users")] = True,
     machine_identity: MachineIdentityOption = False,
 ) -> None:
     """Back up a store's data while it runs.
@@ -125,9 +125,8 @@ def backup(
         full: Copy everything again, not only what has changed.
         full_every: Copy everything again once the last full copy is this old, such as 7d. For a bucket, give
             less than the age at which it archives or deletes files.
-        with_users: Also save the users, their roles and the hashes of their tokens, so that a restored
-            cluster is closed. All later backups into this location then do so. The cluster must have an
-            administrator.
+        with_users: Whether to save the users, their roles and the hashes of their tokens. Without them, a
+            restored cluster is open, as a copy for tests may be. A location that has users keeps them.
     """
     if place is None:
         if to in ("list", "verify"):
@@ -161,9 +160,9 @@ def backup(
         raise InvalidArgumentError(
             f"give one place, or `list` or `verify` and a place, not {to!r} and {place!r}"
         )
-    if every or follow or keep or full or full_every or with_users:
+    if every or follow or keep or full or full_every or not with_users:
         raise InvalidArgumentError(
-            f"`backup {to}` does not take --every, --follow, --keep, --full, --full-every or --with-users"
+            f"`backup {to}` does not take --every, --follow, --keep, --full, --full-every or --without-users"
         )
     catalog = Catalog(open_place(place, machine_identity=machine_identity))
     if to == "list":
@@ -214,7 +213,7 @@ def _run_backups(
     keep: int | None,
     full: bool,
     full_every_s: float = inf,
-    with_users: bool = False,
+    with_users: bool = True,
     run_on_loop: Callable[[Coroutine[Any, Any, None]], None] = asyncio.run,
 ) -> None:
     store_s = FOLLOW_S if follow else min(STORE_S, every_s or STORE_S)
@@ -242,8 +241,6 @@ def _run_backups(
             removed = 0 if keep is None else len(await backup.prune(keep, every_s or 0))  # make room first
             chain = await take(full=full)
             has_finished_one = True
-            if backup.cluster_has_users and chain.users is None:
-                tell("the users were not saved, so a restored cluster would be open; add --with-users")
             while True:
                 removed += 0 if keep is None else len(await backup.prune(keep, every_s or 0))
                 _report(files, chain, removed, json=options.json)

@@ -24,6 +24,7 @@ from raftstate.admin.backup.locations import open_place
 from raftstate.admin.backup.reader import Selection, select, time_text
 from raftstate.admin.backup.restore_into import EVERYTHING, Choice, copy_into, restore_into
 from raftstate.admin.backup.row_writer import RestoredKeys
+from raftstate.admin.backup.users import NOBODY
 from raftstate.admin.looking import missing_store
 from raftstate.admin.plural import counted
 from raftstate.cli._shared.common import JsonOption, interrupted_once, print_json, program, raw_argument, tell
@@ -96,18 +97,18 @@ def restore(
     writes. A job, a conversation or another thing comes back whole, and one that exists stays as it is.
 
     With --into and --prefix "", a store that has never had a key also goes on far above the source's
-    revisions. If the store can't do that, the command copies the keys anyway, and warns.
+    revisions. If the store can't do that, the command fails before it writes anything.
 
-    If the backups were made with --with-users, a new cluster has their newest users, roles and tokens, also
-    with --time or --revision. Otherwise it is open. --into copies no users.
+    A new cluster has the backups' newest users, roles and tokens, also with --time or --revision. --into
+    copies no users.
 
     It checks all the files that it needs before it writes anything. No node can start on an unfinished
     restore. DIR needs little more room than the restored store. Read-only access to the backup is enough, but
     then --keep may remove it meanwhile; if so, restore again.
 
     --time is exact to a second if the backup ran with --follow, and to about 8 seconds with hourly backups.
-    The command prints the revision that it found, and its time. If that is much earlier, the backup lacks the
-    changes in between.
+    The command prints the revision that it found, and its time. It refuses a time between two backups if
+    they lack the changes in between.
 
     --into leaves out data that exist already, keys with a lease or a TTL, forgotten owners, indexes that the
     store rebuilds, and leftovers of deletes. It prints their counts. The data pass through a file in TMPDIR.
@@ -252,7 +253,7 @@ def _restore_if_new(
         typer.echo(f"restored nothing: {reason}")
     else:
         typer.echo(f"{folder} holds revision {revision:,}, as {settings.name} of a new cluster")
-        _report_access(user_count)
+        _report_access(selection)
 
 
 def _member_settings(folder: Path) -> NodeSettings:
@@ -323,12 +324,6 @@ def _report_copy(done: RestoredKeys, revision: int, target: _Target, *, json: bo
         print_json({"revision": revision, **asdict(done)})
     else:
         _print_counts(done, revision, target)
-    if done.low_revisions:
-        tell(
-            "revisions and lock tokens start lower than in the source. Reset those that programs remember, or"
-            " copy again into a new store whose nodes are all up. The store's revision was not raised:"
-            f" {done.low_revisions}"
-        )
     for reason in done.failed:
         tell(f"left out {reason}")
     if done.failed:
@@ -423,10 +418,16 @@ def _user_count(selection: Selection) -> int:
     return 0 if selection.users is None else len(selection.users.users)
 
 
-def _report_access(user_count: int) -> None:
+def _report_access(selection: Selection) -> None:
     """Say who may use the new cluster."""
-    if user_count:
-        typer.echo(f"It is closed, and has {counted(user_count, 'user')}, with the tokens of the last backup")
+    if selection.users == NOBODY:
+        typer.echo(
+            "It is closed, and the backup lacks its users. Start it, and add them on its machine: "
+            f" {program()} user add NAME --role admin --data DIR"
+        )
+    elif selection.users is not None:
+        users = counted(_user_count(selection), "user")
+        typer.echo(f"It is closed, and has {users}, with the tokens of the last backup")
     else:
         typer.echo("It has no users, so anybody who can reach it may do everything")
     _warn_of_logouts()
@@ -462,7 +463,7 @@ def _report(folder: Path, selection: Selection, config: ClusterConfig, *, json: 
     )
     for member, each in zip(others, folders[1:], strict=True):
         typer.echo(f"{each} is for {member.name} at {member.client_address}, which gets the data from there")
-    _report_access(user_count)
+    _report_access(selection)
     is_here = is_loopback(split_address(first.client_address)[0])
     # `dev` finds several nodes by these names alone.
     names = [member.name for member in config.members]

@@ -24,7 +24,7 @@ from raftstate.admin.export.file import ExportedThing
 from raftstate.admin.export.files import FileLine
 from raftstate.admin.export.jobs import JobLine, QueueLine
 from raftstate.admin.export.keys import KeyLine
-from raftstate.admin.export.left_out import CHATS, left_out
+from raftstate.admin.export.left_out import left_out
 from raftstate.admin.export.lines import LeftOut, ThingLine, Wanted, text_of
 from raftstate.admin.export.memories import MemoriesLine
 from raftstate.admin.export.sessions import SessionLine
@@ -128,7 +128,7 @@ def export(
             have not asked for. The exit code stays 0. Without this option, the export stops at the first
             damaged thing.
         chats: Whether to add the chats of OpenAI's agents, Claude's agent SDK and Pydantic AI. By default,
-            only a person's export of all models has them.
+            an export of all models has them.
     """
     wanted = Wanted(owner, name, job, ended, period_of(since, None).since)
     kinds = _kinds_of([*map(str, model or ())], wanted, chats)
@@ -185,8 +185,6 @@ def export(
         options.report(fields, f"exported to {file}: {summary}")
     if omitted:
         typer.echo(f"Left out: {'; '.join(sorted(omitted))}.", err=True)
-    if chats is None and owner is None and not omitted.isdisjoint(CHATS.values()):
-        typer.echo("--chats adds the sessions and conversations of these frameworks.", err=True)
     for each in damaged:
         typer.echo(f"Damaged, and left out: {without_controls(each)}", err=True)
 
@@ -201,7 +199,7 @@ def _kinds_of(models: list[str], wanted: Wanted, chats: bool | None) -> list[typ
     if wanted.name is not None and len({*models}) != 1:
         raise InvalidArgumentError(f"--name needs one --model: {', '.join(MODELS)}", field="name")
     if chats is None:
-        chats = "chats" in models if models else wanted.owner is not None
+        chats = "chats" in models or not models
     chosen = {*(models or MODELS)} - {"chats"} | ({"chats"} if chats else set())
     return [kind for name, kinds in MODELS.items() if name in chosen for kind in kinds]
 

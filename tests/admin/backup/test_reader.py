@@ -284,6 +284,20 @@ async def test_copying_keys_into_a_cluster_needs_little_memory(catalog: Catalog)
     assert peak_bytes < parts * keys * 50
 
 
+def test_a_time_in_a_gap_is_refused_with_the_times_on_both_sides(
+    catalog: Catalog, overlapping: tuple[Chain, Chain]
+) -> None:
+    for revision in (90, 91):
+        base = stored(catalog, changes(revision, revision), revision, revision * 100, at=revision)
+        catalog.save(
+            Chain(cluster_id=7, writer=1, base_revision=revision, base_time_ms=revision * 100, base=(base,))
+        )
+    with pytest.raises(OutOfRangeError, match=r"revision 40 of .*00:00:04 UTC.* 90 of .*00:00:09 UTC"):
+        select(catalog, time_ms=6_000)
+    found = [select(catalog, time_ms=time_ms).revision for time_ms in (3_050, 4_000, 9_050, 20_000)]
+    assert found == [30, 40, 90, 91]
+
+
 def test_a_time_that_a_skipped_chain_may_have_is_refused(
     catalog: Catalog, overlapping: tuple[Chain, Chain]
 ) -> None:

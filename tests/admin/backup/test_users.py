@@ -1,4 +1,4 @@
-"""Backups with --with-users, and the closed clusters that are restored from them."""
+"""Backups of users, and the closed clusters that are restored from them."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ closed = sites.closed
 @pytest.mark.gate
 def test_a_restored_node_has_the_same_users_rights_and_tokens(closed: Closed) -> None:
     old, new = closed.tokens["bob"], closed.owner.rotate_token("bob", keep=True)
-    assert "raftstate:" not in closed.back_up("--with-users")
+    assert "raftstate:" not in closed.back_up()
     assert "It is closed, and has 4 users" in closed.restore("--port", 0)
     assert check(closed.folder / "new", lambda what: None).findings == []
     [listed] = closed.folder.glob("backup/*/chain-*.json")
@@ -50,8 +50,8 @@ def test_a_restored_node_has_the_same_users_rights_and_tokens(closed: Closed) ->
 
 @pytest.mark.gate
 @pytest.mark.parametrize("options", [(), ("--full", "--keep", 1)])
-def test_a_later_run_without_the_option_saves_a_revocation(closed: Closed, options: tuple) -> None:
-    closed.back_up("--with-users")
+def test_a_later_run_saves_a_revocation(closed: Closed, options: tuple) -> None:
+    closed.back_up()
     new = closed.owner.rotate_token("bob")
     closed.back_up(*options)
     assert json.loads(closed.restore("--port", 0, "--json"))["users"] == 4
@@ -62,7 +62,7 @@ def test_a_later_run_without_the_option_saves_a_revocation(closed: Closed, optio
 @pytest.mark.slow
 @pytest.mark.processes
 def test_each_of_three_restored_nodes_is_closed(closed: Closed) -> None:
-    closed.back_up("--with-users")
+    closed.back_up()
     ports = free_ports(6)
     members = tuple(
         MemberConfig(
@@ -86,14 +86,14 @@ def test_each_of_three_restored_nodes_is_closed(closed: Closed) -> None:
 
 @pytest.mark.gate
 def test_an_earlier_time_has_its_own_data_and_the_newest_users(closed: Closed) -> None:
-    closed.back_up()
+    closed.back_up("--without-users")
     catalog = Catalog(open_place(str(closed.folder / "backup")))
     [first] = catalog.chains()
     assert (first.format_version, first.users) == (1, None)
-    closed.back_up("--full")
+    closed.back_up("--full", "--without-users")
     closed.owner.put("jobs/1", b"second")
     new = closed.owner.rotate_token("bob")
-    closed.back_up("--with-users")
+    closed.back_up()
     assert [chain.format_version for chain in catalog.chains()] == [1, 3]
     assert select(catalog, time_ms=first.base_time_ms).users == catalog.chains()[-1].users
     closed.restore("--port", 0, "--revision", first.last)
@@ -106,22 +106,34 @@ def test_an_earlier_time_has_its_own_data_and_the_newest_users(closed: Closed) -
 
 
 @pytest.mark.gate
-def test_the_right_to_all_keys_does_not_show_the_hashes(closed: Closed) -> None:
-    assert "needs the right `backup`" in closed.back_up("--with-users", user="app", code=1)
-    assert not (closed.folder / "backup").exists()
+def test_the_right_to_all_keys_saves_no_hashes_and_restores_a_closed_cluster(closed: Closed) -> None:
+    for _ in range(2):
+        assert "needs the right `backup`" in closed.back_up(user="app")
+    assert "It is closed, and the backup lacks its users" in closed.restore("--port", 0)
+    with serving(closed.folder / "new") as (owner, address):
+        assert [read_job(address, token) for token in (None, closed.tokens["ann"])] == [None, None]
+        assert read_job(address, owner.add_user("eve", ["admin"])) == b"first"
+
+
+@pytest.mark.gate
+def test_a_location_with_users_refuses_a_backup_that_would_lose_them(closed: Closed) -> None:
+    closed.back_up()
+    assert "needs the right `backup`" in closed.back_up(user="app", code=1)
+    assert "leave out --without-users" in closed.back_up("--without-users", code=1)
+    assert "It is closed, and has 4 users" in closed.restore("--port", 0)
 
 
 @pytest.mark.gate
 def test_a_cluster_that_was_opened_does_not_replace_the_saved_users(closed: Closed) -> None:
-    closed.back_up("--with-users")
+    closed.back_up()
     closed.owner.remove_user("ann", last=True)
-    assert "must have an administrator" in closed.back_up(code=1)
+    closed.back_up("--full", "--keep", 1)
     assert "It is closed, and has 4 users" in closed.restore("--port", 0)
 
 
 @pytest.mark.gate
 def test_a_copy_into_another_store_says_that_it_has_no_users(closed: Closed) -> None:
-    closed.back_up("--with-users")
+    closed.back_up()
     command = (
         "restore",
         closed.folder / "backup",
@@ -134,14 +146,23 @@ def test_a_copy_into_another_store_says_that_it_has_no_users(closed: Closed) -> 
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize(
-    ("scheme", "why"), [("embedded:", "an administrator"), ("sqlite:///", "has no users")]
-)
-def test_a_store_without_users_is_refused(run: Run, tmp_path: Path, scheme: str, why: str) -> None:
+@pytest.mark.parametrize("scheme", ["embedded:", "sqlite:///"])
+def test_a_store_without_users_is_restored_open(run: Run, tmp_path: Path, scheme: str) -> None:
     with connect(url := f"{scheme}{tmp_path}/store") as store:
         store.put("a", b"")
-    assert why in done(run("backup", tmp_path / "backup", "--url", url, "--with-users"), 1)
-    assert not (tmp_path / "backup").exists()
+    assert "raftstate:" not in done(run("backup", tmp_path / "backup", "--url", url, "--with-users"))
+    assert "It has no users" in done(run("restore", tmp_path / "backup", tmp_path / "new", "--port", 0))
+
+
+async def test_a_service_saves_the_users_of_a_cluster_that_is_closed_while_it_runs(
+    client: AsyncClient, files: Files
+) -> None:
+    async with begin_backup(client, files) as backup:
+        chain = await backup.take()
+        assert chain.users is None
+        await client.add_user("ann", ["admin"])
+        await backup.follow(chain, for_s=0, store_s=0)
+    assert list(select(Catalog(files)).users.users) == ["ann"]
 
 
 @pytest.mark.parametrize("is_idle", [True, False])
@@ -150,7 +171,7 @@ async def test_a_service_saves_changed_users_between_its_backups(
 ) -> None:
     await client.add_user("ann", ["admin"])
     monkeypatch.setattr("raftstate.admin.backup.pending.PendingChanges.has_news", lambda *_: not is_idle)
-    async with begin_backup(client, files, with_users=True) as backup:
+    async with begin_backup(client, files) as backup:
         chain = await backup.take()
         token = await client.rotate_token("ann")
         chain = await backup.follow(chain, for_s=0, store_s=0)
@@ -164,15 +185,9 @@ async def test_a_chain_with_users_and_encryption_keys_has_the_newer_format(
     client: AsyncClient, files: Files
 ) -> None:
     await client.add_user("ann", ["admin"])
-    async with begin_backup(client, files, with_users=True) as backup:
+    async with begin_backup(client, files) as backup:
         await backup.take()
     await client.put(PREFIX + b"ann", b"wrapped")
     await take(client, files)
     found = select(Catalog(files))
     assert (found.chain.format_version, len(found.keys.records), list(found.users.users)) == (3, 1, ["ann"])
-
-
-@pytest.mark.gate
-def test_a_backup_warns_until_its_location_has_the_users(closed: Closed) -> None:
-    said = [closed.back_up(*options) for options in ((), ("--with-users",), ())]
-    assert ["add --with-users" in each for each in said] == [True, False, False]

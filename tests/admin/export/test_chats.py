@@ -114,14 +114,14 @@ def test_a_persons_export_has_her_chats_and_an_import_brings_them_back(source: P
     assert [*target.store.scan()] == []
 
 
-def test_other_exports_have_chats_only_if_asked(source: Place) -> None:
+def test_an_export_of_all_models_has_the_chats(source: Place) -> None:
     Chats(source, "ann").fill()
     lines = source.export("--owner", "ann")
-    assert source.export() == source.export("--owner", "ann", "--no-chats") == []
-    assert source.export("--chats") == source.export("--model", "chats") == lines
+    assert source.export("--model", "keys") == source.export("--owner", "ann", "--no-chats") == []
+    assert source.export() == source.export("--chats") == source.export("--model", "chats") == lines
     named = source.export("--model", "chats", "--name", LONG + "ann")
     assert [each["type"] for each in named] == ["openai session", *6 * ["openai item"]]
-    assert "OpenAI Agents SDK.\n--chats adds" in source.run("export", "-").err
+    assert "OpenAI Agents SDK." in source.run("export", "-", "--no-chats").err
     assert "Left out" not in source.run("export", "-", "--owner", "ann").err
 
 

@@ -75,8 +75,8 @@ def test_an_encrypted_store_with_a_running_job_moves_through_all_engines(
     monkeypatch.setenv(KEYS_VARIABLE, new_master_key("k"))
     folder, last = f"embedded:{tmp_path / 'folder'}", postgres.new_url()
 
-    def move(source: object, target: str) -> None:
-        done = run("restore", source, "--into", target, "--prefix", "", "--timeout", 60)
+    def move(source: object, target: str, *options: str) -> None:
+        done = run("restore", source, "--into", target, "--prefix", "", "--timeout", 60, *options)
         assert done.code == 0, done.err
 
     def back_up() -> None:
@@ -96,7 +96,7 @@ def test_an_encrypted_store_with_a_running_job_moves_through_all_engines(
     move(tmp_path / "backup", folder)
     (tmp_path / "etcd").mkdir()
     with EtcdServer(tmp_path / "etcd") as etcd:
-        move(folder, etcd.url)
+        move(folder, etcd.url, "--keep-revisions-low")
         move(etcd.url, last)
     with raftstate.connect(last, timeout=60) as store:
         assert [message.content for message in store.conversation("c", owner="ann").messages()] == ["secret"]

@@ -41,7 +41,7 @@ def backup(tmp_path_factory: pytest.TempPathFactory) -> Backup:
     with raftstate.connect(url, keys=KEYS) as store:
         store.put("greeting", b"hello")
         token = store.add_user("alice", ["admin"])
-        options = ["--with-users", "--url", url]
+        options = ["--url", url]
         subprocess.run([sys.executable, "-m", "raftstate", "backup", folder / "backup", *options], check=True)
         return Backup(folder / "backup", token, store.put("late", b"").revision)
 
