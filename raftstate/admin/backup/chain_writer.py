@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Callable, Collection, Iterable
 from copy import copy
 from dataclasses import dataclass, field
@@ -34,6 +35,7 @@ from raftstate.admin.backup.times import Times
 from raftstate.admin.backup.users import UserSaver
 from raftstate.client import AsyncClient, AsyncLock
 from raftstate.errors import DataLossError, OutOfRangeError
+from raftstate.models.base.records import later_ms
 from raftstate.server.machine.limits import SHORT_KEY_BYTES_MAX
 
 PART_BYTES = 16 << 20
@@ -190,7 +192,7 @@ class ChainWriter:
                 records = await reader.next_part()
                 if chain.base and not records:
                     break
-                part = Part(records, await self._parts.ttls_of(records, revision))
+                part = await self._parts.base_part(records, revision)
                 name = base_name(len(chain.base), chain.writer)
                 note = await self._parts.store(chain, name, part, revision, revision, chain.base_time_ms)
                 chain = _fit_format(replace(chain, base=(*chain.base, note)), records)
@@ -292,10 +294,14 @@ class PartWriter:
     _lock: AsyncLock
     _ttls: dict[int, int] = field(default_factory=dict)
     """The times to live of leases, in ms, by their ids."""
+    _ends_ms: dict[int, int] = field(default_factory=dict)
+    """When the leases of the last listing end, by their ids."""
     _listed_revision: int = 0
     """The leases were listed after this revision. Those of its records that were not found have ended, so
     listing all leases again for each part would be in vain.
     """
+    _base_revision: int = 0
+    """The last base for which the leases were listed."""
 
     async def store(
         self, chain: Chain, name: str, part: Part, first: int, last: int, time_ms: int
@@ -329,7 +335,22 @@ class PartWriter:
         """
         lease_ids = {record.lease for record in records} - {0}
         if lease_ids - self._ttls.keys() and revision > self._listed_revision:
-            present = {lease.id: round(lease.ttl_s * 1_000) for lease in await self._client.leases()}
-            self._ttls = {id: ttl for id, ttl in self._ttls.items() if id in lease_ids} | present
-            self._listed_revision = revision
+            await self._list_leases(revision, lease_ids)
         return {id: self._ttls[id] for id in sorted(lease_ids) if id in self._ttls}
+
+    async def base_part(self, records: list[BackupRecord], revision: int) -> Part:
+        """Return a part of the base of a revision, with its leases."""
+        lease_ids = {record.lease for record in records} - {0}
+        if lease_ids and revision != self._base_revision:
+            await self._list_leases(revision, lease_ids)  # known ones may have been renewed
+            self._base_revision = revision
+        ttls = await self.ttls_of(records, revision)
+        return Part(records, ttls, ends_ms={id: self._ends_ms.get(id, 0) for id in ttls})
+
+    async def _list_leases(self, revision: int, kept_ids: set[int]) -> None:
+        leases = await self._client.leases()
+        now_ms = later_ms(self._client)
+        present = {lease.id: round(lease.ttl_s * 1_000) for lease in leases}
+        self._ttls = {id: ttl for id, ttl in self._ttls.items() if id in kept_ids} | present
+        self._ends_ms = {lease.id: now_ms + math.ceil(lease.remaining_s * 1_000) for lease in leases}
+        self._listed_revision = max(revision, self._listed_revision)

@@ -99,12 +99,14 @@ class Part(msgspec.Struct, array_like=True, frozen=True):
     """The content of a part.
 
     `leases`: the time to live, in ms, of each lease that the records name. `times`: when some of the part's
-    revisions existed.
+    revisions existed. `ends_ms`: when these leases end unless they are renewed, in ms since 1970. None: it is
+    a part with changes, or the file lacks this field.
     """
 
     records: list[BackupRecord]
     leases: dict[int, int] = {}
     times: list[Moment] = []
+    ends_ms: dict[int, int] | None = None
 
 
 class PartNote(msgspec.Struct, frozen=True, kw_only=True):

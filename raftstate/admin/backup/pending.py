@@ -22,10 +22,12 @@ class PendingChanges:
     """Changes from a watch that are not stored yet. Use it in `async with`, and begin with `read_after`.
 
     `revision`: all changes up to this one have arrived. Later changes may be incomplete.
+    `prefix`: the prefix of the watched keys.
     """
 
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(self, client: AsyncClient, prefix: bytes = b"") -> None:
         self._client = client
+        self._prefix = prefix
         self._watch: AsyncWatch | None = None
         self.revision = 0
         self._records: list[BackupRecord] = []
@@ -49,7 +51,7 @@ class PendingChanges:
         the old watch never lost its connection. Otherwise this raises `OutOfRangeError`.
         """
         old = self._watch
-        new = self._client.watch(prefix="", start_revision=revision + 1)
+        new = self._client.watch(prefix=self._prefix, start_revision=revision + 1)
         try:
             await new._begin(self._client.timeout_s)
         except OutOfRangeError:

@@ -18,6 +18,7 @@ import msgspec
 from raftstate.admin.backup.catalog import PLACE_LOST, Catalog, MissingPartError
 from raftstate.admin.backup.key_file import KeyFile, check_key_file, read_key_file
 from raftstate.admin.backup.layout import BackupRecord, Chain, Moment, Part, PartNote, SavedUsers
+from raftstate.admin.backup.lease_ends import LeaseEnds
 from raftstate.admin.backup.users import newest_users
 from raftstate.errors import DataLossError, OutOfRangeError
 from raftstate.protocol.wrapped_keys import PREFIX
@@ -171,7 +172,10 @@ def time_text(time_ms: int) -> str:
 
 
 def read_parts(
-    catalog: Catalog, selection: Selection, read: Callable[[int], None] = lambda size: None
+    catalog: Catalog,
+    selection: Selection,
+    read: Callable[[int], None] = lambda size: None,
+    leases: LeaseEnds | None = None,
 ) -> Iterator[Part]:
     """Yield the parts of a selection, up to its revision. Each part is checked first.
 
@@ -179,6 +183,7 @@ def read_parts(
         catalog: the catalog of the place.
         selection: the chain and the revision.
         read: called with the size of each part's file in bytes.
+        leases: gets each part.
 
     Raises `DataLossError` if a part is missing or damaged, or doesn't follow the previous part.
     """
@@ -190,7 +195,22 @@ def read_parts(
         if selection.keys is not None and not selection.chain.keys_revision:
             # A chain without a key file may have keys among its rows. They may be forgotten by now.
             records = [record for record in records if not record.key.startswith(PREFIX)]
-        yield Part(records, part.leases, part.times)
+        part = msgspec.structs.replace(part, records=records)
+        if leases is not None:
+            leases.add(note, part, is_base=note.last == selection.chain.base_revision)
+        yield part
+
+
+def read_changes_after(
+    catalog: Catalog, chain: Chain, revision: int
+) -> Iterator[tuple[int, list[BackupRecord]]]:
+    """Yield a chain's changes after a revision, part by part, each with its last revision.
+
+    Raises as `read_parts`.
+    """
+    start = next((note.first - 1 for note in chain.changes if note.last > revision), chain.last)
+    for note, part in _read_changes(catalog, chain, start, chain.last):
+        yield note.last, [record for record in part.records if record.mod_revision > revision]
 
 
 def _read_checked(catalog: Catalog, selection: Selection) -> Iterator[tuple[PartNote, Part]]:

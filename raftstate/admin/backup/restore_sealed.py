@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from raftstate.admin.backup.endings import Endings
 from raftstate.admin.backup.row_writer import RowWriter
 from raftstate.admin.backup.saved_rows import SavedRows
 from raftstate.models.base.names import as_async, map_in_batches
@@ -25,9 +26,11 @@ _WITH_LOGS = ("conversation", "agent", "workflow events", "claude transcript")
 class SealedRestorer:
     """Restores the wanted rows. A thing has *changed* if one of its rows differs from the backup."""
 
-    def __init__(self, saved: SavedRows, writer: RowWriter) -> None:
+    def __init__(self, saved: SavedRows, writer: RowWriter, endings: Endings) -> None:
         self._saved = saved
         self._writer = writer
+        self._may_have_finished = {*endings.finished, *endings.untracked}
+        """Stopping these jobs takes the master keys."""
         self._things = Things(writer.client)
         self._present: set[bytes] = set()
         """The keys of all rows of models in the store."""
@@ -41,7 +44,7 @@ class SealedRestorer:
         """Restore the rows, and report the things that can't be restored."""
         await self._compare_with_store()
         await self._writer.write_each(self._saved.standalone_rows())
-        if prefix or self._changed or self._changed_shared:
+        if prefix or self._changed or self._changed_shared or self._may_have_finished:
             keys = self._safe_keys()
             self._saved.mark_handled(keys)
             for row in self._saved.unhandled_rows():
@@ -130,7 +133,9 @@ class SealedRestorer:
         return self._all_or_none(to_restore, files, rows, is_safe=is_safe)
 
     def _group_keys(self, to_restore: dict[ThingId, list[bytes]]) -> list[bytes]:
-        """Like `_log_keys`, for the groups of each queue. Also leave out jobs that would wait for ever."""
+        """Like `_log_keys`, for the groups of each queue. Also leave out jobs that would wait for ever,
+        or run again.
+        """
         changed_queues = {
             each.path[0] for each in self._changed if each.kind == "job" and self._saved.keys_naming(each)
         }
@@ -146,7 +151,8 @@ class SealedRestorer:
             workers = [rest[0] for kind, *rest in tails if kind in RUNNING]
             has_live_worker = any(pack(("queue", queue, "workers", id)) in self._present for id in workers)
             has_children = any(StepRow.CHILD in tail[2:] for tail in tails)
-            if has_live_worker or (changed_queues and has_children):
+            may_lose_child = has_children and bool(changed_queues or self._may_have_finished)
+            if has_live_worker or may_lose_child or job in self._may_have_finished:
                 stuck.append(job)
         rows = self._all_or_none(to_restore, stuck, [], is_safe=False)
         for queue, jobs in unfinished.items():

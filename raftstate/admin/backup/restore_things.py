@@ -9,18 +9,23 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Hashable, Iterable, Sequence
+from contextlib import suppress
 from itertools import groupby
 from typing import Any
 
 from raftstate._util.tasks import cancel_all
+from raftstate.admin.backup.endings import GONE, STOPPED_BY, Endings, finished_as, with_parents
 from raftstate.admin.backup.row_writer import BYTES_AT_ONCE, KEYS_AT_ONCE, RowWriter
 from raftstate.admin.backup.saved_rows import SavedRows, SavedStore
 from raftstate.client import where
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError, NeededKeyMissingError
 from raftstate.models.base.change import Change, batches, commit
 from raftstate.models.base.middleware import MiddlewareStore, send
+from raftstate.models.base.names import gather_in_batches
 from raftstate.models.base.store import Committed, Row, Store
 from raftstate.models.base.tuples import unpack
+from raftstate.models.queue.stored.record import ENDED
+from raftstate.models.things import held_jobs
 from raftstate.models.things.jobs import Jobs
 from raftstate.models.things.model import ThingId, span_of
 from raftstate.models.things.things import Things
@@ -45,14 +50,19 @@ class ThingRestorer:
         saved: the rows to restore.
         writer: writes them.
         store: the writer's store, with keys if it is encrypted.
+        endings: says which jobs come back dead.
         is_fresh: whether it had no things when the restore began. That saves most reads.
     """
 
-    def __init__(self, saved: SavedRows, writer: RowWriter, store: Store, *, is_fresh: bool) -> None:
+    def __init__(
+        self, saved: SavedRows, writer: RowWriter, store: Store, endings: Endings, *, is_fresh: bool
+    ) -> None:
         self._saved = saved
         self._writer = writer
         self._store = store
         self._is_fresh = is_fresh
+        self._endings = endings
+        self._to_stop: dict[ThingId, str] = {}
         self._done = writer.done
         self._source = SavedStore(saved, store)
         self._in_backup = Things(self._source)
@@ -97,6 +107,7 @@ class ThingRestorer:
                 self._fail(thing, error.message)
             else:
                 families.setdefault(family or thing, []).append((position, thing))
+        await self._find_jobs_to_stop([thing for members in families.values() for _, thing in members])
         waiting = iter(families.values())
         restored = []
 
@@ -118,6 +129,26 @@ class ThingRestorer:
             await self._in_store.repair_shared(restored)
         except DataLossError as error:
             self._done.failed.append(f"the links between things: {error.message}")
+
+    async def _find_jobs_to_stop(self, things: list[ThingId]) -> None:
+        jobs = [thing for thing in things if self._endings.is_unfinished(thing)]
+        reasons = await gather_in_batches(self._why_stopped, jobs)
+        finished = {thing: why for thing, why in zip(jobs, reasons, strict=True) if why}
+        self._to_stop = await with_parents(Jobs(self._source), finished)
+
+    async def _why_stopped(self, thing: ThingId) -> str | None:
+        """Return why a job will be dead after this restore, though it was unfinished in the backup."""
+        current = None
+        with suppress(DataLossError):  # a damaged job tells nothing, and `overwrite` replaces it
+            current = None if self._is_fresh else await Jobs(self._store).record(thing.path)
+        why = self._endings.finished.get(thing)
+        if current is None:
+            return why or (GONE if thing in self._endings.untracked else None)
+        if held_jobs.is_stopped(current, by=STOPPED_BY):  # as by a restore that was interrupted
+            return why or GONE
+        if not self._writer.overwrite:
+            return None
+        return finished_as(current.status) if current.status in ENDED else why
 
     def _fail(self, thing: ThingId, reason: str) -> None:
         self._saved.mark_handled(self._saved.keys_naming(thing))
@@ -170,7 +201,11 @@ class ThingRestorer:
         other_keys = [key for key in keys if key != root and not jobs.is_list_row(unpack(key))]
         await self._write(self._plan(thing, other_keys), Change((where(root).missing(),)))
         job = await jobs.record(thing.path)
+        is_stopped = job.is_under_way and thing in self._to_stop
+        if is_stopped:
+            job = held_jobs.stopped(self._store, job, self._to_stop[thing], by=STOPPED_BY)
         await commit(self._guarded_store(root), lambda: Jobs(self._store).prepare_restore(thing.path, job))
+        self._done.jobs_stopped += is_stopped
         for row in self._saved.rows_of([root]):
             self._writer.count_if_clear(row)
 

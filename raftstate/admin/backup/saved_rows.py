@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, NoReturn, cast
 
 from raftstate.admin.backup.layout import BackupRecord
+from raftstate.admin.expiring_keys import is_held
 from raftstate.encryption.keys import Keys
 from raftstate.encryption.sealing import ID, is_sealed
 from raftstate.models.base.middleware import MiddlewareStore
@@ -21,13 +22,14 @@ from raftstate.protocol import backup_note
 from raftstate.protocol.types import RangeResult
 
 # `thing`: NULL if the row is no part of a thing, and empty if its key does not name its thing.
+# `lease`: text, because an id may not fit a signed integer.
 _SCHEMA = """
-    CREATE TABLE rows (key BLOB PRIMARY KEY, thing, key_id, is_wanted, created, changed, value);
+    CREATE TABLE rows (key BLOB PRIMARY KEY, thing, key_id, is_wanted, created, changed, value, lease);
     CREATE INDEX by_thing ON rows (thing, key);
     CREATE TABLE counted (key BLOB PRIMARY KEY) WITHOUT ROWID;
     CREATE TABLE leased (key BLOB PRIMARY KEY) WITHOUT ROWID;
 """
-_ROW = "SELECT key, value, created, changed, 1 FROM rows"
+_ROW = "SELECT key, value, created, changed, lease FROM rows"
 
 
 class SavedRows:
@@ -44,21 +46,22 @@ class SavedRows:
         self._db.close()
 
     def apply(self, record: BackupRecord) -> None:
-        """Store a pair, or apply a change to it. Keys with a lease are only counted."""
+        """Store a pair, or apply a change to it. Keys that a process holds are only counted."""
         key = record.key
         if key.startswith(backup_note.PREFIX):
             return
-        if record.lease and key.startswith(self._prefix):
+        is_left_out = bool(record.lease) and is_held(key, record.lease)
+        if is_left_out and key.startswith(self._prefix):
             self._db.execute("REPLACE INTO leased VALUES (?)", (key,))
         else:
             self._db.execute("DELETE FROM leased WHERE key = ?", (key,))
-        if record.lease or not record.version:
+        if is_left_out or not record.version:
             self._db.execute("DELETE FROM rows WHERE key = ?", (key,))
         else:
             self._add(record)
 
     def count_leased(self) -> int:
-        """Return the number of keys that have the prefix and a lease."""
+        """Return the number of keys that have the prefix, and that a process holds."""
         return int(self._db.execute("SELECT count(*) FROM leased").fetchone()[0])
 
     def _add(self, record: BackupRecord) -> None:
@@ -75,8 +78,17 @@ class SavedRows:
         if is_wanted or label is not None:
             key_id = value[ID] if is_sealed(value) else None
             self._db.execute(
-                "REPLACE INTO rows VALUES (?, ?, ?, ?, ?, ?, ?)",
-                (key, label, key_id, is_wanted, record.create_revision, record.mod_revision, value),
+                "REPLACE INTO rows VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
+                (
+                    key,
+                    label,
+                    key_id,
+                    is_wanted,
+                    record.create_revision,
+                    record.mod_revision,
+                    value,
+                    str(record.lease),
+                ),
             )
 
     def key_ids(self) -> dict[bytes, int]:
@@ -90,6 +102,10 @@ class SavedRows:
         self._db.create_function("is_dropped", 1, key_ids.__contains__)
         self._db.execute("DELETE FROM rows WHERE key_id NOTNULL AND is_dropped(key_id)")
 
+    def drop(self, thing: ThingId) -> None:
+        """Forget a thing's rows."""
+        self._db.execute("DELETE FROM rows WHERE thing = ?", (_label(thing),))
+
     def get(self, key: bytes) -> Row | None:
         """Return a row, or None."""
         return next(self._rows("key = ?", key), None)
@@ -99,12 +115,12 @@ class SavedRows:
         return (row for row in map(self.get, keys) if row is not None)
 
     def page(self, start: bytes, end: bytes, limit: int, *, keys_only: bool) -> list[Row]:
-        """Return the first rows of [start, end)."""
+        """Return the first rows of [start, end). `limit` -1: all."""
         select = _ROW.replace("value", "x''") if keys_only else _ROW
         found = self._db.execute(
             f"{select} WHERE key >= ? AND key < ? ORDER BY key LIMIT ?", (start, end, limit)
         )
-        return [Row(*each) for each in found]
+        return [_row_of(each) for each in found]
 
     def standalone_rows(self) -> Iterator[Row]:
         """Yield the wanted rows that are no part of a thing."""
@@ -132,7 +148,7 @@ class SavedRows:
         return self._rows("thing NOTNULL AND is_wanted AND key NOT IN counted")
 
     def _rows(self, condition: str, *values: bytes) -> Iterator[Row]:
-        return (Row(*each) for each in self._db.execute(f"{_ROW} WHERE {condition}", values))
+        return (_row_of(each) for each in self._db.execute(f"{_ROW} WHERE {condition}", values))
 
 
 class SavedStore(MiddlewareStore):
@@ -160,6 +176,11 @@ class SavedStore(MiddlewareStore):
             else:
                 opened.append(row)
         return opened
+
+
+def _row_of(columns: tuple[Any, ...]) -> Row:
+    key, value, created, changed, lease = columns
+    return Row(key, value, created, changed, 1, int(lease))
 
 
 def _refuse_write(*_: object) -> NoReturn:

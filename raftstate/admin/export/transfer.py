@@ -14,23 +14,40 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
+from raftstate.admin.expiring_keys import NewLeases, RunningLeases
 from raftstate.admin.export.checks import require_size
 from raftstate.admin.export.damage import WithoutDamage, refuse_writes
 from raftstate.admin.export.file import ExportedThing, bad_line, entries_of
-from raftstate.admin.export.keys import RowThing
+from raftstate.admin.export.keys import KeyLine, LeasedKey, RowThing
 from raftstate.admin.export.lines import FORMAT, End, Line, Start, ThingLine, Wanted
 from raftstate.admin.export.sharing import SharingStore
 from raftstate.admin.export.staging import BATCH_BYTES
-from raftstate.admin.export.times import at_ms
-from raftstate.errors import ConflictError, InvalidArgumentError, PermissionDeniedError, RaftstateError
+from raftstate.admin.export.times import at_ms, ms_of
+from raftstate.client import AsyncClient
+from raftstate.errors import (
+    ConflictError,
+    InvalidArgumentError,
+    LeaseNotFoundError,
+    PermissionDeniedError,
+    RaftstateError,
+)
 from raftstate.models.base import records
 from raftstate.models.base.arguments import owner_component
 from raftstate.models.base.change import Change, batches
 from raftstate.models.base.log.log import ENTRY_BYTES_MAX
 from raftstate.models.base.merging import ITEMS_MAX
 from raftstate.models.base.middleware import MiddlewareStore, send
-from raftstate.models.base.store import Row, Store, compare_clocks, load_keys, refuse_missing_keys
+from raftstate.models.base.store import (
+    Committed,
+    Row,
+    Store,
+    Timeout,
+    compare_clocks,
+    load_keys,
+    refuse_missing_keys,
+)
 from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Put
 from raftstate.protocol.types import RangeResult
 
 Outcome = Literal["imported", "replaced", "present", "expired"]
@@ -65,7 +82,7 @@ class _Snapshot(MiddlewareStore):
 
 
 async def export(
-    store: Store, kinds: Sequence[type[ThingLine]], wanted: Wanted, skipped: list[str] | None = None
+    store: AsyncClient, kinds: Sequence[type[ThingLine]], wanted: Wanted, skipped: list[str] | None = None
 ) -> AsyncIterator[Line]:
     """Yield all lines of an export, as of one moment.
 
@@ -82,9 +99,12 @@ async def export(
         whole = snapshot
         skipped += await whole.find_damage()
     yield Start(format=FORMAT, at=at_ms(records.now_ms()))
+    leases = RunningLeases(store)
     for kind in kinds:
         async for line in kind.export(snapshot, wanted):
-            yield line
+            finished = await line.finished(leases) if isinstance(line, LeasedKey) else line
+            if finished is not None:
+                yield finished
     yield End()
 
 
@@ -131,10 +151,14 @@ class Import(NamedTuple):
     async def write(self, report: Callable[[ExportedThing, Outcome], None]) -> None:
         """Store the things of a file that was checked, and report each."""
         sharing = self._replace(store=SharingStore(self.store))
+        leases = NewLeases(self.store)
 
         async def write_lane(entries: list[ExportedThing]) -> None:
             for entry in entries:
-                report(entry, await sharing._write(entry))
+                if _has_ttl(entry.thing):
+                    report(entry, await self._write_expiring(entry, leases))
+                else:
+                    report(entry, await sharing._write(entry))
 
         async def write_rows(rows: list[tuple[ExportedThing, RowThing]]) -> None:
             if await self._create([thing for _, thing in rows]):
@@ -148,10 +172,11 @@ class Import(NamedTuple):
                 lanes: dict[object, list[ExportedThing]] = {}
                 rows: list[tuple[ExportedThing, RowThing]] = []
                 for entry in batch:
-                    if isinstance(entry.thing, RowThing) and not entry.thing.is_expired(self.store):
-                        rows.append((entry, entry.thing))
+                    thing = entry.thing
+                    if isinstance(thing, RowThing) and not (_has_ttl(thing) or thing.is_expired(self.store)):
+                        rows.append((entry, thing))
                     else:
-                        lanes.setdefault(entry.thing.lane, []).append(entry)
+                        lanes.setdefault(thing.lane, []).append(entry)
                 groups = batches(rows, ITEMS_MAX, BATCH_BYTES, lambda row: row[0].size_bytes)
                 await _gather_all([write_rows(group) for group in groups])
                 await _gather_all([write_lane(each) for each in lanes.values()])
@@ -195,6 +220,21 @@ class Import(NamedTuple):
                 )
         return found is not None
 
+    async def _write_expiring(self, entry: ExportedThing, leases: NewLeases) -> Outcome:
+        """Write a key with a lease that ends at its `expires_at`."""
+        assert isinstance(entry.thing, KeyLine)
+        end_ms = ms_of(entry.thing.expires_at)
+
+        async def with_lease(change: Change, otherwise: Sequence[Any], timeout: Timeout) -> Committed:
+            lease = await leases.ending_at(end_ms)
+            puts = [Put(each.key, each.value, lease=lease, owner=each.owner) for each in change.operations]
+            return await send(self.store, Change(change.compares, tuple(puts)), timeout, otherwise)
+
+        try:
+            return await self._replace(store=MiddlewareStore(self.store, with_lease))._write(entry)
+        except LeaseNotFoundError:
+            return "expired"
+
     async def _write(self, entry: ExportedThing) -> Outcome:
         thing = entry.thing
         attempts = 0
@@ -219,6 +259,10 @@ class Import(NamedTuple):
             if is_replacement:
                 return "replaced"
             return "imported" if is_written else "present"
+
+
+def _has_ttl(thing: ThingLine) -> bool:
+    return isinstance(thing, KeyLine) and thing.expires_at is not None
 
 
 async def _gather_all(work: Sequence[Awaitable[object]]) -> None:

@@ -45,11 +45,9 @@ from raftstate.config.platforms import ON_ITS_MACHINE, require_node_platform
 from raftstate.config.settings import ClusterConfig, MemberConfig, NodeSettings
 from raftstate.config.tomlfile import dump_toml
 from raftstate.errors import ConfigError, DataLossError, InvalidArgumentError
-from raftstate.models.base.tuples import pack
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
 from raftstate.supervisor import NODES_DEFAULT, free_ports, is_free
 
-_SESSIONS = pack(("web session",))
 _STORE_URL = re.compile(r"embedded:|(raftstate|etcd|(postgres|sqlite)[\w+]*)://", re.IGNORECASE)
 _URL_AS_PATH = re.compile(r"embedded:|(raftstate|etcd|(postgres|sqlite)[\w+]*):/", re.IGNORECASE)
 """A path joins the slashes of a URL."""
@@ -110,8 +108,14 @@ def restore(
     The command prints the revision that it found, and its time. It refuses a time between two backups if
     they lack the changes in between.
 
-    --into leaves out data that exist already, keys with a lease or a TTL, forgotten owners, indexes that the
-    store rebuilds, and leftovers of deletes. It prints their counts. The data pass through a file in TMPDIR.
+    Keys with a lease or a TTL keep the time that they have left, and are left out if that is over. In a new
+    cluster, leases of up to a minute begin anew, as do all leases if the full copy lacks their ends.
+
+    A job that has finished since the restored revision comes back dead, with its parents. A web session that
+    has ended or changed since is left out. In an encrypted store, stopping jobs takes the master keys.
+
+    --into leaves out data that exist already, locks, forgotten owners, indexes that the store rebuilds, and
+    leftovers of deletes. It prints their counts. The data pass through a file in TMPDIR.
     Pydantic AI's conversations are copied key by key. A restored job goes behind the others of its group.
 
     If --into can't restore some things, it names them and exits with 1. Examples are a thing that is
@@ -188,7 +192,8 @@ def restore(
         config, is_beside = (_named_nodes(node), False) if node else _single_node_config(port)
         check_target(folder, config)
         with backup() as (catalog, selection):
-            restore_folder(catalog, selection, folder, config, is_beside=is_beside)
+            amended = restore_folder(catalog, selection, folder, config, is_beside=is_beside)
+            _report_endings(amended.jobs, amended.sessions)
             _report(folder, selection, config, json=json)
     elif target is not None:
         with backup() as (catalog, selection):
@@ -197,7 +202,7 @@ def restore(
             done = run_for(
                 target.url, _run_copy(partial(restore_into, catalog=catalog, selection=selection), target)
             )
-            _report_copy(done, selection.revision, target, json=json)
+            _report_copy(done, selection.revision, json=json)
 
 
 @contextmanager
@@ -244,7 +249,8 @@ def _restore_if_new(
     if not reason:
         # Not earlier: a cluster must still start when its backup is gone.
         with backup() as (catalog, selection):
-            restore_first_member(catalog, selection, settings)
+            amended = restore_first_member(catalog, selection, settings)
+        _report_endings(amended.jobs, amended.sessions)
         revision = selection.revision
         user_count = _user_count(selection)
     if json:
@@ -316,34 +322,33 @@ def _copy_into(source_url: str, revision: int | None, target: _Target, *, json: 
             revision or source.range(prefix=target.prefix, limit=1, keys_only=True, skip_count=True).revision
         )
         done = run_for(target.url, _run_copy(partial(copy_into, source=source, revision=revision), target))
-        _report_copy(done, revision, target, json=json)
+        _report_copy(done, revision, json=json)
 
 
-def _report_copy(done: RestoredKeys, revision: int, target: _Target, *, json: bool) -> None:
+def _report_copy(done: RestoredKeys, revision: int, *, json: bool) -> None:
     if json:
         print_json({"revision": revision, **asdict(done)})
     else:
-        _print_counts(done, revision, target)
+        _print_counts(done, revision)
+    _report_endings(done.jobs_stopped, done.sessions_ended)
     for reason in done.failed:
         tell(f"left out {reason}")
     if done.failed:
         raise typer.Exit(1)
 
 
-def _print_counts(done: RestoredKeys, revision: int, target: _Target) -> None:
+def _print_counts(done: RestoredKeys, revision: int) -> None:
     typer.echo(f"wrote {counted(done.written, 'key')} as of revision {revision:,}")
     if done.things_written or done.things_present:
         typer.echo(
             f"jobs, conversations and other things: {done.things_written:,} came back,"
             f" {done.things_present:,} stayed as they are"
         )
-    has_sessions = _SESSIONS.startswith(target.prefix) or target.prefix.startswith(_SESSIONS)
-    if done.written and has_sessions and not target.choice.names:
-        _warn_of_logouts()
     left_out = (
         (done.present, "of data that the cluster has already; --overwrite replaces that data"),
         (done.not_needed, "that the store rebuilds, or that nothing uses"),
-        (done.leased, "with a lease: the owner of a lease has to put its keys again"),
+        (done.leased, "of locks and workers, which their programs put again"),
+        (done.expired, "whose TTL is over"),
         (done.without_key, "of forgotten owners, or of another encrypted store"),
     )
     for count, reason in left_out:
@@ -362,11 +367,14 @@ def _print_counts(done: RestoredKeys, revision: int, target: _Target) -> None:
         )
 
 
-def _warn_of_logouts() -> None:
-    typer.echo(
-        "For web sessions, logouts since the backup are undone. To log everybody out:"
-        f"  {program()} session end --all"
-    )
+def _report_endings(jobs: int, sessions: int) -> None:
+    if jobs:
+        tell(
+            f"{counted(jobs, 'job')} came back dead, so that no finished work is repeated. Each has the"
+            f" reason as its error. Check them, then:  {program()} queue retry"
+        )
+    if sessions:
+        tell(f"left out {counted(sessions, 'web session')}, because of a later logout or change")
 
 
 def _time_ms(text: str) -> int:
@@ -430,7 +438,10 @@ def _report_access(selection: Selection) -> None:
         typer.echo(f"It is closed, and has {users}, with the tokens of the last backup")
     else:
         typer.echo("It has no users, so anybody who can reach it may do everything")
-    _warn_of_logouts()
+    typer.echo(
+        "For web sessions, logouts since the last backup are undone. To log everybody out:"
+        f"  {program()} session end --all"
+    )
 
 
 def _report(folder: Path, selection: Selection, config: ClusterConfig, *, json: bool) -> None:

@@ -93,7 +93,7 @@ def export(
     that can't be exported is named on stderr.
 
     The models are conversations, threads and items of LangGraph, chats of other frameworks, memories, agents,
-    workflows, files, sessions, jobs, and keys of your own without a lease. Threads, items, chats and keys
+    workflows, files, sessions, jobs, and keys of your own, except locks. Threads, items, chats and keys
     have owners only in an encrypted store. With --json, `left_out` names what was not exported; the exit code
     stays 0.
 
@@ -102,7 +102,7 @@ def export(
     `attempt`, `followed error`, `event` and `run`. A `deleted workflow` gives the next one of its name new
     idempotency keys. A thread has `thread value`, `thread transcript`, `thread checkpoint` and `thread task`.
     A `queue` line has the limits, and a job has `log`, and `job row` for its steps, waits, messages and
-    children.
+    children. A `key` with a lease or a TTL has `expires_at`.
 
     A chat is an `openai session` with `openai item` lines, a `claude transcript` with `claude entry`, or a
     `pydantic-ai conversation` with `pydantic-ai entry`. The first two store only the hash of a long name,
@@ -167,7 +167,7 @@ def export(
                 f"the export stopped at {place}: a value is nested too deeply for this Python; use 3.11 or"
                 " 3.14, or leave the thing out with --model or --name"
             ) from None
-        if not counts and not damaged and (name or job) is not None:
+        if not (counts or damaged or omitted) and (name or job) is not None:
             raise NotFoundError(f"nothing was exported: there is no {job or name!r:.80}")
         if {*kinds, *MODELS["chats"]} == {*KINDS}:
             omitted.update(await left_out(client._async, wanted, has_chats=len(kinds) == len(KINDS)))
@@ -258,7 +258,7 @@ def import_(
         file: The file; -: read stdin.
         replace: Replace the things that exist. Without this, they stay as they are.
         renew: Also import the things that have expired since the export, and restart their `keep` time.
-            Without this, they are left out. Expired sessions are always left out.
+            Without this, they are left out. Expired sessions and keys are always left out.
         check: Only check the file.
         log: Print one line of JSON for each thing, with its outcome: imported, replaced, present or expired.
     """
@@ -291,7 +291,9 @@ def import_(
     if any(count["present"] for count in counts.values()) and not replace:
         typer.echo("What is present was not changed; --replace replaces it.", err=True)
     if any(count["expired"] for count in counts.values()) and not renew:
-        typer.echo("What has expired was left out; --renew brings it back, except sessions.", err=True)
+        typer.echo(
+            "What has expired was left out; --renew brings it back, except sessions and keys.", err=True
+        )
 
 
 @contextmanager

@@ -61,6 +61,9 @@ class Lease(Protocol):
     def id(self) -> int:
         """Its id, once it is granted."""
 
+    async def grant(self) -> Self:
+        """Grant it, without keeping it alive."""
+
     async def __aenter__(self) -> Self: ...
 
     async def __aexit__(

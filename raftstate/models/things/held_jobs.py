@@ -1,4 +1,4 @@
-"""Stops the jobs that have lost a part, for the tools that repair a store.
+"""Stops the jobs that have lost a part, for the tools that repair or restore a store.
 
 A replay takes a missing result for a step that never ran. Only a person can tell whether it may run again. So
 the job becomes dead, and waits for a retry. Its idempotency keys depend on its record, on the ids of its
@@ -17,6 +17,7 @@ from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.stored.record import JobRecord
@@ -29,6 +30,7 @@ from raftstate.protocol.operations import Put
 
 _KEEP_S = 30 * 86_400
 """The default of `keep_dead`. Only workers know a queue's own."""
+_HAS_STOPPED = "has stopped this job"
 _PARTS_SHOWN = 5
 _NAMED_PARTS: dict[object, str] = {
     StepRow.RESULT: "the result of step",
@@ -60,14 +62,24 @@ async def fire_if_due(rows: JobRows, job: JobRecord | None) -> None:
         await fire(rows, job)
 
 
-async def hold(rows: JobRows, job: JobRecord, why: str) -> None:
+async def hold(rows: JobRows, job: JobRecord, why: str, *, by: str) -> None:
     """Make a waiting or running job dead. Nobody else may write meanwhile."""
+    await rows.move(job, stopped(rows.store, job, why, by=by))
+
+
+def stopped(store: Store, job: JobRecord, why: str, *, by: str) -> JobRecord:
+    """Return a waiting or running job as dead. `by`: the tool that stops it."""
     failure = Failure(
-        f"recover has stopped this job, because {why}. Check what it has done, then retry it. If some of its"
-        " children are stopped too, retry those first, or it gets their errors"
+        f"{by} {_HAS_STOPPED}, because {why}. Check what it has done, then retry it. If some of its children"
+        " are stopped too, retry those first, or it gets their errors"
     )
-    stopped = job.with_outcome("lost") if job.status == "running" else job
-    await rows.move(job, replace(stopped, failure=failure).ended(rows.store, "dead", _KEEP_S))
+    job = job.with_outcome("lost") if job.status == "running" else job
+    return replace(job, failure=failure).ended(store, "dead", _KEEP_S)
+
+
+def is_stopped(job: JobRecord, *, by: str) -> bool:
+    """Return whether this tool has stopped a job, and nobody has retried it."""
+    return job.status == "dead" and job.failure is not None and f"{by} {_HAS_STOPPED}" in job.failure.text
 
 
 async def rebuild_identity(

@@ -108,6 +108,11 @@ class Jobs(RecordModel):
         links = [link_in(row) async for row in scan(self.store, *self.records(path).keys_of(job).children)]
         return [_path(link.queue, link.id) for link in links]
 
+    async def parent(self, path: Names) -> Names | None:
+        """Return the job that has started a job, if there is one."""
+        job = await self.record(path)
+        return None if job is None or job.parent is None else _path(job.parent.queue, job.parent.id)
+
     async def prepare_restore(self, path: Names, job: JobRecord) -> Change:
         """Return the change that puts an earlier record of a missing job back, at the end of its group.
 

@@ -440,7 +440,7 @@ def test_wrong_arguments_are_refused(
 def test_a_restore_says_that_logouts_are_undone(tmp_path: Path, run: Run) -> None:
     done(run("backup", tmp_path / "backup", "--url", new_store(tmp_path)))
     told = done(run("restore", tmp_path / "backup", tmp_path / "restored"))
-    assert "logouts since the backup are undone" in told
+    assert "logouts since the last backup are undone" in told
     assert "session end --all" in told
 
 

@@ -194,13 +194,13 @@ async def test_keys_are_copied_into_a_running_cluster(client: AsyncClient, files
     await client.delete("other")
     catalog = Catalog(files)
     done = await restore_into(client, catalog, select(catalog), b"jobs/", overwrite=False)
-    assert done == RestoredKeys(written=1, present=1, leased=1)
+    assert done == RestoredKeys(written=1, present=2)
     assert [pair.value async for pair in client.scan(prefix="jobs/")] == [b"new", b"old", b"old"]
     await restore_into(client, catalog, select(catalog), b"jobs/", overwrite=True)
     assert [pair.value async for pair in client.scan(prefix="jobs/")] == [b"old", b"old", b"old"]
     assert await client.get("other") is None
     whole = await restore_into(client, catalog, select(catalog), b"", overwrite=False)
-    assert whole.leased == 1  # the backup's own lock doesn't count
+    assert whole.leased == 0  # the backup's own lock doesn't count
 
 
 @pytest.mark.gate
@@ -245,9 +245,9 @@ async def test_only_the_last_change_of_a_key_is_copied_into_a_cluster(
     await client.delete("k/", prefix=True)
     catalog = Catalog(files)
     done = await restore_into(client, catalog, select(catalog), b"k/", overwrite=False)
-    assert done == RestoredKeys(written=2, leased=1)
+    assert done == RestoredKeys(written=3)
     found = {pair.key: pair.value async for pair in client.scan(prefix="k/")}
-    assert found == {b"k/again": b"new", b"k/freed": b"new"}
+    assert found == {b"k/again": b"new", b"k/freed": b"new", b"k/leased": b"new"}
 
 
 @pytest.mark.gate

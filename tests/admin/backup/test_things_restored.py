@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import random
 import threading
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,48 +17,12 @@ from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.models.base.tuples import pack
 from raftstate.models.things.things import Things
 from raftstate.testing import JobDriver
+from tests.admin.backup.random_work import OWNERS, Site, seen, work
 from tests.models.memory_store import MemoryStore
 from tests.models.queue import orders
 from tests.support.commands import Run
 
 gate = pytest.mark.gate
-OWNERS = {"a": "ann", "b": "bob", "c": None}
-
-
-class Site:
-    """A store and its backup."""
-
-    def __init__(self, folder: Path, run: Run) -> None:
-        self.url, self.backup, self.run = f"embedded:{folder / 'state'}", folder / "backup", run
-        self.store = raftstate.connect(self.url, timeout=60)
-
-    def back_up(self) -> None:
-        assert self.run("backup", self.backup, "--url", self.url, "--timeout", 60).code == 0
-
-    def restore(self, *options: str, code: int = 0) -> dict[str, Any]:
-        done = self.run("restore", self.backup, "--into", self.url, "--json", "--timeout", 60, *options)
-        assert done.code == code, done.err
-        return json.loads(done.out)
-
-    def said(self, name: str) -> list[Any]:
-        return [each.content for each in self.store.conversation(name).messages()]
-
-    def rows(self) -> dict[bytes, bytes]:
-        return {row.key: row.value for row in self.store.scan() if b"index\0" not in row.key}
-
-    def repair(self) -> list[str]:
-        async def repair() -> list[str]:
-            async with raftstate.connect_async(self.url, timeout=60) as client:
-                broken = await Things(client).broken()
-                await Things(client).repair_lists()
-                return sorted(map(str, broken))
-
-        return asyncio.run(repair())
-
-    def run_jobs(self) -> list[str]:
-        ran = []
-        JobDriver().run({self.store.queue("q"): lambda job: ran.append(job.id)})
-        return ran
 
 
 @pytest.fixture
@@ -72,77 +34,6 @@ def site(
     site = Site(tmp_path, run)
     with site.store:
         yield site
-
-
-def work(site: Site, draw: random.Random, steps: int) -> None:
-    store, queue = site.store, site.store.queue("q")
-    for _ in range(steps):
-        name, text, deletes = draw.choice("abc"), f"t{draw.getrandbits(40)}", draw.random() < 0.3
-        owner = OWNERS[name]
-        match draw.choice(
-            ["job", "job", "job", "end", "chat", "chat", "agent", "file", "memory", "workflow"]
-        ):
-            case "job":
-                queue.add(
-                    text * draw.choice([1, 200]), id=text, group=draw.choice([name, name, None]), owner=owner
-                )
-            case "end" if deletes:
-                site.run_jobs()
-            case "end":
-                for id in sorted(each.id for each in queue.jobs()):
-                    if draw.random() < 0.4:
-                        queue.job(id).delete()
-            case "chat" if deletes:
-                store.conversation(name).delete()
-            case "chat":
-                chat = store.conversation(name, owner=owner)
-                question = next((each.id for each in chat.pending()), None)
-                chat.append(text, pending=question is None, answers=question)
-            case "agent" if deletes:
-                store.agent(name).delete()
-            case "agent":
-                store.agent(name, states={"on": {"go": "on"}}, owner=owner).send("go", {"text": text})
-            case "file" if deletes:
-                with suppress(FileNotFoundError):
-                    store.delete_file(name)
-            case "file":
-                with store.file(name, draw.choice("wa"), owner=owner) as file:
-                    file.write(text)
-            case "memory" if deletes:
-                store.memory(owner or "ann").delete()
-            case "memory":
-                store.memory(owner or "ann").add(text)
-            case "workflow" if deletes:
-                store.workflow(name).delete()
-            case "workflow":
-                with store.workflow(name, owner=owner).claim(ttl=600) as flow:
-                    flow.step(text, str, text)
-                    flow.checkpoint(text, events=[{"type": text}])
-
-
-def seen(site: Site) -> dict[str, tuple[Any, ...]]:
-    """Return the owner and the content of each thing that the public lists name."""
-    store, found = site.store, dict[str, tuple[Any, ...]]()
-    for job in store.queue("q").jobs():
-        found[f"job:q:{job.id}"] = job.owner, job.status, job.data
-    for name in store.conversations():
-        pending = [each.content for each in store.conversation(name).pending()]
-        found[f"conversation:{name}"] = OWNERS[name], site.said(name), pending
-    for agent in store.agents():
-        found[f"agent:{agent.name}"] = OWNERS[agent.name], [each.sent for each in agent.history()]
-    for info in store.files():
-        with store.file(info.name) as file:
-            found[f"file:{info.name}"] = info.owner, file.read()
-    for name in store.workflows():
-        flow = store.workflow(name)
-        history = [each.name for each in flow.steps()], [each.type for each in flow.events.list()]
-        found[f"workflow:{name}"] = OWNERS[name], flow.restore().state, history
-    for name, owner in (("a", "ann"), ("b", "bob")):
-        if texts := [each.text for each in store.memory(owner).recent()]:
-            found[f"memory:{owner}"] = owner, texts
-        assert len([*store.recent_conversations(owner)]) == (f"conversation:{name}" in found)
-        assert len([*store.workflows(owner=owner)]) == (f"workflow:{name}" in found)
-    return found
 
 
 @pytest.mark.parametrize(
@@ -162,8 +53,9 @@ def test_after_random_work_and_any_restore_lists_agree_and_jobs_run(site: Site, 
     work(site, draw, 40)
     site.back_up()
     then = seen(site)
-    work(site, draw, 40)
+    finished = work(site, draw, 40)
     now = seen(site)
+    then |= {name: (each[0], "dead", each[2]) for name, each in then.items() if name in finished}
     names = draw.sample(sorted(then), len(then) // 2)
     options, chosen = [
         (["--prefix", ""], then),
@@ -233,7 +125,7 @@ def test_jobs_return_behind_their_group_in_their_order(site: Site) -> None:
 
 @pytest.mark.slow
 @gate
-def test_a_job_that_was_running_runs_again_though_its_worker_lives(site: Site) -> None:
+def test_a_job_that_was_running_can_be_retried_though_its_worker_lives(site: Site) -> None:
     queue, runs = site.store.queue("q"), []
     has_begun, may_end = threading.Event(), threading.Event()
 
@@ -248,7 +140,8 @@ def test_a_job_that_was_running_runs_again_though_its_worker_lives(site: Site) -
         site.back_up()
         may_end.set()
         job.result(timeout=60)
-        site.restore("--only", "job:q:7", "--overwrite")
+        assert site.restore("--only", "job:q:7", "--overwrite")["jobs_stopped"] == 1
+        queue.job("7").retry()
         queue.job("7").result(timeout=60)
     assert runs == ["7", "7"]
 
@@ -340,14 +233,14 @@ def test_an_interrupted_restore_is_finished_by_the_next(
 def test_an_encrypted_store_moves_or_the_command_fails(
     site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def move(target: Site) -> Any:
-        return site.run("restore", site.url, "--into", target.url, "--prefix", "", "--timeout", 60)
+    def move(target: Site, *options: str) -> Any:
+        return site.run("restore", site.url, "--into", target.url, "--prefix", "", "--timeout", 60, *options)
 
     work(site, random.Random(0), 30)
     opened, new, keyless = (Site(tmp_path / name, site.run) for name in ("opened", "new", "keyless"))
     with opened.store, new.store, keyless.store:
         opened.store.get("this gives it keys of its own")
-        refused = move(opened)
+        refused = move(opened, "--keep-revisions-low")
         assert (refused.code, opened.rows()) == (1, {})
         assert "lacks the encryption keys" in str(refused.err)
         assert (move(new).code, seen(new)) == (0, seen(site))

@@ -188,9 +188,8 @@ def test_an_export_names_what_it_leaves_out(source: Place, tmp_path: Path) -> No
     assert left_out("--owner", "ann") == ["LangGraph's store (no owners without encryption)"]
     for kind in ("django cache", "from the future"):
         source.store.put(pack((kind, "k")), b"")
-    with source.store.lease(600) as lease:
-        source.store.put("k", b"", lease=lease)
-        assert left_out() == ["Django's cache", "keys with a lease", r"unknown keys that begin with \x07"]
+    with source.store.lock("k"):
+        assert left_out() == ["Django's cache", r"unknown keys that begin with \x07"]
     assert left_out("--model", "items") == []
 
 

@@ -132,7 +132,7 @@ async def _hold_jobs(
         )
         if job.is_under_way:
             # Read it again, because the end of another job may have moved it.
-            await held_jobs.hold(rows, await model.record(thing.path), why)
+            await held_jobs.hold(rows, await model.record(thing.path), why, by="recover")
             sentences[thing] = f"{thing} is dead until you retry it: {why}"
         else:
             sentences[thing] = f"{thing} stays {job.status}, but {why}"

@@ -1,0 +1,163 @@
+"""Finds the jobs and web sessions that have ended after the revision that is restored.
+
+A job that has finished must not run again by itself, and a cookie that was logged out must not work again.
+This looks only at keys, so it needs no master key. So it can't tell a session's renewal from a change of its
+id, and counts each session whose record has changed as ended.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.backup.layout import BackupRecord
+from raftstate.admin.backup.pending import PendingChanges
+from raftstate.admin.backup.reader import Selection, read_changes_after, read_parts
+from raftstate.admin.backup.saved_rows import SavedRows
+from raftstate.client import AsyncClient
+from raftstate.errors import DataLossError, OutOfRangeError, PermissionDeniedError
+from raftstate.models.base.tuples import pack, unpack
+from raftstate.models.queue.stored.rows import WAITING
+from raftstate.models.things.jobs import Jobs
+from raftstate.models.things.kinds import WebSessions
+from raftstate.models.things.model import ThingId
+from raftstate.models.things.things import Things
+
+log = logging.getLogger(__name__)
+
+JOBS = pack(Jobs.PLACES)
+SESSIONS = pack(WebSessions.PLACES)
+STOPPED_BY = "a restore"
+GONE = "it is gone since the backup, and may have finished"
+
+
+def finished_as(status: object) -> str:
+    """Return the reason for stopping a job that has ended with this status."""
+    return f"it has ended as {status} since the backup"
+
+
+class Endings:
+    """Follows the unfinished jobs and the sessions of saved rows, which are those of `revision`.
+
+    Attributes:
+        finished: the jobs that must not go on, each with the reason.
+        untracked: the jobs that may have finished, if the target store doesn't have them.
+        sessions: the sessions that have ended.
+    """
+
+    def __init__(self, saved: SavedRows, things: Things, revision: int) -> None:
+        self._things = things
+        self._revision = revision
+        self._known_revision = revision
+        self._open: dict[bytes, ThingId] = {}
+        """What is not known to have ended or to be deleted, by the key of its record."""
+        self._unfinished: set[ThingId] = set()
+        self.finished: dict[ThingId, str] = {}
+        self.untracked: set[ThingId] = set()
+        self.sessions: set[ThingId] = set()
+        for thing in saved.things():
+            if thing.kind == Jobs.KIND and _is_under_way(saved.keys_naming(thing)):
+                self._unfinished.add(thing)
+            if thing in self._unfinished or thing.kind == WebSessions.KIND:
+                root = things.models[thing.kind].root(thing.path)
+                if root is not None and saved.get(root) is not None:
+                    self._open[root] = thing
+
+    @property
+    def has_open(self) -> bool:
+        """Whether there is anything left to follow."""
+        return bool(self._open)
+
+    def is_unfinished(self, thing: ThingId) -> bool:
+        """Return whether a thing is a job that waits or runs in the saved rows."""
+        return thing in self._unfinished
+
+    def read_backup(self, catalog: Catalog) -> None:
+        """Follow the later revisions of a place's backups."""
+        for chain in catalog.chains() if self._open else ():
+            try:
+                if chain.base_revision > self._known_revision:
+                    parts = read_parts(catalog, Selection(chain, chain.base_revision))
+                    self._read_copy(record for part in parts for record in part.records)
+                    self._known_revision = chain.base_revision
+                for last, records in read_changes_after(catalog, chain, self._known_revision):
+                    self._read_changes(records)
+                    self._known_revision = last
+            except DataLossError as error:  # which may be why an earlier revision is restored
+                log.warning("%s. So jobs and sessions that have ended there may come back", error.message)
+
+    async def read_history(self, client: AsyncClient, *prefixes: bytes) -> None:
+        """Follow the rest of the history of the rows' own store. Raises as a watch."""
+        for prefix in prefixes:
+            if not any(root.startswith(prefix) for root in self._open):
+                continue
+            last = (await client.range(prefix=prefix, limit=1, keys_only=True, skip_count=True)).revision
+            if last > self._known_revision:
+                async with PendingChanges(client, prefix) as pending:
+                    await pending.read_after(self._known_revision)
+                    while pending.revision < last:
+                        await pending.settle()
+                        self._read_changes(pending.take(pending.revision))
+
+    async def read_store(self, client: AsyncClient, *, is_origin: bool) -> None:
+        """Account for a store that has gone on since the backup. `is_origin`: the backup is of this store."""
+        # The store has each session that has not ended.
+        self.sessions.update(each for each in self._open.values() if each.kind == WebSessions.KIND)
+        try:
+            if is_origin:
+                await self.read_history(client, JOBS)
+                return
+        except (OutOfRangeError, PermissionDeniedError) as error:
+            log.info("the history doesn't tell which jobs have finished: %s", error.message)
+        self.untracked.update(self._unfinished.intersection(self._open.values()))
+
+    def _read_changes(self, records: Iterable[BackupRecord]) -> None:
+        for record in records:
+            thing = self._open.get(record.key)
+            if thing is None:
+                self._note_if_finished(record)
+            elif thing.kind == WebSessions.KIND:
+                self.sessions.add(thing)
+            elif not record.version:
+                del self._open[record.key]
+
+    def _read_copy(self, records: Iterable[BackupRecord]) -> None:
+        """Read a full copy that follows a gap."""
+        gone = dict(self._open)
+        for record in records:
+            thing = gone.get(record.key)
+            if thing is None:
+                self._note_if_finished(record)
+            elif thing.kind == Jobs.KIND or record.mod_revision <= self._revision:
+                del gone[record.key]
+        for thing in gone.values():
+            if thing.kind == Jobs.KIND:
+                self.finished.setdefault(thing, GONE)
+            else:
+                self.sessions.add(thing)
+
+    def _note_if_finished(self, record: BackupRecord) -> None:
+        if record.version and record.key.startswith(JOBS) and b"ended" in record.key:
+            thing = self._things.thing_of(record.key)
+            if thing is not None and thing in self._unfinished and unpack(record.key)[2] == "ended":
+                self.finished[thing] = finished_as(unpack(record.key)[3])
+
+
+def _is_under_way(keys: Iterable[bytes]) -> bool:
+    """Return whether the keys of a job show that it has not ended, and is no schedule."""
+    lists = (unpack(key)[2:] for key in keys)
+    return not any(kind == "ended" or (kind in WAITING and rest[0] == "cron") for kind, *rest in lists)
+
+
+async def with_parents(jobs: Jobs, reasons: dict[ThingId, str]) -> dict[ThingId, str]:
+    """Return the jobs to stop, and their parents, which would take that for a failure and undo their work."""
+    reasons = dict(reasons)
+    waiting = list(reasons)
+    while waiting:
+        child = waiting.pop()
+        path = await jobs.parent(child.path)
+        if path is not None and ThingId(Jobs.KIND, path) not in reasons:
+            waiting.append(ThingId(Jobs.KIND, path))
+            reasons[waiting[-1]] = f"its child, {child}, is stopped"
+    return reasons
