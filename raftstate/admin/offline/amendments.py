@@ -93,6 +93,8 @@ async def _stop_jobs(url: str, saved: SavedRows, finished: dict[ThingId, str], c
     key_rows = [
         (row.key, row.value) for row in saved.page(*prefix_interval(wrapped_keys.PREFIX), -1, keys_only=False)
     ]
+    if saved.key_ids() and not key_rows:
+        return 0  # without the key file, no worker can read the jobs
     async with connect_async(url, timeout=_TIMEOUT_S, keys=False) as raw:
         await raw.put_many(key_rows)
         async with connect_async(url, timeout=_TIMEOUT_S, keys=None if key_rows else False) as scratch:
