@@ -136,6 +136,10 @@ def test_an_owner_s_jobs_come_back_over_changed_and_deleted_ones(site: Site) -> 
                 job.delete()
     site.run("restore", site.backup, "--into", site.url, "--owner", ANN, "--overwrite")
     with site.connect() as store:
+        stopped = list(store.jobs(owner=ANN, status="dead"))
+        assert sorted(job.id.partition("@")[0] for job in stopped) == ["ann unread", "ann yearly"]
+        for job in stopped:
+            job.retry()
         assert seen(store, ANN) == site.before[ANN]
         assert list(store.jobs(labels={"paid": f"{MARK} may"})) == []
         assert len(_label_keys(store)) == 14

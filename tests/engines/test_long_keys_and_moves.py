@@ -11,7 +11,7 @@ import pytest
 
 import raftstate
 from raftstate import Delete, Put, where
-from raftstate.admin.backup import revisions
+from raftstate.admin.backup.into import revisions
 from raftstate.client.api import kv
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.engines.postgres import schema as schemas

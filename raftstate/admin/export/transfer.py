@@ -158,7 +158,7 @@ class Import(NamedTuple):
                 if _has_ttl(entry.thing):
                     report(entry, await self._write_expiring(entry, leases))
                 else:
-                    report(entry, await sharing._write(entry))
+                    report(entry, await sharing.write_thing(entry))
 
         async def write_rows(rows: list[tuple[ExportedThing, RowThing]]) -> None:
             if await self._create([thing for _, thing in rows]):
@@ -230,12 +230,14 @@ class Import(NamedTuple):
             puts = [Put(each.key, each.value, lease=lease, owner=each.owner) for each in change.operations]
             return await send(self.store, Change(change.compares, tuple(puts)), timeout, otherwise)
 
+        leasing = self._replace(store=MiddlewareStore(self.store, with_lease))
         try:
-            return await self._replace(store=MiddlewareStore(self.store, with_lease))._write(entry)
+            return await leasing.write_thing(entry)
         except LeaseNotFoundError:
             return "expired"
 
-    async def _write(self, entry: ExportedThing) -> Outcome:
+    async def write_thing(self, entry: ExportedThing) -> Outcome:
+        """Store one thing, and return its outcome."""
         thing = entry.thing
         attempts = 0
         is_replacement = False

@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 from raftstate._connect import connect_async
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.endings import JOBS, SESSIONS, STOPPED_BY, Endings, with_parents
+from raftstate.admin.backup.into.restore_sealed import NEEDS_KEYS
 from raftstate.admin.backup.layout import BackupRecord
 from raftstate.admin.backup.reader import Selection, read_parts
-from raftstate.admin.backup.restore_sealed import NEEDS_KEYS
 from raftstate.admin.backup.saved_rows import SavedRows, SavedStore
 from raftstate.admin.plural import counted
 from raftstate.client import AsyncClient

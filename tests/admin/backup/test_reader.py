@@ -13,6 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.backup.into.restore_into import restore_into
 from raftstate.admin.backup.layout import (
     BackupRecord,
     Chain,
@@ -27,7 +28,6 @@ from raftstate.admin.backup.layout import (
 )
 from raftstate.admin.backup.locations import open_place
 from raftstate.admin.backup.reader import Selection, read_parts, select, verify
-from raftstate.admin.backup.restore_into import restore_into
 from raftstate.errors import DataLossError, OutOfRangeError, StorageError
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import raftstate
-from raftstate.admin.backup.restore_things import ThingRestorer
+from raftstate.admin.backup.into.restore_things import ThingRestorer
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.models.base.tuples import pack
 from raftstate.models.things.things import Things
@@ -153,7 +153,8 @@ def test_a_restored_parent_gets_the_result_of_its_child(site: Site, child: str) 
     queue.add({"items": ["pen"]}, id="7").send("approval", True)
     JobDriver().run({queue: orders.order}, skip=0)
     site.back_up()
-    JobDriver().run({queue: orders.order, packing: orders.pack})
+    if child == "done":
+        JobDriver().run({packing: orders.pack})
     for job in [queue.job("7"), *(packing.jobs() if child == "deleted" else ())]:
         job.delete()
     site.restore("--only", "job:orders:7")

@@ -15,15 +15,15 @@ from typing import NamedTuple
 
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.endings import JOBS, SESSIONS, Endings
+from raftstate.admin.backup.into.restore_sealed import NEEDS_KEYS, SealedRestorer
+from raftstate.admin.backup.into.restore_things import ThingRestorer
+from raftstate.admin.backup.into.revisions import raise_revision
+from raftstate.admin.backup.into.row_writer import RestoredKeys, RowWriter
 from raftstate.admin.backup.key_file_writer import has_had_keys
 from raftstate.admin.backup.layout import BackupRecord, Chain
 from raftstate.admin.backup.lease_ends import LeaseEnds
 from raftstate.admin.backup.pending import to_record
 from raftstate.admin.backup.reader import Selection, read_parts
-from raftstate.admin.backup.restore_sealed import NEEDS_KEYS, SealedRestorer
-from raftstate.admin.backup.restore_things import ThingRestorer
-from raftstate.admin.backup.revisions import raise_revision
-from raftstate.admin.backup.row_writer import RestoredKeys, RowWriter
 from raftstate.admin.backup.saved_rows import SavedRows, SavedStore
 from raftstate.admin.expiring_keys import RunningLeases
 from raftstate.admin.loss import check_for_loss

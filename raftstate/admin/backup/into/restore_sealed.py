@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raftstate.admin.backup.endings import Endings
-from raftstate.admin.backup.row_writer import RowWriter
+from raftstate.admin.backup.into.row_writer import RowWriter
 from raftstate.admin.backup.saved_rows import SavedRows
 from raftstate.models.base.names import as_async, map_in_batches
 from raftstate.models.base.tuples import Element, pack, unpack

@@ -15,7 +15,7 @@ from typing import Any
 
 from raftstate._util.tasks import cancel_all
 from raftstate.admin.backup.endings import GONE, STOPPED_BY, Endings, finished_as, with_parents
-from raftstate.admin.backup.row_writer import BYTES_AT_ONCE, KEYS_AT_ONCE, RowWriter
+from raftstate.admin.backup.into.row_writer import BYTES_AT_ONCE, KEYS_AT_ONCE, RowWriter
 from raftstate.admin.backup.saved_rows import SavedRows, SavedStore
 from raftstate.client import where
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError, NeededKeyMissingError
