@@ -435,7 +435,6 @@ def test_a_bad_setting_is_named(value, monkeypatch, tmp_path):
 def test_a_test_s_fake_time_is_no_wrong_clock(call, tool, monkeypatch, caplog):
     module = pytest.importorskip(tool)
     monkeypatch.undo()
-    monkeypatch.delenv(OFFSET_VARIABLE)
 
     def at(year):
         moment = datetime(year, 1, 1, tzinfo=UTC)
