@@ -71,7 +71,7 @@ def _chromium(tmp_path_factory):
 
 @pytest.fixture
 def browser(_chromium, server):
-    _chromium.open(server.link)
+    _chromium.open(f"{server.link}&next=/login")  # Home would keep its figures for the test
     _chromium.open("about:blank")
     _chromium.look()
     _chromium.complaints()
