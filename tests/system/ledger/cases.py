@@ -68,6 +68,12 @@ class Case:
         return "cancel" in self.fault
 
     @property
+    def adds_failure(self) -> bool:
+        """Whether a handler gets the error of an added step. `except Exception` also gets a passing one."""
+        is_caught = self.shape.is_naive and self.edited != self.shape.path[0]
+        return self.edit == FAILING or (self.edit == "add a flaky step before" and is_caught)
+
+    @property
     def has_kill(self) -> bool:
         return "kill" in self.fault
 
@@ -201,7 +207,7 @@ def _deploys(shape: Shape) -> Iterator[Case]:
                 continue
             yield replace(case, fault="cancel at", place=wait)
             following = path[path.index(wait) + 1 :]
-            if following and verb_of(following[0]) == "ship":
+            if following and verb_of(following[0]) == "ship" and not (shape.is_naive and case.adds_failure):
                 yield replace(case, fault="cancel at", place=following[0])
         for wait in filter(is_wait, shape.handler):
             yield Case(shape, edit, edited, wait, "cancel at", next(filter(is_wait, path)))

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from tests.system.ledger.cases import FAILING, KILL, LATE_KILLS, Case, is_payment, verb_of
+from tests.system.ledger.cases import KILL, LATE_KILLS, Case, is_payment, verb_of
 
 VERDICTS = ("right", "held", "named", "twice", "excepted", "wrong")
 SOUND = ("right", "held")
@@ -70,7 +70,7 @@ def verdict(case: Case, books: Books) -> str:
     found = list(problems(case, books))
     if not found:
         return "held" if books.was_held else "right"
-    may_be_named = (case.has_cancel and case.shape.is_naive) or case.edit == FAILING or case.deploy == KILL
+    may_be_named = (case.has_cancel and case.shape.is_naive) or case.adds_failure or case.deploy == KILL
     untold = [each for each in found if not (may_be_named and _is_named(case, each, books))]
     repeated = Problem(f"{case.edited} twice", case.edited)
     if case.edit == "rename" and repeated in found and set(untold) <= {repeated}:
@@ -137,7 +137,7 @@ def _wrong_end(case: Case, books: Books) -> Iterator[Problem]:
         is_planned = books.status == "dead" and case.shape.dies_of in books.error
     else:
         is_planned = books.status == "done" or (books.status == "cancelled" and books.is_cancelled)
-    if not (is_planned or (books.is_sold_out and books.error.endswith(": sold out"))):
+    if not (is_planned or (books.is_sold_out and books.error.endswith((": sold out", ": look flaky")))):
         yield Problem(f"the job is {books.status}: {books.error:.200}".removesuffix(": "))
 
 

@@ -138,7 +138,7 @@ class World:
             await self._outlast_fault(life)
 
         fails = call == SOLD_OUT or (self.attempts[call] == 1 and call in (FLAKY, *case.shape.fails))
-        books.is_sold_out |= call == SOLD_OUT
+        books.is_sold_out |= call in (SOLD_OUT, FLAKY) and case.adds_failure
         self.tell(f"  {call}{' fails' * fails}, key {key[:8]}")
         if not fails and verb_of(call) != "look":
             books.effects.setdefault(key, call)

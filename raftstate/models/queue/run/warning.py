@@ -112,7 +112,7 @@ def of_interrupted(names: list[str]) -> str:
     return _format([_interrupted(names)])
 
 
-def of_unreached_cancel(history: History) -> str:
+def of_unreached_cancel(history: History, has_lost_try: bool) -> str:
     """Return the warning for a job that has died before a call could raise its tidy cancel; empty: none."""
     calls = finished_calls(history)
     if not calls:
@@ -120,7 +120,8 @@ def of_unreached_cancel(history: History) -> str:
     # A step may be a refund after an error, so this only says what has run.
     steps = format_names([call.name for call in calls if call.last("step")], NAMES_WARNED)
     children = format_names([call.name for call in calls if not call.last("step")], NAMES_WARNED)
-    text = "its work may not have been undone: each try has failed before a call could raise the cancel"
+    work = f"its work and {_UNNAMED}" if has_lost_try else "its work"
+    text = f"{work} may not have been undone: each try has failed before a call could raise the cancel"
     return text + f". Finished steps: {steps}" * bool(steps) + f". Children: {children}" * bool(children)
 
 
