@@ -77,7 +77,9 @@ def verdict(case: Case, books: Books) -> str:
         return "twice"
     if not untold:
         return "named"
-    is_held_for_good = books.status == HELD_FOR_GOOD and case.shape.exception != "tasks that are done"
+    # Once an edit has let another task win a race, no rollback undoes it. The hold keeps it from paying.
+    may_stay_held = case.shape.exception == "tasks that are done" or case.edited in case.shape.racing
+    is_held_for_good = books.status == HELD_FOR_GOOD and not may_stay_held
     if books.mishap or is_held_for_good:
         return f"wrong: {found[0].why}"
     return f"{'excepted' if is_excepted(case) else 'wrong'}: {found[0].why}"

@@ -166,6 +166,8 @@ def _recorded_steps(
     if _has_got_error(run) and not (has_failed and run.calls.journal.record.has_lagged):
         missed = missed_steps(run, history)
         yield missed, f"the function has not come to the finished {format_names(missed)}"
+        if missed and run.claim.record.has_lost_try:
+            yield None, "that try may have come further"
     if has_failed or run.calls.cancels.is_told:  # then unchanged code may end before such a step
         running = [step for step in running if not has_timed_out(run.claim.record, step)]
     yield _interrupted(list({step.name: None for step in running if not _is_replayed(run, history, step)}))

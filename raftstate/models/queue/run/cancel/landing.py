@@ -110,7 +110,8 @@ async def _meet_deploy(run: JobRun, call: Call) -> None:
         return
     unreplayed = await unreplayed_calls(run)
     # An interrupted payment has no place in the order. A listed wait was open beside it, and is not new.
-    if is_whole and not unreplayed and not (call.waits and call.key in call.journal.record.listed):
+    is_old_wait = call.kind not in WORK and call.key in call.journal.record.listed
+    if is_whole and not unreplayed and not is_old_wait:
         unreplayed = await payments.missed_by(run, call)
     if not unreplayed:
         return

@@ -73,6 +73,10 @@ class Payments:
     earlier: dict[str, _Payment]
     waived: list[bytes]
 
+    def __post_init__(self) -> None:
+        self._left = list(self.earlier.values())
+        """Those that may still be missed. Without this, each new step would go through all earlier ones."""
+
     def missed(self, call: Call | None = None) -> list[str]:
         """Return the missed payments that keep a call from paying; None: the job from ending.
 
@@ -100,11 +104,12 @@ class Payments:
 
     def _unreached(self) -> Iterator[_Payment]:
         calls = self.run.calls
-        began = set(calls.order.began.copy())
-        began |= {name[:NAME_LENGTH_MAX] for name in began if len(name) > NAME_LENGTH_MAX}
-        left = [it for it in self.earlier.values() if it.name not in began and it.call not in began]
+        self._left = left = [it for it in self._left if not self._is_behind(it)]
         if not left:
             return
+        began = set(calls.order.began.copy())
+        began |= {name[:NAME_LENGTH_MAX] for name in began if len(name) > NAME_LENGTH_MAX}
+        left = [it for it in left if it.name not in began]  # an interrupted step's name may be cut
         # Only the calls within a step can tell whether it still comes to its inner steps.
         passed = began - {each.name for each in open_steps.get()}
         listed = {name_in(key) for key in calls.journal.record.listed}
@@ -117,6 +122,12 @@ class Payments:
             )
             if each.around.isdisjoint(passed) and each.name not in inner and not is_given_up:
                 yield each
+
+    def _is_behind(self, payment: _Payment) -> bool:
+        """Return whether this run has come to a payment, or has replayed a finished step around it."""
+        began = self.run.calls.order.began
+        outer = (self.history.get(name) for name in payment.around if name in began)
+        return payment.name in began or payment.call in began or any(it and it.last("step") for it in outer)
 
     def moved_into(self, step: str, inner: list[str]) -> tuple[str, ...]:
         """Return those of a step's inner calls that are payments from outside of it."""
