@@ -505,6 +505,29 @@ async def test_a_step_stays_cut_once_its_handler_has_made_a_call(store, bank, mo
     assert (job.status, effects) == ("done", ["refund"])
 
 
+async def test_a_step_that_has_returned_after_its_cut_does_not_run_again(store, bank, monkeypatch) -> None:
+    monkeypatch.setattr(cuts, "_MARGIN_S", 0)
+    attempts = []
+
+    async def ship():
+        attempts.append("ship")
+        await asyncio.sleep(60 if len(attempts) == 1 else 0)
+
+    @version
+    async def order(job: raftstate.AsyncJobContext) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None if attempts else 0.5):
+                await job.step("ship", ship)
+        await job.step("note", str)
+        if len(attempts) == 1:
+            await job.step("ship", ship)
+        await job.receive(A)
+
+    job = await deployed(store, order, order)
+
+    assert (job.status, attempts) == ("done", ["ship", "ship"])
+
+
 # ---- how long an id stays taken
 
 
