@@ -188,7 +188,7 @@ class FakeClient:
     def scan(self, start: bytes | None, end: bytes | None, **options: Any) -> Iterator[KeyValue]:
         self._fail()
         self.calls.append((start, end, options))
-        return iter([self.rows[key] for key in sorted(self.rows)])
+        return iter([self.rows[key] for key in sorted(self.rows) if start is None or key >= start])
 
     def txn(self) -> FakeTxn:
         return FakeTxn(self)

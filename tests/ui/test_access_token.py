@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 import time
+from unittest import mock
 from urllib.parse import urlencode
 
 import pytest
-import time_machine
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -72,5 +72,5 @@ async def test_a_login_by_the_link_ends_and_is_good_for_one_port():
     cookie = response.headers["set-cookie"].partition(";")[0]
     assert guard.is_logged_in(request(cookie))
     assert not other.is_logged_in(request(cookie.replace("ui_1=", "ui_2=")))
-    with time_machine.travel(time.time() + LOGIN_S + 1):
+    with mock.patch("time.time", return_value=time.time() + LOGIN_S + 1):
         assert not guard.is_logged_in(request(cookie))

@@ -34,7 +34,7 @@ spec:
                 - --full-every={{ . }}
                 {{- end }}
                 {{- if not $backup.withUsers }}
-                - --without-users
+                - --open
                 {{- end }}
                 {{- if and $backup.to $backup.serviceAccount }}
                 - --machine-identity

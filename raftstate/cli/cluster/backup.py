@@ -65,7 +65,7 @@ def backup(
     keep: Annotated[int | None, typer.Option(min=1, show_default="all")] = None,
     full: bool = False,
     full_every: Annotated[str | None, typer.Option(metavar="TIME", show_default="when needed")] = None,
-    with_users: Annotated[bool, typer.Option("--with-users/--without-users")] = True,
+    with_users: Annotated[bool, typer.Option("--with-users/--open")] = True,
     machine_identity: MachineIdentityOption = False,
 ) -> None:
     """Back up a store's data while it runs.
@@ -162,7 +162,7 @@ def backup(
         )
     if every or follow or keep or full or full_every or not with_users:
         raise InvalidArgumentError(
-            f"`backup {to}` does not take --every, --follow, --keep, --full, --full-every or --without-users"
+            f"`backup {to}` does not take --every, --follow, --keep, --full, --full-every or --open"
         )
     catalog = Catalog(open_place(place, machine_identity=machine_identity))
     if to == "list":

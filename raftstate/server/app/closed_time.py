@@ -5,9 +5,13 @@ lease clock has missed. A node of `serve` leaves it out: its clients can't renew
 
 The first opening writes its time into the file `leases-run-since`, and only later time counts. So a folder
 without that file loses no key at once: one that was restored, or one whose leases have stood still so far.
+The file also follows the entries' times, because a clock that is behind takes those back. The time up to them
+must not count twice.
 """
 
 from __future__ import annotations
+
+from pathlib import Path
 
 from raftstate._util.logs import get_logger
 from raftstate.errors import StorageError
@@ -18,6 +22,8 @@ from raftstate.server.storage.files import durable_write, read_checksummed, with
 log = get_logger(__name__)
 
 SINCE = "leases-run-since"
+_FOLLOW_MS = 3_600_000
+"""How far the file may lag behind the entries. Most openings then write nothing."""
 
 
 def count_closed_time(stores: Stores, driver: Driver) -> int:
@@ -26,12 +32,18 @@ def count_closed_time(stores: Stores, driver: Driver) -> int:
     path = stores.directory.path / SINCE
     since = read_checksummed(path)
     if not since:
-        try:
-            durable_write(path, with_checksum(b"%d" % now_ms))
-        except StorageError as error:  # a full folder must open, so that its keys can be deleted
-            log.warning("leases will stand still while the folder is closed", reason=str(error))
+        _write(path, now_ms)
         return 0
     stamp = driver.last_stamp()
+    if stamp.wall_clock_ms > int(since) + (0 if now_ms < stamp.wall_clock_ms else _FOLLOW_MS):
+        _write(path, stamp.wall_clock_ms)
     closed_ms = max(0, now_ms - max(stamp.wall_clock_ms, int(since)))
     driver.lease_clock.raise_to(stamp.lease_clock_ms + closed_ms)
     return closed_ms
+
+
+def _write(path: Path, time_ms: int) -> None:
+    try:
+        durable_write(path, with_checksum(b"%d" % time_ms))
+    except StorageError as error:  # a full folder must open, so that its keys can be deleted
+        log.warning("can't note from when leases run while the folder is closed", reason=str(error))

@@ -86,11 +86,11 @@ def test_each_of_three_restored_nodes_is_closed(closed: Closed) -> None:
 
 @pytest.mark.gate
 def test_an_earlier_time_has_its_own_data_and_the_newest_users(closed: Closed) -> None:
-    closed.back_up("--without-users")
+    closed.back_up("--open")
     catalog = Catalog(open_place(str(closed.folder / "backup")))
     [first] = catalog.chains()
     assert (first.format_version, first.users) == (1, None)
-    closed.back_up("--full", "--without-users")
+    closed.back_up("--full", "--open")
     closed.owner.put("jobs/1", b"second")
     new = closed.owner.rotate_token("bob")
     closed.back_up()
@@ -119,7 +119,7 @@ def test_the_right_to_all_keys_saves_no_hashes_and_restores_a_closed_cluster(clo
 def test_a_location_with_users_refuses_a_backup_that_would_lose_them(closed: Closed) -> None:
     closed.back_up()
     assert "needs the right `backup`" in closed.back_up(user="app", code=1)
-    assert "leave out --without-users" in closed.back_up("--without-users", code=1)
+    assert "leave out --open" in closed.back_up("--open", code=1)
     assert "It is closed, and has 4 users" in closed.restore("--port", 0)
 
 

@@ -164,6 +164,32 @@ def test_no_time_counts_before_the_first_opening_that_counts_it(
     assert found == [1, 1, 0]
 
 
+def test_no_time_counts_twice_after_a_clock_that_was_behind(folder: Folder) -> None:
+    folder.status()
+    with folder.connect(after_s=100_000) as store:
+        store.put("code", b"", ttl=1_000)
+    for after_s in (-500_000, 500_000):
+        with folder.connect(after_s=after_s) as store:
+            store.put("other", b"")
+            assert store.get("code") is not None
+
+
+@pytest.mark.gate
+def test_no_time_counts_twice_after_a_recovery(folder: Folder, run) -> None:
+    folder.status()
+    with folder.connect(after_s=100_000) as store:
+        store.put("damaged", SECRET)
+        store.put("code", b"", ttl=1_000)
+    folder.status()
+    for path in (each for each in folder.path.glob("data/state-*/*") if SECRET in each.read_bytes()):
+        path.write_bytes(path.read_bytes().replace(SECRET, SECRET.upper()))
+
+    assert run("recover", folder.path, "--accept-loss").code == 0
+
+    with folder.connect() as store:
+        assert store.get("code") is not None
+
+
 @pytest.fixture
 def scrubbed_slowly(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> Folder:
     """A pass over its rows takes many programs."""

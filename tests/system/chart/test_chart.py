@@ -86,7 +86,7 @@ def test_a_backup_that_hangs_does_not_hold_up_all_later_ones() -> None:
 
 @pytest.mark.parametrize(
     ("value", "flags"),
-    [("fullEvery=", []), ("fullEvery=7d", ["--full-every=7d"]), ("withUsers=false", ["--without-users"])],
+    [("fullEvery=", []), ("fullEvery=7d", ["--full-every=7d"]), ("withUsers=false", ["--open"])],
 )
 def test_values_become_options_of_the_backup(value: str, flags: list[str]) -> None:
     job = render(f"tls.enabled=false,backup.claim=backups,backup.{value}")["CronJob", BACKUP]
