@@ -14,9 +14,10 @@ from itertools import repeat
 from raftstate.client import AsyncClient
 from raftstate.client.api.expiring import PUTS_PER_LEASE
 from raftstate.client.connection.engine import engine_of
-from raftstate.errors import LeaseNotFoundError
+from raftstate.errors import LeaseNotFoundError, PermissionDeniedError
 from raftstate.models.base.records import earlier_ms, later_ms
 from raftstate.models.base.store import Store
+from raftstate.models.base.tuples import format_key
 from raftstate.protocol.limits import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN
 
 _MODELS = b"\x07"
@@ -34,21 +35,26 @@ class RunningLeases:
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
-        self._ends_ms: dict[int, int | None] = {}
+        self._ends_ms: dict[int, int] = {}
 
-    async def end_ms(self, key: bytes, lease: int) -> int | None:
-        """Return when a key's lease ends; 0: it has ended; None: it is another user's, and hidden."""
+    async def end_ms(self, key: bytes, lease: int) -> int:
+        """Return when a key's lease ends; 0: it has ended. Raises `PermissionDeniedError` if it is hidden."""
         if lease not in self._ends_ms:
             self._ends_ms[lease] = await self._ask(key, lease)
         return self._ends_ms[lease]
 
-    async def _ask(self, key: bytes, lease: int) -> int | None:
+    async def _ask(self, key: bytes, lease: int) -> int:
         client = self._client
         try:
             status = await client.lease(id=lease).time_to_live()
         except LeaseNotFoundError:
             pair = await client.get(key) if engine_of(client.endpoints).has("users") else None
-            return None if pair is not None and pair.lease == lease else 0
+            if pair is None or pair.lease != lease:
+                return 0
+            raise PermissionDeniedError(
+                f"the key {format_key(key)} has another user's lease. To copy it, use a token with the right"
+                " `r` for all keys, or `rw` if the nodes run 0.8.0"
+            ) from None
         return later_ms(client) + math.ceil(status.remaining_s * 1_000)
 
 

@@ -106,6 +106,19 @@ def check_keys(copy: raftstate.Client, wanted: dict[bytes, tuple[Any, ...]]) -> 
         assert end_s - 5 <= found[key][2] <= end_s + slack_s
 
 
+@pytest.mark.gate
+@pytest.mark.parametrize("seed", [0])
+@pytest.mark.parametrize(("way", "right"), [("move", "r"), ("import", "r"), ("import", "backup")])
+def test_a_reader_of_all_keys_copies_the_ttls_of_others(
+    copier: Copier, monkeypatch: pytest.MonkeyPatch, way: str, right: str
+) -> None:
+    store = copier.open(copier.url).store
+    put_keys(store, random.Random(0))
+    copier.owner.set_role("reader", [right])
+    monkeypatch.setenv("RAFTSTATE_TOKEN", copier.owner.add_user("rob", ["reader"]))
+    check_keys(copier.copy(way, "copy").store, own_keys(store))
+
+
 def token_of(store: raftstate.Client) -> int:
     with store.lock("reports", timeout=30) as lock:
         return lock.token

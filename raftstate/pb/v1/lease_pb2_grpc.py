@@ -90,7 +90,7 @@ class LeaseServicer:
 
     def List(self, request, context):
         """Returns all leases, page by page. In a cluster with users, users see only their own leases, unless they may read
-        and write all keys.
+        all keys.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

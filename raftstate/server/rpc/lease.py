@@ -89,8 +89,7 @@ class LeaseHandlers:
             limit = min(request.limit or LEASES_PAGE_MAX, LEASES_PAGE_MAX)
             current_caller.get().answer.require(list_bytes(min(limit, self._service.lease_count)))
             rights = await current_caller.get().rights()
-            sees_all = rights is None or rights.has_all_keys or "backup" in rights.operations
-            owner = None if rights is None or sees_all else rights.user
+            owner = None if rights is None or _sees_all(rights) else rights.user
             leases, more = await reader.leases(above=request.above, limit=limit, owner=owner)
             head = read_header(self._service, reader)
         return lease_pb2.LeaseListResponse(header=head, more=more, leases=map(_fields, leases))
@@ -135,13 +134,18 @@ def _fields(lease: LeaseStatus) -> dict[str, Any]:
     return {name: getattr(lease, name) for name in ("id", "ttl_ms", "remaining_ms", "key_count")}
 
 
+def _sees_all(rights: Rights) -> bool:
+    """Return whether a user may read every key. A copy of the keys needs the ends of their leases."""
+    return rights.keys[READ].prefixes == (b"",)
+
+
 async def _may_see(rights: Rights | None, lease: LeaseStatus, reader: LocalReader) -> bool:
     """Return whether a caller may know of a lease.
 
     A lease that was granted before the cluster had users has no owner. It is shown to users who may read all
     its keys, and to users who may write all of them, because a renewal would make it theirs.
     """
-    if rights is None or rights.has_all_keys or lease.owner == rights.user:
+    if rights is None or _sees_all(rights) or lease.owner == rights.user:
         return True
     found = None if lease.owner else await reader.lease(lease.id, keys_bytes_max=KEYS_BYTES_MAX)
     if found is None:

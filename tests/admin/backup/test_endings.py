@@ -161,6 +161,9 @@ def test_a_key_with_another_user_s_lease_is_not_dropped_in_silence(
 ) -> None:
     with raftstate.connect(closed.address, token=closed.tokens["app"]) as app:
         app.put("jobs/2", b"", ttl=3_600)
+    closed.owner.set_role("jobs", ["rw jobs/", r"r \x07"])
     monkeypatch.setenv("RAFTSTATE_TOKEN", closed.tokens["bob"])
-    options = "--model", "keys", "--name", "jobs/2", "--url", closed.address
-    assert "keys with another user's lease" in done(closed.run("export", "-", *options))
+    export = "export", "-", "--model", "keys", "--name", "jobs/2", "--url", closed.address
+    move = "restore", f"raftstate://{closed.address}", "--into", f"sqlite:///{closed.folder}/new.db"
+    for command in export, (*move, "--prefix", "jobs/"):
+        assert "the right `r` for all keys" in done(closed.run(*command), 1)

@@ -16,7 +16,6 @@ from raftstate.errors import InvalidArgumentError, LeaseNotFoundError, NeededKey
 from raftstate.models.base.change import batches
 from raftstate.models.base.records import earlier_ms
 from raftstate.models.base.store import Row
-from raftstate.models.base.tuples import format_key
 from raftstate.protocol import wrapped_keys
 from raftstate.protocol.limits import key_bytes_max
 
@@ -58,7 +57,7 @@ class RestoredKeys:
     failed: list[str] = field(default_factory=list)
 
 
-LeaseEnd = Callable[[bytes, int], Awaitable[int | None]]
+LeaseEnd = Callable[[bytes, int], Awaitable[int]]
 """Tells when a key's lease ends in the source; see `RunningLeases.end_ms`."""
 
 
@@ -98,14 +97,10 @@ class RowWriter:
             ends_ms = [await self.lease_end(row.key, row.lease) if row.lease else 0 for row in batch]
             await asyncio.gather(*map(self._write, batch, ends_ms))
 
-    async def _write(self, row: Row, end_ms: int | None) -> None:
+    async def _write(self, row: Row, end_ms: int) -> None:
         """Write a row. One with a lease gets a new one, which ends at the same time."""
         if not row.lease:
             await self.write_together([row], row.key)
-        elif end_ms is None:
-            self.done.failed.append(
-                f"key {format_key(row.key)}: its lease is another user's; use a token that may read all keys"
-            )
         elif end_ms <= earlier_ms(self.client):
             self.done.expired += 1
         elif not self.overwrite and await self.client.get(row.key) is not None:
