@@ -25,6 +25,8 @@ from tests.support.commands import Run
 WAYS = "new cluster", "restore into", "move", "import"
 STRANGER = "token-of-nobody"
 TTLS_S = 3_600, 86_400, 30 * 86_400, 4e8
+EARLY_S_MAX = 1.5
+"""How exactly the end of a lease can be measured."""
 
 
 class Copier:
@@ -99,11 +101,13 @@ def own_keys(store: raftstate.Client) -> dict[bytes, tuple[Any, ...]]:
 
 
 def check_keys(copy: raftstate.Client, wanted: dict[bytes, tuple[Any, ...]]) -> None:
+    began_s = time.time()
     found = own_keys(copy)
+    early_s = EARLY_S_MAX + time.time() - began_s
     assert {key: each[:2] for key, each in found.items()} == {key: each[:2] for key, each in wanted.items()}
     for key, (*_, end_s) in wanted.items():
         slack_s = end_s and 120 + (end_s - time.time()) / 200
-        assert end_s - 5 <= found[key][2] <= end_s + slack_s
+        assert end_s - early_s <= found[key][2] <= end_s + slack_s
 
 
 @pytest.mark.gate
@@ -137,7 +141,10 @@ def test_a_copy_has_everything_and_undoes_nothing(copier: Copier, seed: int) -> 
     things.fill(store, "cy")
     random_work.work(source, draw, 15)
     put_keys(store, draw)
+    lease = store.lease(300, give_up=False).grant()
+    store.put("own/renewed", b"", lease=lease.id)
     copier.back_up()
+    renewed_at = time.monotonic() + 3 * EARLY_S_MAX
     random_work.work(source, draw, 15)
     put_keys(store, draw)
     store.queue("q").add(id="last", group="c")
@@ -146,6 +153,8 @@ def test_a_copy_has_everything_and_undoes_nothing(copier: Copier, seed: int) -> 
     with store.session() as lasting:
         lasting.log_in("bob")
     token = token_of(store)
+    time.sleep(max(0, renewed_at - time.monotonic()))
+    lease.renew()
     revision = store.put("jobs/1", b"first").revision
     copier.back_up()
     then, keys = random_work.seen(source), own_keys(store)

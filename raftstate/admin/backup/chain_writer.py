@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from copy import copy
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -28,6 +28,7 @@ from raftstate.admin.backup.layout import (
     changes_name,
     pack,
 )
+from raftstate.admin.backup.lease_ends import HELD_TTL_MS_MAX
 from raftstate.admin.backup.locations import Files, run_to_end
 from raftstate.admin.backup.pending import PendingChanges, memory_bytes
 from raftstate.admin.backup.proof import Marks, count_keys
@@ -42,6 +43,8 @@ PART_BYTES = 16 << 20
 """A part is complete when its records take this much memory. So several parts fit into memory, and little is
 repeated after a lost connection.
 """
+_END_SLACK_MS = 1_000
+"""A part with changes records ends this much later, so that the next listing doesn't seem to move them."""
 
 
 class Progress(NamedTuple):
@@ -218,6 +221,10 @@ class ChainWriter:
 
     # ---- changes
 
+    async def has_renewals(self, chain: Chain) -> bool:
+        """Return whether a chain lacks the end of a lease. Short leases are renewed too often to count."""
+        return await self._parts.has_renewals(chain)
+
     async def store_up_to(self, chain: Chain, mark: Mark) -> Chain:
         """Add all changes up to a mark to a chain, and return the extended chain.
 
@@ -258,7 +265,7 @@ class ChainWriter:
             raise DataLossError(f"the store's history has lost changes up to revision {last:,}")
         versions = [each.version for each in records]  # 1: a new key; 0: a deletion
         added_keys = chain.added_keys + versions.count(1) - versions.count(0)
-        ttls = await self._parts.ttls_of(records, mark.revision)
+        ttls, ends_ms = await self._parts.leases_of_changes(chain, records)
         moments, time_ms = await times.take(last)
         kept = chain.changes
         # One more record, so that the size is not 0 if the revisions changed nothing.
@@ -271,11 +278,13 @@ class ChainWriter:
             records = [*earlier.records, *records]
             moments = [*earlier.times, *moments]
             ttls = earlier.leases | ttls
+            ends_ms = (earlier.ends_ms or {}) | ends_ms
             first = kept[-1].first
             kept = kept[:-1]
             size += earlier_size
-        part = Part(records, ttls, moments)
+        part = Part(records, ttls, moments, ends_ms)
         note = await self._parts.store(chain, changes_name(last, chain.writer), part, first, last, time_ms)
+        self._parts.note_ends(chain, note, ends_ms)
         stored = self.keys.stamp(replace(chain, changes=(*kept, note), mark=mark, added_keys=added_keys))
         stored = await self.save(_fit_format(stored, records))
         await self.remove([chain.path(part) for part in chain.changes[len(kept) :]])
@@ -296,10 +305,8 @@ class PartWriter:
     """The times to live of leases, in ms, by their ids."""
     _ends_ms: dict[int, int] = field(default_factory=dict)
     """When the leases of the last listing end, by their ids."""
-    _listed_revision: int = 0
-    """The leases were listed after this revision. Those of its records that were not found have ended, so
-    listing all leases again for each part would be in vain.
-    """
+    _recorded: tuple[PartNote | None, dict[int, int]] = field(default_factory=lambda: (None, {}))
+    """The last part with changes that this has written, and the ends that its chain has up to there."""
     _base_revision: int = 0
     """The last base for which the leases were listed."""
 
@@ -327,30 +334,48 @@ class PartWriter:
 
         return await run_to_end(write)
 
-    async def ttls_of(self, records: Iterable[BackupRecord], revision: int) -> dict[int, int]:
-        """Return the times to live, in ms, of the leases that records name. Leases that ended before this
-        could read them are left out.
-
-        `revision`: one that the store has reached, and that no record is newer than.
-        """
-        lease_ids = {record.lease for record in records} - {0}
-        if lease_ids - self._ttls.keys() and revision > self._listed_revision:
-            await self._list_leases(revision, lease_ids)
-        return {id: self._ttls[id] for id in sorted(lease_ids) if id in self._ttls}
-
     async def base_part(self, records: list[BackupRecord], revision: int) -> Part:
         """Return a part of the base of a revision, with its leases."""
         lease_ids = {record.lease for record in records} - {0}
         if lease_ids and revision != self._base_revision:
-            await self._list_leases(revision, lease_ids)  # known ones may have been renewed
+            await self._list_leases(lease_ids)
             self._base_revision = revision
-        ttls = await self.ttls_of(records, revision)
+        ttls = self._ttls_of(lease_ids)
         return Part(records, ttls, ends_ms={id: self._ends_ms.get(id, 0) for id in ttls})
 
-    async def _list_leases(self, revision: int, kept_ids: set[int]) -> None:
+    async def leases_of_changes(
+        self, chain: Chain, records: list[BackupRecord]
+    ) -> tuple[dict[int, int], dict[int, int]]:
+        """Return `leases` and `ends_ms` for a chain's next part."""
+        lease_ids = {record.lease for record in records}
+        await self._list_leases(lease_ids)
+        return self._ttls_of(lease_ids), self._moved_ends(chain)
+
+    async def has_renewals(self, chain: Chain) -> bool:
+        """See `ChainWriter.has_renewals`."""
+        await self._list_leases(self._ttls.keys())
+        return any(self._ttls[id] > HELD_TTL_MS_MAX for id in self._moved_ends(chain))
+
+    def note_ends(self, chain: Chain, note: PartNote, ends_ms: dict[int, int]) -> None:
+        """Remember the ends in a chain's next part."""
+        recorded = self._recorded_in(chain) | ends_ms
+        self._recorded = note, {id: recorded[id] for id in self._ends_ms}
+
+    def _recorded_in(self, chain: Chain) -> dict[int, int]:
+        note, ends_ms = self._recorded
+        return ends_ms if note == chain.parts[-1] else {}
+
+    def _moved_ends(self, chain: Chain) -> dict[int, int]:
+        recorded = self._recorded_in(chain)
+        return {id: end + _END_SLACK_MS for id, end in self._ends_ms.items() if end > recorded.get(id, 0)}
+
+    def _ttls_of(self, lease_ids: set[int]) -> dict[int, int]:
+        """Leases that ended before this could read them are left out."""
+        return {id: self._ttls[id] for id in sorted(lease_ids) if id in self._ttls}
+
+    async def _list_leases(self, kept_ids: Collection[int]) -> None:
         leases = await self._client.leases()
         now_ms = later_ms(self._client)
         present = {lease.id: round(lease.ttl_s * 1_000) for lease in leases}
         self._ttls = {id: ttl for id, ttl in self._ttls.items() if id in kept_ids} | present
         self._ends_ms = {lease.id: now_ms + math.ceil(lease.remaining_s * 1_000) for lease in leases}
-        self._listed_revision = max(revision, self._listed_revision)

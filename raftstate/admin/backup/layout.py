@@ -99,8 +99,9 @@ class Part(msgspec.Struct, array_like=True, frozen=True):
     """The content of a part.
 
     `leases`: the time to live, in ms, of each lease that the records name. `times`: when some of the part's
-    revisions existed. `ends_ms`: when these leases end unless they are renewed, in ms since 1970. None: it is
-    a part with changes, or the file lacks this field.
+    revisions existed. `ends_ms`: when leases end unless they are renewed, in ms since 1970. A part of the
+    base has those of its own leases. A part with changes has at least all that are new or have moved since
+    the earlier parts. None: the file lacks this field.
     """
 
     records: list[BackupRecord]

@@ -197,7 +197,7 @@ def read_parts(
             records = [record for record in records if not record.key.startswith(PREFIX)]
         part = msgspec.structs.replace(part, records=records)
         if leases is not None:
-            leases.add(note, part, is_base=note.last == selection.chain.base_revision)
+            leases.add(note, part)
         yield part
 
 
@@ -245,7 +245,8 @@ def _read_changes(catalog: Catalog, chain: Chain, done: int, last: int) -> Itera
             continue
         _check_changes(chain, note, part.records, min(done, note.first - 1) if is_merged else done)
         if note.first <= done:
-            part = Part([each for each in part.records if each.mod_revision > done], part.leases, part.times)
+            records = [each for each in part.records if each.mod_revision > done]
+            part = msgspec.structs.replace(part, records=records)
         yield note, part
         done = note.last
         is_merged = False

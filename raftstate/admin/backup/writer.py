@@ -60,6 +60,8 @@ history.
 """
 PROBE_S = 3_600.0
 """Between two backups, the parts are probed this often."""
+RENEWALS_S = 5.0
+"""While no key changes, leases are checked for renewals at most this often."""
 LOCK_TTL_S = 10.0
 """When a backup is killed, its place stays locked for this time."""
 LOCK_WAIT_S = 3 * LOCK_TTL_S
@@ -193,6 +195,7 @@ class Backup:
         end_at = loop.time() + for_s
         overdue_at = loop.time() + STORE_S
         probe_at = loop.time() + PROBE_S
+        renewals_at = loop.time() + RENEWALS_S
         async with PendingChanges(self._client) as pending:
             await pending.read_after(chain.last)
             while True:
@@ -203,7 +206,11 @@ class Backup:
                     await pending.wait(until=store_at)
                 is_last = loop.time() >= end_at
                 is_overdue = pending.revision > chain.last and loop.time() >= overdue_at
-                if pending.has_news(chain.last) or is_overdue or is_full(pending):
+                is_due = pending.has_news(chain.last) or is_overdue or is_full(pending)
+                if not is_due and loop.time() >= renewals_at:  # the watch doesn't show them
+                    is_due = await self._chains.has_renewals(chain)
+                    renewals_at = loop.time() + RENEWALS_S
+                if is_due:
                     chain = await self._chains.store_pending(chain, await self._marks.put(), pending)
                     overdue_at = loop.time() + STORE_S
                 else:

@@ -17,10 +17,11 @@ from raftstate._connect import connect, connect_async
 from raftstate.admin.backup import chain_writer, writer
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain, Part
+from raftstate.admin.backup.lease_ends import LeaseEnds
 from raftstate.admin.backup.locations import Files, open_place
 from raftstate.admin.backup.reader import read_parts, select, verify
 from raftstate.admin.backup.writer import Backup, begin_backup
-from raftstate.client import AsyncClient, AsyncLock, LeaseStatus, Put
+from raftstate.client import AsyncClient, AsyncLock, Put
 from raftstate.errors import (
     DataLossError,
     FailedPreconditionError,
@@ -175,26 +176,34 @@ async def test_a_backup_waits_longer_for_a_cluster_that_has_answered(
         assert client.timeout_s == used_s
 
 
+def end_ms(files: Files, lease: int) -> int:
+    """Return when a lease ends, according to the newest backup."""
+    catalog = Catalog(files)
+    selection = select(catalog)
+    ends = LeaseEnds(selection.revision)
+    list(read_parts(catalog, selection, leases=ends))
+    return ends.end_ms(lease)
+
+
 @pytest.mark.gate
-async def test_leases_are_only_read_if_new_changes_name_unknown_ones(
+async def test_a_renewal_is_followed_without_any_write(
     client: AsyncClient, files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked, leases = [], client.leases
-
-    async def count() -> list[LeaseStatus]:
-        asked.append(True)
-        return await leases()
-
-    monkeypatch.setattr(client, "leases", count)
+    monkeypatch.setattr(writer, "RENEWALS_S", 0.1)
+    renewed, other = [await client.lease(600, give_up=False).grant() for _ in range(2)]
+    await client.put("a", b"", lease=renewed.id)
+    await client.put("b", b"", lease=other.id)
     async with begin_backup(client, files) as backup:
-        await backup.take()
-        async with client.lease(60) as lease:
-            await client.put("a", b"1", lease=lease)
-        await backup.take()
-        known = len(asked)
-        await client.put("b", b"1")
-        await backup.take()  # merges the last part, which names the lease, with the new change
-    assert len(asked) == known > 0
+        chain = await backup.follow(await backup.take(), for_s=3, store_s=0.1)
+        others_ms, wanted_ms = end_ms(files, other.id), time.time() * 1_000 + 600_000
+        await renewed.renew()
+        chain = await backup.follow(chain, for_s=0.5, store_s=0.1)
+        assert end_ms(files, renewed.id) >= wanted_ms
+        assert await backup.follow(chain, for_s=0.5, store_s=0.1) == chain
+        for _ in range(4):  # parts are merged
+            await backup.take()
+    assert end_ms(files, renewed.id) >= wanted_ms
+    assert end_ms(files, other.id) == others_ms < wanted_ms
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ import pytest
 
 import raftstate
 from raftstate.admin.backup import chain_writer
-from raftstate.admin.backup.layout import BackupRecord, Moment, Part, PartNote
+from raftstate.admin.backup.layout import Moment, Part, PartNote
 from raftstate.admin.backup.lease_ends import LeaseEnds
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.testing import JobDriver
@@ -147,12 +147,33 @@ async def _an_hour_ago(_: Any) -> Moment:
     return Moment(0, round(time.time() * 1_000) - 3_600_000)
 
 
-def test_a_lease_ends_a_ttl_after_its_last_put_unless_it_has_outlived_that() -> None:
-    note = PartNote(name="", first=1, last=9, records=0, bytes=0, content_bytes=0, sha256="", time_ms=9_000)
-    records = [BackupRecord(b"k", b"", 2, 2, 1, lease) for lease in (1, 2, 3)]
-    ends = LeaseEnds(9)
-    ends.add(note, Part(records, {1: 60_000, 2: 1_000}, [Moment(1, 1_000), Moment(3, 3_000)]), is_base=False)
-    assert [ends.end_ms(lease) for lease in (1, 2, 3)] == [63_000, 10_000, 0]
+@pytest.mark.parametrize(
+    ("ends_ms", "wanted_ms"),
+    [
+        ({}, [61_000, 10_000, 0]),  # the second has outlived its end, so it was renewed
+        ({1: 65_000}, [65_000, 10_000, 0]),
+        (None, [69_000, 10_000, 0]),  # a part of 0.8.0 rules out no renewal
+    ],
+)
+def test_a_lease_ends_as_recorded_unless_it_may_have_been_renewed(
+    ends_ms: dict[int, int] | None, wanted_ms: list[int]
+) -> None:
+    def note(first: int, last: int) -> PartNote:
+        return PartNote(
+            name="",
+            first=first,
+            last=last,
+            records=0,
+            bytes=0,
+            content_bytes=0,
+            sha256="",
+            time_ms=last * 1_000,
+        )
+
+    ends = LeaseEnds(8)
+    ends.add(note(1, 1), Part([], {1: 60_000, 2: 1_000}, ends_ms={1: 61_000, 2: 2_000}))
+    ends.add(note(2, 12), Part([], {}, [Moment(3, 3_000), Moment(9, 9_000)], ends_ms))
+    assert [ends.end_ms(lease) for lease in (1, 2, 3)] == wanted_ms
 
 
 @gate
