@@ -208,7 +208,7 @@ def _token_file_option() -> Any:
                 callback=_use_token_file,
                 expose_value=False,
                 help="A file with the user's token, for a cluster with users.",
-                show_default="the token in RAFTSTATE_TOKEN, or in the file RAFTSTATE_TOKEN_FILE",
+                show_default="the token in RAFTSTATE_TOKEN, or in the file that RAFTSTATE_TOKEN_FILE names",
             ),
         ] = None,
     ) -> None: ...

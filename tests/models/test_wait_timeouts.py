@@ -100,9 +100,9 @@ async def test_a_wait_whose_watch_is_silent_still_finds_what_has_happened(
     async with raftstate.connect_async(url, timeout=60) as store, AsyncExitStack() as held:
         watch, watching = store.watch, asyncio.Semaphore(0)
 
-        def silent(*_: object, **__: object) -> raftstate.AsyncWatch:
+        def silent(*_: object, start_revision: int | None = None, **__: object) -> raftstate.AsyncWatch:
             watching.release()
-            return watch("another key")
+            return watch("another key", start_revision=start_revision)
 
         job, chat = await store.queue("q").add(), store.conversation("c")
         await held.enter_async_context(store.workflow("w").claim(ttl=600))
@@ -133,7 +133,9 @@ def test_a_watch_for_threads_gives_a_wait_timeout(url: str) -> None:
 
 def test_the_pages_call_a_wait_timeout_a_deadline_error() -> None:
     failures = pytest.importorskip("raftstate.ui.failures")
-    assert failures.failure_of(WaitTimeoutError("late")) == failures.failure_of(DeadlineError("late"))
+    late = failures.failure_of(WaitTimeoutError("late"))
+    assert (late.error, late.status) == ("DeadlineError", failures.failure_of(DeadlineError("late")).status)
+    assert late.outcome == "unknown", "what it has waited for may still happen"
 
 
 @pytest.mark.gate

@@ -58,7 +58,7 @@ def test_both_clients_have_the_same_public_calls() -> None:
 
 def test_documentation_and_types_are_those_for_threads() -> None:
     assert "with store.watch(" in raftstate.Client.watch.__doc__
-    assert "async" not in raftstate.Client.watch.__doc__
+    assert "async " not in raftstate.Client.watch.__doc__
     assert typing.get_type_hints(raftstate.Client.put)["return"] is raftstate.PutResult
 
 

@@ -88,7 +88,7 @@ async def test_a_look_past_jobs_that_are_not_due_reads_few_rows_and_writes_nothi
     monkeypatch.setattr(store, "range", note)
     assert await JobFinder(queue._rows, 1).poll(4) == []
     assert sum(len(page.kvs) for page in pages) == 1
-    assert (await read("k")).revision == before
+    assert (await read(start="k")).revision == before
 
 
 @pytest.mark.gate
