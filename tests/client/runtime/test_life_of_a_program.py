@@ -49,7 +49,7 @@ import raftstate
 
 def use(where):
     store.put("k", where.encode())
-    print(where, store.range("k").count)
+    print(where, store.range(start="k").count)
 
 atexit.register(use, "a function of atexit")
 store = raftstate.connect(sys.argv[1])

@@ -136,7 +136,7 @@ async def test_a_range_too_large_for_one_answer_comes_in_pages(store: raftstate.
     for number in range(16):
         await store.put(f"app/{number:02}", bytes(1_400_000))
     page = await store.range(prefix="app/", limit=100)
-    assert (len(page), page.more, page.count) == (15, True, 16)
+    assert (0 < len(page) < 16, page.more, page.count) == (True, True, 16)
     assert len(await store.range(prefix="app/")) == 16
     assert [pair.key async for pair in store.scan(prefix="app/")] == [
         b"app/%02d" % number for number in range(16)

@@ -77,7 +77,8 @@ def test_the_command_shows_the_node_and_the_age_on_request(
         follower = next(node for node in store.status() if node.role == "follower")
         store.read_from(follower.endpoint)
         store.get("k", **AT_HOME)  # now the follower has it
-    words = command, "k", "--url", follower.endpoint, "--consistency", "bounded", "--if-stale", "wait"
+    keys = ["k", "l"] if command == "range" else ["k"]
+    words = command, *keys, "--url", follower.endpoint, "--consistency", "bounded", "--if-stale", "wait"
     plain = run(*words)
     verbose = run(*words, "--verbose")
     assert (plain.err, verbose.out) == ("", plain.out)

@@ -321,6 +321,37 @@ async def test_a_cancel_stops_a_running_job_that_makes_no_call(store) -> None:
     assert job.status == "cancelled"
 
 
+async def test_an_added_child_that_the_cancel_has_ended_raises_the_cancel(store, bank) -> None:
+    @raftstate.job
+    async def look(job: raftstate.AsyncJobContext) -> None:
+        pass
+
+    def release(has_child):
+        async def order(job: raftstate.AsyncJobContext) -> None:
+            await job.step("charge", bank.pay, "charge")
+            try:
+                if has_child:
+                    await job.call("look", look)
+                await job.receive(A)
+                await job.receive(B)
+            except raftstate.JobCancelled:
+                await job.step("refund", bank.pay, "refund")
+                raise
+
+        return version(order)
+
+    job = await deployed(store, release(False), release(False))
+    await job.send("other", 1)
+    await ended(store, job, release(True))  # no worker takes the child
+    await job.cancel()
+    await ended(store, job, release(True))
+    while hold := hold_of(job):
+        await job.send(HELD, hold == "held: cancel look")
+        await ended(store, job, release(True))
+
+    assert (job.status, bank.booked) == ("cancelled", ["charge", "refund"])
+
+
 async def test_a_held_job_refuses_a_tidy_cancel(store, bank, caplog) -> None:
     job = await deployed(store, paying(bank, "charge"), paying(bank, "card"))
 
