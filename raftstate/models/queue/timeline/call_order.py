@@ -42,14 +42,16 @@ class CallOrder:
 
     def may_run_in(self, name: str, step: str) -> bool:
         """Return whether a call is within a step, or has not been made yet."""
-        if name not in self.began:
-            return True
-        around: set[str] = set()
+        return name not in self.began or step in self._around(name)
+
+    def _around(self, name: str) -> list[str]:
+        """Return the steps that a call runs in, the innermost first."""
+        around: list[str] = []
         outer = self._outer.get(name)
         while outer is not None and outer not in around:  # failed steps may be called again within each other
-            around.add(outer)
+            around.append(outer)
             outer = self._outer.get(outer)
-        return step in around
+        return around
 
     def note_new_step(self, name: str) -> None:
         """Note that a step has no stored result."""
@@ -86,6 +88,7 @@ class CallOrder:
             entry,
             began=self.began.get(name),
             outer=self._outer.get(name),
+            further_out=tuple(_names_that_fit(self._around(name)[1:])) if name in self._outer else (),
             joined=self._joined.get(name),
             beside=beside,
             after=after,

@@ -99,9 +99,11 @@ class TimelineRow(msgspec.Struct, frozen=True, omit_defaults=True):
     child: JobLink | None = None
     arguments: str | None = None
     began: int | None = None
-    """The run's counter when the call began. `call_order` writes this field and the next five."""
+    """The run's counter when the call began. `call_order` writes this field and the next six."""
     outer: str | None = None
     """The step that the call runs in."""
+    further_out: tuple[str, ...] = ()
+    """The steps around that one. It has no entry that could name them until it ends."""
     joined: tuple[str, ...] | None = None
     """The children of a join; None: they are not known."""
     beside: dict[str, int] = {}
@@ -118,6 +120,8 @@ class TimelineRow(msgspec.Struct, frozen=True, omit_defaults=True):
     """What the row of the dropped step, wait, child or message held."""
     is_keyless: bool = False
     """For a step or an attempt: whether it is known not to have asked for its idempotency key."""
+    is_stray: bool = False
+    """For these: whether a task has begun it after the end of its outer step. No replay need come to it."""
     contains: tuple[str, ...] = ()
     """For these: the earlier payments that a deploy has moved into the step."""
     is_change: bool = False

@@ -133,6 +133,33 @@ async def test_a_payment_may_move_into_a_step(store, bank) -> None:
     assert (job.status, bank.booked) == ("done", ["charge", "ship"])
 
 
+async def test_a_step_is_not_held_for_a_payment_two_steps_within_it(store, bank) -> None:
+    begun = asyncio.Event()
+
+    async def checkout(job):
+        await job.step("charge", bank.pay, "charge")
+        if not begun.is_set():
+            begun.set()
+            await asyncio.Future()
+
+    async def sell(job):
+        bank.pay("fee")
+        await job.step("checkout", checkout, job)
+
+    @version
+    async def order(job: raftstate.AsyncJobContext) -> None:
+        selling = asyncio.create_task(job.step("sell", sell, job))
+        if job.tries == 1:  # neither outer step leaves an entry, as after a kill
+            await begun.wait()
+            selling.cancel()
+            raise KeyError("a bug")
+        await selling
+
+    job, _ = await ended(store, await store.queue(order).add(), order)
+
+    assert (job.status, bank.booked) == ("done", ["fee", "charge"])
+
+
 async def test_a_payment_that_has_only_failed_counts_as_one(store, bank) -> None:
     bank.failing = ["charge"]
 

@@ -221,12 +221,18 @@ async def _recorded(run: JobRun, history: timeline.History) -> list[_Payment]:
         _Payment(
             call.name,
             call.map_name or call.name,
-            frozenset(each.name for each in (*history.outer_steps(call), *homes.get(call.name, ()))),
+            _names_around(call, [*history.outer_steps(call), *homes.get(call.name, ())]),
             is_step=call.is_step,
             is_unfinished=call.last("child") is not None and call.part not in ended,
         )
         for call in await payments_in(history, claim.rows, claim.record, None)
+        if not all(each.entry.is_stray for each in call.written)
     ]
+
+
+def _names_around(call: timeline.Call, steps: list[timeline.Call]) -> frozenset[str]:
+    further = (name for each in call.written for name in each.entry.further_out)
+    return frozenset((*(step.name for step in steps), *further))
 
 
 async def _interrupted(run: JobRun, history: timeline.History) -> list[_Payment]:
