@@ -183,6 +183,9 @@ async def conclude(run: JobRun, result: bytes | Failure | Ending | None) -> byte
             outcome = unstorable_end(error, failure)
             with suppress(InvalidArgumentError):  # `retry` then runs the failed calls again
                 await forget_errors(calls.journal, run.error)
+    elif isinstance(outcome, Parked) and calls.hold is not None:
+        follows_loss = run.claim.record.follows_lost_try and not calls.journal.has_new_outcome
+        outcome = outcome._replace(follows_loss=follows_loss)
     elif isinstance(outcome, Parked) and _is_idle(run):
         outcome = outcome._replace(is_idle=True)
     if isinstance(outcome, Tidied):
@@ -200,7 +203,7 @@ async def conclude(run: JobRun, result: bytes | Failure | Ending | None) -> byte
 def _is_idle(run: JobRun) -> bool:
     """Return whether a function has no child, and waits where it has no handler for a cancel."""
     calls = run.calls
-    if calls.children or calls.tasks.is_shared or calls.hold is not None:
+    if calls.children or calls.tasks.is_shared:
         return False
     return run.error is not None and not names_cancel(run.error)
 
