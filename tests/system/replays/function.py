@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import raftstate
 from raftstate import AsyncJobContext, JobCancelled
-from raftstate.errors import JobFailedError
+from raftstate.errors import ConflictError, JobFailedError
 from tests.system.replays.history import FUNCTION, Event
 from tests.system.replays.programs import CHILDREN, STEPS, Block, Statement
 
@@ -225,6 +225,8 @@ class _Scope:
         elif isinstance(error, ERRORS):
             error.call = name
             self._see(name, "error", argument)
+        elif isinstance(error, ConflictError) and self._history.is_cancelled and not self._history.attempts:
+            self._history.note(f"    {name} comes after a cancel has ended the job, which had made no call")
         else:
             self._history.fail("unexpected error", f"{name} has raised {error!r}")
 

@@ -52,6 +52,7 @@ class History:
         self.readers: dict[int, str] = {}
         """For each message, the wait that has returned it."""
         self.failures = 0
+        self.is_cancelled = False
         """How often a scope has failed, or the job was retried. Only then may an error be forgotten."""
         self.figures: Counter[str] = Counter()
         self.problem: tuple[str, str] | None = None

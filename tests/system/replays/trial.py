@@ -42,7 +42,6 @@ class Trial:
         self._lives = [Life(self, fate, rng.randint(1, 50), rng.random() < 0.3) for fate in fates]
         self._cancel_in = rng.randint(5, 100) if rng.random() < 0.25 else None
         """After how many moments the job is cancelled; None: never."""
-        self._is_cancelled = False
         self._queue = store.queue(self._lives[0].code.parent)
         self._record_key = self._queue._rows.key_of(_ID)
         self._topics: list[str] = []
@@ -138,7 +137,7 @@ class Trial:
                 history.fail("held", f"unchanged code is asked: {held[0].question}")
             elif self._cancel_in is not None and self._cancel_in <= 0:
                 history.note("CANCEL")
-                self._cancel_in, self._is_cancelled = None, True
+                self._cancel_in, history.is_cancelled = None, True
                 history.figures["cancels"] += await job.cancel()
                 self._has_news.set()
             elif job.status == "waiting" and job.waiting_for and job._record.revision != parked_at:
@@ -177,7 +176,11 @@ class Trial:
     async def _retry(self, job: AsyncJob) -> bool:
         """Retry a dead job once, and again whenever a kill has taken its last try."""
         figures = self.history.figures
-        if job.status != "dead" or self._is_cancelled or (figures["retries"] and not self._was_killed(job)):
+        if (
+            job.status != "dead"
+            or self.history.is_cancelled
+            or (figures["retries"] and not self._was_killed(job))
+        ):
             return False
         self.history.note("RETRY")
         self.history.failures += 1
@@ -207,7 +210,9 @@ class Trial:
             if event.kind == "changed":
                 history.fail("changed", f"the timeline says that the code has changed, at {event.name}")
             if event.kind == "warning" and not history.figures["kills"]:
-                is_of_cancel = self._is_cancelled and not re.search("not come to|interrupted", event.error)
+                is_of_cancel = self.history.is_cancelled and not re.search(
+                    "not come to|interrupted", event.error
+                )
                 if not (is_of_cancel or history.is_true_warning(event.error)):
                     history.fail("warning", f"unchanged code without a kill is told that {event.error}")
         unread = {event.result for event in events if event.kind == "message"}
