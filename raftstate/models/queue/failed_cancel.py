@@ -27,7 +27,7 @@ async def needs_worker(rows: JobRows, job: JobRecord, timeout: Timeout) -> bool:
     keys = rows.keys_of(job)
     if job.status == "running" or job.has_lost_try:
         return True
-    if job.generation and not (job.is_idle and job.is_keyless):  # a handler may undo an earlier round
+    if job.generation and not job.is_keyless:  # a handler may undo an earlier round
         return True
     if job.is_idle:
         work = (StepRow.RESULT, StepRow.KEPT_ERROR, StepRow.ATTEMPTED, StepRow.CUT, StepRow.HAS_SLOW_STEPS)

@@ -310,10 +310,8 @@ def test_a_loop_that_goes_on_after_an_error_repeats_that_item(store):
     assert paid == ["b", "c", "a"]
 
 
-@pytest.mark.parametrize(("has_next_item", "shipped"), [(False, []), (True, ["b", "a"])])
-def test_a_function_that_is_used_again_is_a_refund_unless_the_failed_one_follows(
-    store, has_next_item, shipped
-):
+@pytest.mark.parametrize(("has_next_item", "shipped"), [(False, []), (True, ["b"])])
+def test_a_payment_with_a_function_that_was_used_before_may_be_a_refund(store, has_next_item, shipped):
     seen = []
 
     def ship(item, broken):

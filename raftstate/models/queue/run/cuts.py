@@ -26,7 +26,7 @@ _MARGIN_S = 2.0
 
 
 class _Cut(NamedTuple):
-    """After how many seconds a step was cut, and whether a handler of `TimeoutError` has followed."""
+    """After how many seconds a step was cut, and whether a timeout of asyncio has done that."""
 
     seconds: float
     is_timeout: bool = False
@@ -67,7 +67,9 @@ class Cuts:
             elif cut.journal is not call.journal:
                 continue
             elif is_timeout or cut.caller in call.lineage:
-                self._cuts[name][-1] = self._cuts[name][-1]._replace(is_timeout=is_timeout)
+                # A task that goes on, and is no longer being cancelled, has left its timeout's block.
+                if is_timeout or not cut.lineage[-1].cancelling():
+                    self._cuts[name] = [each._replace(is_timeout=True) for each in self._cuts[name]]
                 await self._store(name, *self._attempt_of_payment(name))
             elif call.caller in cut.lineage:  # as the loser of a race, which a replay need not come to
                 await self._store(name)

@@ -213,4 +213,9 @@ class Peers:
 
 def _may_have_calls(job: AsyncJob) -> bool:
     record = job._record
-    return job._run.has_calls or job._run.has_calls_in_process or record.has_lost_try or record.generation > 0
+    return (
+        job._run.has_calls
+        or job._run.has_calls_in_process
+        or record.has_lost_try
+        or (record.generation > 0 and not record.is_keyless)
+    )

@@ -129,11 +129,11 @@ class FollowedErrors:
                     self._undecided[step] = failed.record
                     self._in_loops += [step] * is_reused
                 del self._unfollowed[step]
-            # A loop that has come to the same step of its next item has undone nothing.
+            # A loop that has come to the same step of its next item without a payment has undone nothing.
             for step in [it for it in self._in_loops if self._function_of[it] == function and it != name]:
                 self._in_loops.remove(step)
-                self._kept.pop(step, None)
-                await self._withdraw([step])
+                if step in self._undecided:
+                    await self._withdraw([step])
 
     def note_payment(self) -> None:
         """Keep the errors that are stored. This runs on the step's thread."""

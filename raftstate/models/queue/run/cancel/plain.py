@@ -36,7 +36,9 @@ def _follows_unnamed_catch(run: JobRun, call: Made) -> bool:
 def has_swallowed(run: JobRun, call: Call) -> bool:
     """Return whether a new call comes after the handler of the cancel."""
     is_in_handler = call.journal.scope is not None or call.journal.errors.is_in_handler(call)
-    return not is_in_handler and _follows_cancel(run, call)
+    # A pool's thread handles no error itself, though it may work for a handler.
+    follows = _follows_cancel if call.is_ordered else _follows_unnamed_catch
+    return not is_in_handler and follows(run, call)
 
 
 async def has_nothing_to_refund(run: JobRun, call: Call) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
@@ -233,3 +234,40 @@ async def test_a_child_without_calls_finishes_only_for_its_parent_s_cancel(
     assert [it.status async for it in store.queue(ship).jobs()] == [
         "done" if is_parent_cancelled else "cancelled"
     ]
+
+
+async def test_a_cancel_between_rounds_ends_a_loop_without_payments(store) -> None:
+    rounds = []
+
+    async def order(job):
+        rounds.append(job.round)
+        if job.round == 1:
+            await orders.pause()
+            await job.again()
+
+    orders = store.queue("orders")
+    job = await orders.add()
+    async with orders.worker(order):
+        while job.round == 1:
+            await job.refresh()
+
+    assert (await job.cancel(), job.status, rounds) == (True, "cancelled", [1])
+
+
+def test_a_plain_job_may_refund_in_a_pool_of_threads(sync_store, bank) -> None:
+    def order(job):
+        job.step("charge", bank.pay, "charge")
+        try:
+            job.receive("go")
+        except raftstate.JobCancelledError:
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(job.step, "refund", bank.pay, "refund").result()
+            raise
+
+    orders = sync_store.queue("orders")
+    job = orders.add()
+    orders.work(order, until_empty=True)
+    job.cancel()
+    orders.work(order, until_empty=True)
+
+    assert bank.booked == ["charge", "refund"]

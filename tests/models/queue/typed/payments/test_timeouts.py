@@ -102,9 +102,10 @@ async def test_a_step_that_has_returned_after_its_cut_does_not_run_again(store, 
 
     @version
     async def order(job: raftstate.AsyncJobContext) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(None if attempts else 0.5):
-                await job.step("ship", ship)
+        shipping = asyncio.create_task(job.step("ship", ship))
+        await asyncio.wait([shipping], timeout=None if attempts else 0.5)
+        shipping.cancel()
+        await asyncio.wait([shipping])
         await job.step("note", str)
         if len(attempts) == 1:
             await job.step("ship", ship)
@@ -113,3 +114,29 @@ async def test_a_step_that_has_returned_after_its_cut_does_not_run_again(store, 
     job = await deployed(store, order, order)
 
     assert (job.status, attempts) == ("done", ["ship", "ship"])
+
+
+@pytest.mark.parametrize("is_shipped_later", [False, True])
+async def test_a_cut_stays_if_the_reaction_comes_after_the_handler(
+    store, bank, monkeypatch, is_shipped_later
+) -> None:
+    monkeypatch.setattr(cuts, "_MARGIN_S", 0)
+
+    async def ship():
+        await asyncio.sleep(0 if bank else 60)
+        bank.pay("ship")
+
+    @version
+    async def order(job: raftstate.AsyncJobContext) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(1):
+                await job.step("pack", asyncio.sleep, 0.6)
+                await job.step("ship", ship)
+        await job.step("refund", bank.pay, "refund")
+        if is_shipped_later:
+            await job.step("ship", ship)
+        await job.receive(A)
+
+    job = await deployed(store, order, order)
+
+    assert (job.status, bank.booked) == ("done", ["refund", *["ship"] * is_shipped_later])
