@@ -100,7 +100,7 @@ async def test_a_cancel_stops_a_running_job_that_makes_no_call(store) -> None:
     assert job.status == "cancelled"
 
 
-async def test_an_added_child_that_the_cancel_has_ended_raises_the_cancel(store, bank) -> None:
+async def test_a_cancel_lets_a_child_finish_that_stands_before_recorded_calls(store, bank) -> None:
     @raftstate.job
     async def look(job: raftstate.AsyncJobContext) -> None:
         pass
@@ -126,9 +126,10 @@ async def test_an_added_child_that_the_cancel_has_ended_raises_the_cancel(store,
     await ended(store, job, release(True))
     while hold := hold_of(job):
         await job.send(HELD, hold == "held: cancel look")
-        await ended(store, job, release(True))
+        await ended(store, job, release(True), look)
 
     assert (job.status, bank.booked) == ("cancelled", ["charge", "refund"])
+    assert [child.status async for child in store.queue(look).jobs()] == ["done"]
 
 
 async def test_a_held_job_refuses_a_tidy_cancel(store, bank, caplog) -> None:
