@@ -125,19 +125,20 @@ class Reads:
         timer: asyncio.TimerHandle
         is_catching_up = False
 
-        def check_deadline() -> None:
+        def check_deadline(at_s: float) -> None:
+            """`at_s`: when the timer was due. For a time that is near, uvloop's handle has no `when`."""
             nonlocal timer, is_catching_up
             now = loop.time()
             due = max(deadline, self._answered_at + extension_s)
-            is_catching_up = now > timer.when() + LATE_S and not is_catching_up
+            is_catching_up = now > at_s + LATE_S and not is_catching_up
             if is_catching_up:
                 due = max(due, now + extension_s)
             if now < due:
-                timer = loop.call_at(due, check_deadline)
+                timer = loop.call_at(due, check_deadline, due)
             else:
                 limit.reschedule(due)
 
-        timer = loop.call_at(deadline, check_deadline)
+        timer = loop.call_at(deadline, check_deadline, deadline)
         try:
             async with limit:
                 await self._turns.acquire()

@@ -110,14 +110,14 @@ class WriteStream:
         """End the stream. A commit that is under way goes on."""
 
     def _look_later(self, job: Job, deadline: float) -> None:
-        self._timer = self._loop.call_at(
-            min(deadline, self._loop.time() + _LOOK_S), self._look, job, deadline
-        )
+        at_s = min(deadline, self._loop.time() + _LOOK_S)
+        self._timer = self._loop.call_at(at_s, self._look, job, deadline, at_s)
 
-    def _look(self, job: Job, deadline: float) -> None:
+    def _look(self, job: Job, deadline: float, at_s: float) -> None:
+        """`at_s`: when the timer was due. For a time that is near, uvloop's handle has no `when`."""
         if rewrite.is_running(self._database.file.path):
             self._has_met_rewrite |= job.withdraw(rewrite.CAUSE)
-        elif self._timer.when() >= deadline:
+        elif at_s >= deadline:
             job.withdraw()
         else:
             self._look_later(job, deadline)
