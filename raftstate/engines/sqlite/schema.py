@@ -88,13 +88,15 @@ _TABLES = (
 def has_store(db: sqlite3.Connection, path: str) -> bool:
     """Return whether a file has a store, or is empty. Raises `FailedPreconditionError` if it is neither."""
     rows = db.execute(
-        "select application_id, cast(tbl_name as blob) from pragma_application_id left join sqlite_master"
-        f" on tbl_name not glob 'sqlite_*' and tbl_name not in ({litestream.TABLES})"
+        "select application_id, cast(name as blob), type = 'table' from pragma_application_id"
+        " left join sqlite_master on type in ('table', 'view')"
+        f" and name not glob 'sqlite_*' and name not in ({litestream.TABLES})"
     ).fetchall()
     owner = rows[0][0]
-    tables = {name for _, name in rows if name is not None}
+    names = {name for _, name, _ in rows if name is not None}
+    tables = {name for _, name, is_table in rows if is_table}
     is_ours = owner == _APPLICATION_ID or (owner == 0 and tables >= _NAMES)  # a copy by `.dump` has no id
-    foreign = tables - _NAMES if is_ours else tables
+    foreign = tables - _NAMES if is_ours else names  # a view of our tables blocks no writer
     if is_ours:
         for (version,) in db.execute("select version from meta").fetchall():
             check_version(version)

@@ -272,3 +272,17 @@ def test_a_watch_on_a_copy_from_another_machine_gets_its_events(url, path):
     sql_elsewhere(path, "update meta set boot = 1; pragma journal_mode = delete")
     with raftstate.connect(url, timeout=60) as store, store.watch("a", start_revision=revision) as watch:
         assert watch.next(20).kv.key == b"a"
+
+
+def test_a_view_of_the_store_s_tables_locks_nobody_out(url, path):
+    with raftstate.connect(url, timeout=60) as store:
+        store.put("a", b"")
+    sql(path, "create view names as select key from keys")
+    sql(path, "create trigger read_only instead of delete on names begin select 1; end")
+    with raftstate.connect(url, timeout=60) as store:
+        store.put("b", b"")
+    assert keys(url) == [b"a", b"b"]
+    assert sql(path, "select key from names") == [(b"a",), (b"b",)]
+    sql(path, "create table orders (id)")
+    with pytest.raises(raftstate.FailedPreconditionError, match="such as 'orders'"):
+        keys(url)
