@@ -19,6 +19,8 @@ Tests can then use `raftstate_store`, a client of a new embedded store (fast: no
         raftstate_jobs.run(raftstate_store, order, pack)
 
 For asyncio, pass `raftstate_url`, the URL of a new embedded store, to `raftstate.connect_async`.
+
+`JobDriver` and `LocalCluster` also work without pytest.
 """
 
 from __future__ import annotations
@@ -26,16 +28,22 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
-
 from raftstate._connect import connect
 from raftstate.client import Client
 from raftstate.client.jobs.driver import JobDriver
 from raftstate.config.platforms import RUNS_NODES
 from raftstate.supervisor import LocalCluster
 
+try:
+    from pytest import fixture  # noqa: PT013 - so that there can be a stand-in
+except ModuleNotFoundError:
 
-@pytest.fixture
+    def fixture(function: object) -> object:  # type: ignore[no-redef]
+        """Leave a function as it is. Only pytest would call it."""
+        return function
+
+
+@fixture
 def raftstate_jobs() -> JobDriver:
     """Runs jobs until none can go on, and skips the time for which they wait; see `JobDriver`.
 
@@ -45,7 +53,7 @@ def raftstate_jobs() -> JobDriver:
     return JobDriver()
 
 
-@pytest.fixture
+@fixture
 def raftstate_url(tmp_path: Path) -> str:
     """The URL of a new, empty embedded store for this test. The first client opens it.
 
@@ -56,14 +64,14 @@ def raftstate_url(tmp_path: Path) -> str:
     return f"embedded:{tmp_path / 'raftstate-store'}"
 
 
-@pytest.fixture
+@fixture
 def raftstate_store(raftstate_url: str) -> Iterator[Client]:
     """A client of a new, empty embedded store for this test."""
     with connect(raftstate_url) as store:
         yield store
 
 
-@pytest.fixture
+@fixture
 def raftstate_cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     """Three new node processes for this test, with a leader, on free loopback ports.
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import pytest
 
 pytest_plugins = ["pytester"]
@@ -86,3 +89,12 @@ def test_the_cluster_fixture_survives_the_death_of_its_leader(pytester: pytest.P
         """,
     )
     result.assert_outcomes(passed=1)
+
+
+@pytest.mark.gate
+def test_the_driver_and_the_cluster_need_no_pytest() -> None:
+    program = (
+        "import sys; sys.modules['pytest'] = None; from raftstate.testing import JobDriver, LocalCluster;"
+        " print(JobDriver.__name__, LocalCluster.__name__)"
+    )
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "JobDriver LocalCluster\n"
