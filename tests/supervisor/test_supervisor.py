@@ -47,6 +47,12 @@ def is_alive(pid: int) -> bool:
     return True
 
 
+@pytest.fixture
+def _unprobed_ports(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests that name ports and start no node: another process may listen there."""
+    monkeypatch.setattr(local_ports, "is_free", lambda _host, _port: True)
+
+
 @contextmanager
 def faults(monkeypatch: pytest.MonkeyPatch, **by_node: str) -> Iterator[None]:
     with monkeypatch.context() as patch:
@@ -72,6 +78,7 @@ def test_two_clusters_have_different_ids(tmp_path: Path) -> None:
     assert one.config.cluster_id != two.config.cluster_id
 
 
+@pytest.mark.usefixtures("_unprobed_ports")
 def test_the_ports_of_the_nodes_follow_the_given_port(tmp_path: Path) -> None:
     made = cluster(tmp_path, nodes=3, port=17_001)
     assert [(m.client_address, m.peer_address) for m in made.config.members] == [
@@ -366,6 +373,7 @@ def test_waiting_for_a_port_is_reported(tmp_path: Path, monkeypatch: pytest.Monk
     assert told == ["127.0.0.1:17001 is in use; waiting up to 5 s for it to become free"]
 
 
+@pytest.mark.usefixtures("_unprobed_ports")
 def test_port_0_has_no_effect_on_an_existing_cluster_and_that_is_reported(tmp_path: Path) -> None:
     told: list[str] = []
     LocalCluster(tmp_path / "new", port=0, tell=told.append)
@@ -406,6 +414,7 @@ def test_the_data_inside_a_node_s_folder_is_not_taken_for_rubbish(tmp_path: Path
     assert refused.value.message.endswith(f"use `raftstate serve --data {tmp_path}`")
 
 
+@pytest.mark.usefixtures("_unprobed_ports")
 def test_an_existing_cluster_keeps_its_size_and_ports(tmp_path: Path) -> None:
     cluster(tmp_path, nodes=3, port=17_001)
     with pytest.raises(ConfigError, match="holds a cluster of 3 nodes, not 5"):
@@ -425,6 +434,7 @@ def test_a_directory_with_an_incomplete_cluster_is_refused(tmp_path: Path) -> No
         cluster(tmp_path)
 
 
+@pytest.mark.usefixtures("_unprobed_ports")
 def test_a_port_that_is_kept_for_later_is_not_given_out_again(monkeypatch):
     monkeypatch.setattr(local_ports, "_FREE_PORTS", supervisor.free_ports(8))
     monkeypatch.setattr(local_ports, "_reserved", deque())
@@ -434,16 +444,17 @@ def test_a_port_that_is_kept_for_later_is_not_given_out_again(monkeypatch):
 
 def ports_of_another_process(candidates):
     code = f"from raftstate.admin import local_ports as p; p._FREE_PORTS = {candidates}"
+    code += "; p.is_free = lambda *_: True"
     return json.loads(subprocess.check_output([sys.executable, "-c", f"{code}; print(p.free_ports(9))"]))
 
 
+@pytest.mark.usefixtures("_unprobed_ports")
 def test_another_process_gets_no_port_that_this_one_keeps(monkeypatch, tmp_path):
     monkeypatch.setenv("TMPDIR", str(tmp_path))  # so that other tests can't reserve the released port
     monkeypatch.setattr(tempfile, "tempdir", None)
     monkeypatch.setattr(local_ports, "_lock_file", cache(local_ports._lock_file.__wrapped__))
     monkeypatch.setattr(local_ports, "_reserved", deque())
     monkeypatch.setattr(local_ports, "_RESERVED_MAX", 2)
-    monkeypatch.setattr(local_ports, "_FREE_PORTS", [9_001, 9_002, 9_003])  # no other test uses these
     ports = supervisor.free_ports(3)
     assert ports_of_another_process(ports) == ports[:1]
 
