@@ -55,7 +55,7 @@ from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.limits import BytesLike, HasId, Key
 from raftstate.protocol.operations import Delete, Get, Put, Range
 from raftstate.protocol.requests import refusing_lone_start
-from raftstate.protocol.sealed import OwnedKeyValue
+from raftstate.protocol.sealed import MODELS_PREFIX, OwnedKeyValue
 from raftstate.protocol.types import (
     DeleteResult,
     KeyValue,
@@ -378,6 +378,8 @@ class AsyncTogether(ModelCalls):
             created, version = (revision, 1) if old is None else (old.create_revision, old.version + 1)
             fields = key, operation.value, created, revision, version, operation.lease
             owner = operation.owner
+            if owner is None and old is not None and not key.startswith(MODELS_PREFIX):
+                owner = old.owner
             self._written[key] = OwnedKeyValue(*fields, owner) if owner else KeyValue(*fields)
             return PutResult(revision, old if operation.prev_kv else None)
         if isinstance(operation, Delete):

@@ -17,11 +17,11 @@ from raftstate.client.connection.engine import POSTGRES, engine_of, require_eras
 from raftstate.client.connection.transport import Transport
 from raftstate.client.txn import TxnCommand
 from raftstate.client.watch.watch import AsyncWatch
-from raftstate.encryption import comparing, forgetting, reading, writing
+from raftstate.encryption import forgetting, keeping, reading, writing
 from raftstate.encryption.answers import check_rows
 from raftstate.encryption.keyring import Keyring
 from raftstate.encryption.keys import Keys
-from raftstate.encryption.sealing import OwnerKey
+from raftstate.encryption.sealing import OwnerKey, key_id_of
 from raftstate.encryption.watching import OpeningWatch
 from raftstate.errors import FailedPreconditionError, WrongClusterError
 from raftstate.pb.v1 import common_pb2, kv_pb2, watch_pb2
@@ -99,6 +99,8 @@ class EncryptingClient(AsyncClient):
     def _put(self, put: Put, timeout: Timeout) -> Awaitable[PutResult]:
         cache = self.encryption.trusted()
         if cache is not None and not put.prev_kv and cache.root.phase != "announced":
+            if keeping.keeps_owner(put):
+                return keeping.put(self.encryption, cache, put, timeout)
             # The fast path: the key is in memory.
             key: OwnerKey | None = cache.store_key
             if put.owner:
@@ -110,25 +112,29 @@ class EncryptingClient(AsyncClient):
 
     async def _put_all(self, puts: Sequence[Put], timeout: Timeout) -> list[PutResult]:
         cache = await self.encryption.fresh(timeout)
+        if cache.root.phase != "announced" and any(map(keeping.keeps_owner, puts)):
+            return await keeping.put_all(self.encryption, cache, puts, timeout)
         sealed = []
         for put in puts:
             sealed.append(await writing.prepare_put(self.encryption, cache, put, timeout))
             if not len(sealed) % PORTION:
                 await asyncio.sleep(0)
-        return await super()._put_all(sealed, timeout)
+        return await self._execute_all(sealed, timeout)
 
     async def _write(self, operation: Operation[T], timeout: Timeout) -> Any:
         keys = self.encryption
         if isinstance(operation, TxnCommand):
-            return await comparing.commit(keys, operation, timeout)
+            return await keeping.commit(keys, operation, timeout)
         if isinstance(operation, Erase):
             writing.refuse_key_row(operation.key)
             return await self._execute(operation, timeout)
         assert isinstance(operation, Put | Delete)
+        if keeping.keeps_owner(operation) and (cache := await keys.fresh(timeout)).root.phase != "announced":
+            return await keeping.put(keys, cache, operation, timeout)
         return await writing.write(keys, operation, timeout)
 
     async def _as_sent(self, command: TxnCommand, timeout: Timeout) -> TxnCommand:
-        return await writing.as_sent(self.encryption, command, timeout)
+        return await keeping.as_sent(self.encryption, command, timeout)
 
     # ---- on the way in
 
@@ -137,6 +143,8 @@ class EncryptingClient(AsyncClient):
         cache = await self.encryption.for_rows(() if pair is None else (pair,), timeout)
         if pair is None:
             return None
+        if keeping.is_plain(key):
+            cache.note_key_id(key, pair.mod_revision, key_id_of(pair.value))
         opened = cache.open(pair)
         return None if opened is None else answered_by(pair.node_id, opened)
 

@@ -42,6 +42,8 @@ START = PREFIX
 END = PREFIX[:-1] + b"\x02"
 """The end of that interval."""
 HASH_BYTES = 10
+LOWEST = bytes(8)
+"""The id of the store's own key begins with this, so that one compare finds all owners' values."""
 
 Phase = Literal["announced", "moving", "encrypted"]
 """The stage of a store's move to encryption.

@@ -84,6 +84,14 @@ class KeyCache:
         """The cipher and the owner for each header of a sealed value. None: its key was forgotten."""
         self.compared: dict[bytes, KeyValue] = {}
         """Small rows whose values were compared; see `comparing`."""
+        self.key_ids: dict[bytes, tuple[int, bytes]] = {}
+        """For keys that were read or put lately: a revision, and which key had sealed it; see `keeping`."""
+
+    def note_key_id(self, key: bytes, revision: int, key_id: bytes) -> None:
+        """Add to `key_ids`."""
+        if len(self.key_ids) >= _KNOWN_MAX:
+            self.key_ids.clear()
+        self.key_ids[key] = revision, key_id
 
     def without_owners(self) -> KeyCache:
         """Return a copy without the owners' keys."""
@@ -273,7 +281,9 @@ class Keys:
 
     async def begin(self, phase: Phase, timeout: Timeout) -> None:
         """Give a store its first keys, unless it has some. Only an empty store can begin as "encrypted"."""
-        root = Root(token_bytes(KEY_BYTES), token_bytes(ID_BYTES), phase)
+        root = Root(
+            token_bytes(KEY_BYTES), key_rows.LOWEST + token_bytes(ID_BYTES - len(key_rows.LOWEST)), phase
+        )
         master = self.keyring.name
         puts = [
             Put(ROOT, await key_rows.wrap(self.keyring, master, ROOT, root)),
@@ -308,6 +318,14 @@ class Keys:
         if key is None:
             raise forgotten_error(owner)
         return key
+
+    async def owner_of(self, cache: KeyCache, key_id: bytes, timeout: Timeout) -> Owner:
+        """Return whose key has this id. For none, or one that is gone, that is the store."""
+        key = None
+        if key_id:
+            with suppress(DataLossError):  # a put may replace a value that nobody can open
+                key = await self._by_id(cache, key_id, timeout)
+        return key.owner if key is not None and key.owner else cache.store_key.owner
 
     def id_start(self, owner: str) -> bytes:
         """Return the prefix of the ids of an owner's keys."""

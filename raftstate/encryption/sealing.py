@@ -42,6 +42,11 @@ def is_sealed(value: bytes) -> bool:
     return len(value) >= OVERHEAD_BYTES and value.startswith(MARK)
 
 
+def key_id_of(value: bytes) -> bytes:
+    """Return the id of the key that has sealed a value; empty: it is not sealed."""
+    return value[ID] if is_sealed(value) else b""
+
+
 def generation_of(value: bytes) -> int:
     """Return which secret of its key has sealed a value; 0: the first."""
     return int.from_bytes(value[_GENERATION])

@@ -90,6 +90,14 @@ async def write(keys: Keys, operation: Put | Delete, timeout: Timeout) -> Respon
         return await _open_response(keys, operation, done, timeout)
 
 
+async def open_put(keys: Keys, put: Put, done: PutResult, timeout: Timeout) -> PutResult:
+    """Return the result of a put that was applied, with its previous pair opened."""
+    with _after_write(done.revision):
+        opened = await _open_response(keys, put, done, timeout)
+    assert isinstance(opened, PutResult)
+    return opened
+
+
 async def commit(
     keys: Keys,
     compares: tuple[Compare, ...],

@@ -15,6 +15,8 @@ from raftstate.protocol.types import KeyValue
 
 MARK = b"\xc1rsE\xff\x01"
 """The first bytes of a sealed value. No text and no MessagePack begins with them."""
+MODELS_PREFIX = b"\x07"
+"""The rows of the models begin with this. Each model names their owners itself; other keys keep theirs."""
 NO_KEYS = "set RAFTSTATE_KEYS or RAFTSTATE_KEYS_FILE, or pass keys= to raftstate.connect"
 
 

@@ -254,4 +254,4 @@ def test_random_calls_give_what_a_plain_store_gives_that_deletes_the_forgotten(s
                 else:
                     assert _told(done[0]) == _told(done[1])
                 if isinstance(ran, Put):
-                    owners[ran.key] = ran.owner
+                    owners[ran.key] = ran.owner or (owners[ran.key] if done[1][0].prev_kv else None)

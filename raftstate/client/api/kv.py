@@ -9,6 +9,7 @@ from copy import copy
 from datetime import timedelta
 from functools import cached_property
 from itertools import accumulate
+from typing import TypeVar
 
 from raftstate.client.api.expiring import ExpiringPuts
 from raftstate.client.api.values import ValueCalls
@@ -21,7 +22,7 @@ from raftstate.pb.v1 import kv_pb2
 from raftstate.protocol import limits, requests
 from raftstate.protocol.effects import after_effects
 from raftstate.protocol.limits import BytesLike, HasId, Key
-from raftstate.protocol.operations import Compact, Delete, Erase, Put, Range
+from raftstate.protocol.operations import Compact, Delete, Erase, Operation, Put, Range
 from raftstate.protocol.results import pair_read
 from raftstate.protocol.sealed import owner_needs_keys
 from raftstate.protocol.types import (
@@ -35,6 +36,8 @@ from raftstate.protocol.types import (
     SortBy,
     Timeout,
 )
+
+T = TypeVar("T")
 
 PORTION = 2_000
 """Writes handed over in one go, about 20 ms of work. Then other tasks get a turn, such as lease renewal."""
@@ -74,7 +77,8 @@ class KvCalls(ValueCalls):
             prev_kv: also return the previous pair.
             needs: a key that must exist when the write is applied. You need the right to read that key.
             owner: encrypt the value under this owner's key, so that `forget` destroys it. This needs a client
-                with keys. None: such a client uses the store's own key.
+                with keys. None: the key keeps the owner that it has, if any, so such a client needs the right
+                to read the key.
             timeout: seconds for the whole call; None: the client's.
 
         Returns:
@@ -146,12 +150,15 @@ class KvCalls(ValueCalls):
         return await self._put_all(puts, timeout)
 
     async def _put_all(self, puts: Sequence[Put], timeout: Timeout) -> list[PutResult]:
+        return await self._execute_all(puts, timeout)
+
+    async def _execute_all(self, operations: Sequence[Operation[T]], timeout: Timeout) -> list[T]:
         timeout_s = self._timeout_s(timeout)
         pipeline = self._connected().pipeline
         writes: list[Write] = []
         try:
-            for put in puts:
-                writes.append(pipeline.submit(put, timeout_s, extends=True))
+            for operation in operations:
+                writes.append(pipeline.submit(operation, timeout_s, extends=True))
                 if not len(writes) % PORTION:
                     await asyncio.sleep(0)
             outcomes = await asyncio.gather(*(write.future for write in writes), return_exceptions=True)
@@ -161,7 +168,7 @@ class KvCalls(ValueCalls):
             raise
         errors = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
         if not errors:
-            return [outcome for outcome in outcomes if isinstance(outcome, PutResult)]
+            return [outcome for outcome in outcomes if not isinstance(outcome, BaseException)]
         try:
             if len(errors) < len(outcomes):
                 after_effects(errors[0])
