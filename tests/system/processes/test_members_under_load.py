@@ -98,7 +98,7 @@ async def kills(cluster: LocalCluster, seed: int, spared: Spared) -> AsyncIterat
                 if names and not over.is_set():
                     name = rng.choice(names)
                     await asyncio.to_thread(cluster.kill, name)
-                    await asyncio.to_thread(cluster.restart, name)
+                    await asyncio.to_thread(cluster.restart, name, timeout_s=STEP_S)
                     killed.append(name)
 
     killer = asyncio.create_task(work())
@@ -166,14 +166,16 @@ async def test_no_write_is_lost_while_members_are_added_replaced_and_removed(tmp
 
 
 def add(cluster: LocalCluster, name: str) -> None:
+    """Add a member, and repeat that while kills interrupt it. A start that fails can't be repeated so."""
     deadline = time.monotonic() + STEP_S
     while True:
         try:
-            cluster.add_node(name)
+            cluster.add_node(name, start=False)
         except RaftstateError:
             assert time.monotonic() < deadline
             time.sleep(0.2)
         else:
+            cluster.restart(name, timeout_s=STEP_S)
             return
 
 
@@ -185,4 +187,4 @@ def lose_data(cluster: LocalCluster, name: str) -> None:
 
 def come_back(cluster: LocalCluster, name: str, replaced: MemberAdded) -> None:
     write_joiner(cluster.node(name).data, replaced)
-    cluster.restart(name)
+    cluster.restart(name, timeout_s=STEP_S)
