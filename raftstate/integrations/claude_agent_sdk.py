@@ -30,6 +30,7 @@ from raftstate.models.base.ownership import OwnedThings, is_anothers, refusing_o
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import Element, prefix_range
+from raftstate.protocol.effects import whole_call
 
 _APPEND_TIMEOUT_S = 60.0
 """The SDK waits for this long. It drops entries whose append has failed with a timeout, so an append must not
@@ -59,6 +60,7 @@ class RaftSessionStore:
         self._owner = owner
         self._sessions = OwnedThings(self._store, "session")
 
+    @whole_call
     async def append(self, key: Mapping[str, Any], entries: list[Any]) -> None:
         """Append entries to a transcript. Up to 50 entries and 1 MB are stored together, or not at all."""
         items = [(entry.get("uuid") or None, json.dumps(entry).encode()) for entry in entries]
@@ -133,6 +135,7 @@ class RaftSessionStore:
         listed = await self._read_summaries(self._checked(key), key["project_key"], key["session_id"])
         return [each["subpath"] for each in listed if each["subpath"] is not None]
 
+    @whole_call
     async def delete(self, key: Mapping[str, Any]) -> None:
         """Delete a transcript. For a session's own transcript, also delete those of its subagents.
 

@@ -17,6 +17,8 @@ from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from raftstate.protocol.effects import whole_call
+
 try:
     from key_value.aio.errors import DeserializationError
     from key_value.aio.stores.base import BaseCullStore, BaseDestroyCollectionStore
@@ -98,6 +100,7 @@ class RaftKeyValue(HoldsClient, BaseCullStore, BaseDestroyCollectionStore):
             _read.set(_Read(self._store, row_key, row))
         return None if row is None else self._entry(row)
 
+    @whole_call
     async def _put_managed_entry(self, *, collection: str, key: str, managed_entry: Any) -> None:
         row_key = _row_key(collection, key)
         read = _read.get()
@@ -132,6 +135,15 @@ class RaftKeyValue(HoldsClient, BaseCullStore, BaseDestroyCollectionStore):
         done = await self._store.txn().then(delete).commit()
         return any(not self._entry(row).is_expired for row in done.responses[0].prev_kvs)
 
+    @whole_call
+    async def _put_managed_entries(self, **named: Any) -> None:
+        await super()._put_managed_entries(**named)
+
+    @whole_call
+    async def _delete_managed_entries(self, **named: Any) -> int:
+        return int(await super()._delete_managed_entries(**named))
+
+    @whole_call
     async def _delete_collection(self, *, collection: str) -> bool:
         prefix = (_KIND, _component(collection, "collection"))
         return await delete_in_batches(self._store, *prefix_range(prefix))

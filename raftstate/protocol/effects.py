@@ -6,13 +6,17 @@ writes there.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
+from functools import wraps
 from types import TracebackType
-from typing import TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 from raftstate.errors import RaftstateError
 
 E = TypeVar("E", bound=BaseException)
+P = ParamSpec("P")
+T = TypeVar("T")
 
 _current: ContextVar[WholeCall | None] = ContextVar("raftstate_whole_call", default=None)
 
@@ -37,6 +41,17 @@ class WholeCall:
             count_writes(self.writes)
             if error is not None:
                 after_effects(error)
+
+
+def whole_call(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Decorate a function whose whole body is a `WholeCall` block."""
+
+    @wraps(function)
+    async def call(*arguments: P.args, **named: P.kwargs) -> T:
+        with WholeCall():
+            return await function(*arguments, **named)
+
+    return call
 
 
 def count_writes(number: int) -> None:

@@ -22,6 +22,7 @@ from raftstate.models.base.scan import delete_in_batches
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec.codec import decode_row
+from raftstate.protocol.effects import whole_call
 
 Key = tuple[tuple[str, ...], str]
 """A namespace, and a key in it."""
@@ -104,12 +105,14 @@ class RaftCache(WithClient, BaseCache):
                 found[key] = entry.value
         return found
 
+    @whole_call
     async def _set(self, entries: dict[Key, _Entry]) -> None:
         puts = ((_row_key(key), msgspec.msgpack.encode(entry)) for key, entry in entries.items())
         await asyncio.gather(*(self._store.put(key, value) for key, value in puts))
         expiring = [_row_key(key) for key, entry in entries.items() if entry.expires_at]
         await sweep_few(self._store, _KIND, expiring, _expires_s, self._now)
 
+    @whole_call
     async def _clear(self, namespaces: Sequence[tuple[str, ...]] | None) -> None:
         for namespace in [()] if namespaces is None else namespaces:
             await delete_in_batches(self._store, *prefix_range((_KIND, *namespace)))

@@ -48,8 +48,10 @@ from raftstate.models.maintenance.langgraph_expiry import (
     delete_thread,
     run_keys,
 )
+from raftstate.protocol.effects import whole_call
 
 
+@whole_call
 async def delete(threads: Threads, thread: str) -> None:
     """Delete a whole thread."""
     thread = namespace_of(thread, "").thread
@@ -59,6 +61,7 @@ async def delete(threads: Threads, thread: str) -> None:
         threads.recent.drop_thread(thread)
 
 
+@whole_call
 async def prune(threads: Threads, names: Sequence[str], strategy: str, serde: Any) -> None:
     """Remove old checkpoints; see `AsyncRaftSaver.aprune`."""
     if strategy not in ("keep_latest", "delete"):
@@ -75,6 +78,7 @@ async def prune(threads: Threads, names: Sequence[str], strategy: str, serde: An
                 await _remove(threads, place, stored.keys() - await needed_ids(threads, place, newest, serde))
 
 
+@whole_call
 async def delete_runs(threads: Threads, run_ids: Collection[str], serde: Any) -> None:
     """Remove the checkpoints of some runs; see `AsyncRaftSaver.adelete_for_runs`."""
     runs = set(map(str, run_ids))
@@ -192,6 +196,7 @@ async def _rebase(
     return (await pack_checkpoint(place, link.id, link.parent, loaded.state, last)).chain[-1]
 
 
+@whole_call
 async def copy_thread(threads: Threads, source: str, target: str) -> None:
     """Copy a thread as it is now. Raises ConflictError if the target has any data."""
     store = threads.store

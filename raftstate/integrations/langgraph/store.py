@@ -42,6 +42,7 @@ from raftstate.models.base.store import Row, clocks_of
 from raftstate.models.base.tuples import prefix_range
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import encode_row
+from raftstate.protocol.effects import whole_call
 
 _RANKED_TOGETHER = 1_000
 """A search ranks rows in batches of this size, which is what a scan reads at once."""
@@ -177,6 +178,7 @@ class RaftStore(WithClient, BaseStore):
         fields = self._fields if put.index is None else _paths(put.index)
         return [text for path in fields for text in get_text_at_path(put.value, path)]
 
+    @whole_call
     async def _run_all(
         self, operations: list[Any], embeddings: dict[str, bytes], queries: dict[str, bytes]
     ) -> list[Any]:

@@ -32,6 +32,7 @@ from raftstate.models.base.ownership import is_anothers, refusing_others
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import prefix_range
+from raftstate.protocol.effects import whole_call
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,6 +101,7 @@ class RaftConversationStore(ConversationStore):
             ids = EntryLinks(entries[-1].parent_id, entries[-1].earlier).before()
         return [_public_entry(entry) for entry in reversed(entries)]
 
+    @whole_call
     async def write_record(
         self, record: Any, *, new_entries: Sequence[Any] = (), expected_revision: str | None
     ) -> None:
@@ -114,6 +116,7 @@ class RaftConversationStore(ConversationStore):
         if not await self._rows.write(record.conversation_id, expected_revision, new, entries):
             raise ConversationConflict(record.conversation_id)
 
+    @whole_call
     async def delete_record(self, conversation_id: str, *, expected_revision: str) -> None:
         """Delete a record that has the expected revision, and the entries that no other record needs."""
         if not await self._rows.write(conversation_id, expected_revision, None, ()):
