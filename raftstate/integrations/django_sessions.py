@@ -107,7 +107,11 @@ class SessionStore(SessionBase):
             raise CreateError
         if must_create:
             self.create()
-        elif not self._save(self._values()):
+            return
+        values = self._values()
+        # A save without changes asks the store nothing. Django would send a dead key over a newer one.
+        is_unchanged = values.session_request.record is not None and not values._writes()
+        if (is_unchanged and not self.exists(self.session_key)) or not self._save(values):
             raise UpdateError
 
     def cycle_key(self) -> None:

@@ -2,20 +2,21 @@
 
 import asyncio
 import enum
-import inspect
 import re
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from http import HTTPStatus
 from typing import Any
 
 import pytest
 
 import raftstate
-from raftstate.errors import InvalidArgumentError
+from raftstate.errors import FailedPreconditionError, IndefiniteError, InvalidArgumentError
 from raftstate.integrations.asgi import SessionMiddleware
 from raftstate.models import AsyncWebSession
 from raftstate.models.base import records
+from raftstate.models.web_session import request as session_requests
 
 View = Callable[[AsyncWebSession], Awaitable[object]]
 
@@ -31,7 +32,7 @@ async def ask(
         await send({"type": "http.response.start", "status": status, "headers": [(b"vary", b"Accept")]})
 
     async def send(message: Any) -> None:
-        assert [value for name, value in message["headers"] if name == b"vary"] == [b"Accept", b"Cookie"]
+        assert [value for name, value in message["headers"] if name == b"vary"] == [b"Accept, Cookie"]
         answers.append(dict(message["headers"]).get(b"set-cookie", b"").decode() or None)
         answers.append([each async for each in store.sessions()])
 
@@ -137,6 +138,10 @@ def test_fastapi_has_the_session_in_all_kinds_of_endpoints(url: str) -> None:
     def log_out(request: fastapi.Request) -> None:
         anyio.from_thread.run(request.session.end)
 
+    @app.post("/logout/later")
+    def log_out_later(request: fastapi.Request, tasks: fastapi.BackgroundTasks) -> None:
+        tasks.add_task(request.session.end)
+
     @app.post("/wrong")
     async def wrong(request: fastapi.Request) -> None:
         request.session["n"] = {"a set"}
@@ -154,8 +159,9 @@ def test_fastapi_has_the_session_in_all_kinds_of_endpoints(url: str) -> None:
         with browser.websocket_connect("wss://testserver/socket") as connection:
             assert connection.receive_json() == {"n": 12}
         assert browser.post("/count").json() == {"n": 13, "all": {"n": 13}}
-        browser.post("/logout")
-        assert browser.post("/count").json()["n"] == 1
+        for path in ("/logout", "/logout/later"):
+            browser.post(path)
+            assert browser.post("/count").json()["n"] == 1
 
 
 @pytest.mark.parametrize("log_out", [AsyncWebSession.clear, lambda session: session.pop("cart")])
@@ -272,44 +278,174 @@ async def test_keys_and_values_are_taken_as_json_takes_them(store: Any) -> None:
     assert (await ask(store, fill))[1] == [{"7": {"big": {"a": 1}}, "big": ["big", 200]}]
 
 
-def _warned(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [each.getMessage() for each in caplog.records if each.name == "raftstate.integrations.asgi"]
+# ---- logouts
 
 
-@pytest.mark.filterwarnings("ignore:coroutine 'AsyncWebSession.* was never awaited")
+@pytest.mark.parametrize("status", [200, 503])
 @pytest.mark.parametrize("call", ["clear", "end", "delete"])
-async def test_a_logout_that_does_nothing_is_logged_once(store: Any, caplog: Any, call: str) -> None:
+async def test_a_logout_needs_no_await(store: Any, call: str, status: int) -> None:
     async def log_out(session: AsyncWebSession) -> None:
         getattr(session, call)()
+        assert session.owner is None
 
-    for _ in range(2):
-        _, sessions = await ask(store, log_out, id_in((await ask(store, log_in))[0]))
-    assert [each.owner for each in sessions] == ["ann", "ann"]
-    [line] = _warned(caplog)
-    assert f"`session.{call}()`" in line
-    assert line.endswith("call `await request.session.end()`")
+    cookie, sessions = await ask(store, log_out, id_in((await ask(store, log_in))[0]), status)
+    assert (sessions, "Max-Age=0" in (cookie or "")) == ([], status == 200)
 
 
-async def test_a_right_logout_or_login_is_not_logged(store: Any, caplog: Any) -> None:
-    later = []
-
-    async def clear(session: AsyncWebSession) -> None:
+async def test_a_logout_holds_if_the_application_raises(store: Any) -> None:
+    async def fail(session: AsyncWebSession) -> None:
         session.clear()
+        await buy(session)
+        raise KeyError
 
-    async def log_in_again(session: AsyncWebSession) -> None:
+    with pytest.raises(KeyError):
+        await ask(store, fail, id_in((await ask(store, log_in))[0]))
+    assert [each async for each in store.sessions()] == []
+
+
+@pytest.mark.parametrize(("then", "left"), [(flash, (None, {"flash": "Thanks"})), (log_in, ("ann", {}))])
+async def test_what_follows_a_logout_goes_into_a_new_session(store: Any, then: View, left: Any) -> None:
+    async def view(session: AsyncWebSession) -> None:
+        await buy(session)
         session.clear()
-        session.log_in("ann")
-        await session.save()
+        await then(session)
 
+    cookie, [session] = await ask(store, view, old := id_in((await ask(store, log_in))[0]))
+    assert (session.owner, session) == left
+    assert id_in(cookie).startswith(session.handle)
+    assert not old.startswith(session.handle)
+
+
+async def test_end_can_be_a_task(store: Any) -> None:
     async def log_out(session: AsyncWebSession) -> None:
-        session.clear()
-        assert await session.end()
+        assert await asyncio.create_task(session.end())
+        assert [each async for each in store.sessions()] == []
 
-    async def log_out_later(session: AsyncWebSession) -> None:
-        assert inspect.iscoroutinefunction(session.end)  # Starlette's background tasks ask that
-        later.append(session.end())
+    await ask(store, log_out, id_in((await ask(store, log_in))[0]))
 
-    for first, view in ((buy, clear), (log_in, log_in_again), (log_in, log_out), (log_in, log_out_later)):
-        await ask(store, view, id_in((await ask(store, first))[0]))
-    assert await asyncio.create_task(later.pop())
-    assert _warned(caplog) == []
+
+# ---- after the headers
+
+
+START = {"type": "http.response.start", "status": 200}
+BODY = {"type": "http.response.body"}
+
+
+async def serve(store: Any, app: Any, id: str, kind: str = "http") -> list[Any]:
+    """Run an application. Return all sessions as they were at each message, and at the end."""
+    seen = []
+
+    async def note(_: Any = None) -> None:
+        seen.append([dict(each) async for each in store.sessions()])
+
+    scope = {"type": kind, "headers": [(b"cookie", f"session={id}".encode())]}
+    await SessionMiddleware(lambda scope, *rest: app(scope["session"], *rest), store)(scope, note, note)
+    await note()
+    return seen
+
+
+async def test_a_stream_saves_before_each_part_and_a_background_task_at_its_end(store: Any) -> None:
+    async def app(session: AsyncWebSession, _: Any, send: Any) -> None:
+        for message in (START, BODY, BODY):
+            await send(message)
+            session["n"] = session.get("n", 0) + 1
+
+    seen = await serve(store, app, id_in((await ask(store, log_in))[0]))
+    assert seen == [[{}], [{"n": 1}], [{"n": 2}], [{"n": 3}]]
+
+
+async def test_a_websocket_saves_before_it_waits_and_after_it_is_cut(store: Any) -> None:
+    async def app(session: AsyncWebSession, receive: Any, send: Any) -> None:
+        await send({"type": "websocket.accept"})
+        await buy(session)
+        await receive()
+        assert [each async for each in store.sessions()] == [{"cart": ["book"]}]
+        await buy(session)
+        raise ConnectionError
+
+    with pytest.raises(ConnectionError):
+        await serve(store, app, id_in((await ask(store, log_in))[0]), "websocket")
+    assert [each async for each in store.sessions()] == [{"cart": ["book"] * 2}]
+
+
+async def test_a_websocket_that_is_refused_saves(store: Any) -> None:
+    async def app(session: AsyncWebSession, _: Any, send: Any) -> None:
+        await buy(session)
+        await send({"type": "websocket.close"})
+
+    seen = await serve(store, app, id_in((await ask(store, log_in))[0]), "websocket")
+    assert seen == [[{"cart": ["book"]}]] * 2
+
+
+async def test_a_failed_response_saves_nothing_later(store: Any) -> None:
+    async def app(session: AsyncWebSession, _: Any, send: Any) -> None:
+        await buy(session)
+        await send(START | {"status": 500})
+        await send(BODY)
+
+    assert await serve(store, app, id_in((await ask(store, log_in))[0])) == [[{}]] * 3
+
+
+@pytest.mark.parametrize("meanwhile", ["another save", "a cancel", "a lost answer", "a logout"])
+async def test_a_change_counts_once_whatever_meets_its_save(
+    store: Any, monkeypatch: Any, meanwhile: str
+) -> None:
+    id = id_in((await ask(store, log_in))[0])
+    real_send, written, goes_on = session_requests.send, asyncio.Event(), asyncio.Event()
+
+    async def slow_send(*arguments: Any) -> Any:
+        done = await real_send(*arguments)
+        written.set()
+        await goes_on.wait()
+        if meanwhile == "a lost answer":
+            raise IndefiniteError("lost")
+        return done
+
+    async def app(session: AsyncWebSession, _: Any, send: Any) -> None:
+        await send(START)
+        monkeypatch.setattr(session_requests, "send", slow_send)
+        await buy(session)
+        tasks = [asyncio.create_task(send(BODY))]
+        await written.wait()
+        if meanwhile == "a cancel":
+            tasks[0].cancel()
+        elif meanwhile == "a logout":
+            session.clear()
+        tasks.append(asyncio.create_task(session.save()))
+        await asyncio.sleep(0)
+        goes_on.set()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        assert session.owner == (None if meanwhile == "a logout" else "ann")
+
+    with pytest.raises(IndefiniteError) if meanwhile == "a lost answer" else nullcontext():
+        await serve(store, app, id)
+    left = [each async for each in store.sessions()]
+    assert left == ([] if meanwhile == "a logout" else [{"cart": ["book"]}])
+
+
+@pytest.mark.parametrize("late", [buy, log_in])
+async def test_what_needs_a_new_cookie_is_refused_after_the_headers(store: Any, late: View) -> None:
+    async def app(session: AsyncWebSession, _: Any, send: Any) -> None:
+        await send(START)
+        await late(session)
+        await send(BODY)
+
+    with pytest.raises(FailedPreconditionError, match="before the response begins"):
+        await serve(store, app, "")
+    assert [each async for each in store.sessions()] == []
+
+
+@pytest.mark.parametrize(
+    ("lines", "line"),
+    [
+        ([], b"Cookie"),
+        ([(b"Vary", b"Origin"), (b"vary", b"Accept,Range")], b"Origin, Accept, Range, Cookie"),
+        ([(b"vary", b"cookie, Origin")], b"cookie, Origin"),
+        ([(b"vary", b"*")], b"*"),
+    ],
+)
+async def test_a_response_has_one_vary_line(store: Any, lines: list[Any], line: bytes) -> None:
+    sent = asyncio.Queue()
+    middleware = SessionMiddleware(lambda _, __, send: send(START | {"headers": iter(lines)}), store)
+    await middleware({"type": "http", "headers": []}, None, sent.put)
+    assert sent.get_nowait()["headers"] == [(b"vary", line)]

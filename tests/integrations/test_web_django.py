@@ -106,6 +106,35 @@ def test_a_late_request_does_not_undo_a_logout_everywhere(store: raftstate.Clien
     assert list(store.sessions()) == []
 
 
+@pytest.mark.gate
+@pytest.mark.usefixtures("store")
+def test_requests_that_each_change_the_key_all_stay_logged_in() -> None:
+    old = ask(log_in)
+    sessions = [SessionStore(old) for _ in range(3)]
+    assert [session["_auth_user_id"] for session in sessions] == ["7"] * 3
+    for session in sessions:
+        session.cycle_key()
+    for session in sessions:
+        session["_auth_user_hash"] = "new"
+        session.save()
+    found = [SessionStore(session.session_key) for session in sessions]
+    assert [(each["_auth_user_id"], each["_auth_user_hash"]) for each in found] == [("7", "new")] * 3
+    assert not SessionStore().exists(old)
+
+
+@pytest.mark.gate
+@pytest.mark.usefixtures("store")
+def test_a_late_request_without_changes_does_not_send_a_dead_key() -> None:
+    def view(request: Any) -> None:
+        assert request.session["_auth_user_id"] == "7"
+        SessionStore(key).cycle_key()
+        request.session.modified = True
+
+    key = ask(log_in)
+    with pytest.raises(SessionInterrupted):
+        ask(view, key)
+
+
 @pytest.mark.usefixtures("store")
 def test_requests_that_meet_are_merged_and_values_go_through_the_serializer() -> None:
     key = ask(lambda request: request.session.update({"by number": {1: (2,)}}))

@@ -20,7 +20,7 @@ from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.log.log import ENTRY_BYTES_MAX
 from raftstate.models.base.names import map_in_batches
 from raftstate.models.base.store import Store
-from raftstate.models.web_session.contents import KEY_BYTES_MAX
+from raftstate.models.web_session.contents import KEY_BYTES_MAX, key_bytes
 from raftstate.models.web_session.rows import HANDLE_LENGTH, SessionRecord, SessionRows, is_token
 from raftstate.protocol.operations import Put
 
@@ -68,7 +68,7 @@ class SessionLine(ThingLine, frozen=True, kw_only=True, tag="session"):
         if not is_token(self.name, HANDLE_LENGTH):
             raise InvalidArgumentError("this is not the name of a session; only the store makes them")
         for key, value in self.values.items():
-            require_size(len(key.encode()), KEY_BYTES_MAX, f"the key {key!r:.80}")
+            require_size(key_bytes(key), KEY_BYTES_MAX, f"the key {key!r:.80}")
             require_size(len(value.raw), ENTRY_BYTES_MAX, f"the value of {key!r:.80}")
 
     async def find(self, store: Store) -> Found | None:

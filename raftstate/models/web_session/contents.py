@@ -25,8 +25,8 @@ from raftstate.models.codec.diff import additions, is_number, same
 from raftstate.models.codec.subclasses import key_as_text, without_subclasses
 from raftstate.models.codec.tracked_numbers import Tracked, tracked, untracked
 
-KEY_BYTES_MAX = 200
-"""With this many, the key of a row is short enough even if all are zeros, which take two bytes each."""
+KEY_BYTES_MAX = 400
+"""With this many, as `key_bytes` counts them, the key of a row is short enough."""
 _MISSING: Any = object()
 
 
@@ -264,9 +264,14 @@ def _is_empty(value: Any) -> bool:
     return type(value) in (list, dict, int, float) and not value
 
 
+def key_bytes(key: str) -> int:
+    """Return the size of a key in its row's key, where a zero takes two bytes."""
+    return len(key.encode()) + key.count("\0")
+
+
 def _check_key(key: object) -> None:
     try:
-        fits = isinstance(key, str) and len(key.encode()) <= KEY_BYTES_MAX
+        fits = isinstance(key, str) and key_bytes(key) <= KEY_BYTES_MAX
     except UnicodeEncodeError:
         fits = False
     if not fits:

@@ -76,12 +76,12 @@ class SessionRequest:
         """The keys that this request must not write, because another request has emptied the session: those
         that it removed, and those set since. None: nobody has emptied it.
         """
-        self.has_logged_in = False
-        """Whether this request has called `log_in`."""
+        self.is_logging_out = False
+        """Whether the store has yet to learn of a logout."""
         self.is_reissued = False
         """Whether the visitor gets the cookie again, which the next save notes."""
         self._abandoned = ""
-        """The handle of another owner's session, which the next save ends."""
+        """The handle of the session before a logout or another owner's login. The next save ends it."""
         self._overdue = ""
         """The handle of the visitor's session, if it has ended by this clock. It may be valid elsewhere."""
 
@@ -125,10 +125,8 @@ class SessionRequest:
     def log_in(self, owner: str | None, contents: Contents) -> None:
         """Change the id and the owner, as of the next save."""
         if self.owner not in (None, owner):
-            self._abandoned = self.handle if self.record else self._abandoned
-            self.begin(contents)
+            self._abandon(contents)
         self.owner = owner
-        self.has_logged_in = True
         self.change_id()
 
     def change_id(self, *, is_emptied: bool = False) -> None:
@@ -142,25 +140,45 @@ class SessionRequest:
         self.secret = random_token(SECRET_LENGTH)
         self._has_new_secret = True
 
+    def log_out(self, contents: Contents) -> None:
+        """Begin a new session. `finish_logout` or the next save deletes the old one."""
+        self.is_logging_out = True
+        self._abandon(contents)
+
+    async def finish_logout(self) -> bool:
+        """Delete the session that `log_out` has left, if any. Return whether it was still stored."""
+        if not self.is_logging_out:
+            return False
+        if self._overdue:
+            await self.rows.end(self._overdue)
+        was_there = await self._end_abandoned()
+        self.is_logging_out = bool(self._abandoned)
+        return was_there
+
     async def end(self, contents: Contents) -> bool:
         """Delete the session, and begin a new one. Return whether it was still stored."""
         if not contents._is_open:
             await self.load(contents)
-        await self._end_abandoned()
-        if self._overdue:
-            await self.rows.end(self._overdue)
-        was_there = self.record is not None and await self.rows.end(self.handle)
-        self.begin(contents)
-        return was_there
+        self.log_out(contents)
+        return await self.finish_logout()
 
-    async def _end_abandoned(self) -> None:
-        if self._abandoned:
-            await self.rows.end(self._abandoned)
+    def _abandon(self, contents: Contents) -> None:
+        if self.record is not None:
+            self._abandoned = self.handle
+        self.begin(contents)
+
+    async def _end_abandoned(self) -> bool:
+        handle = self._abandoned
+        was_there = bool(handle) and await self.rows.end(handle)
+        if self._abandoned == handle:  # else another task of this request has logged out meanwhile
             self._abandoned = ""
+        return was_there
 
     async def save(self, contents: Contents, *, even_empty: bool = False) -> bool:
         """Write what has changed. Return False, and write nothing, if the session has ended meanwhile."""
         contents._check_open()
+        await self.finish_logout()
+        handle = self.handle
         writes = contents._writes()
         if self.record is None:
             if not writes and self.owner is None and not even_empty:
@@ -169,20 +187,36 @@ class SessionRequest:
             await self.rows.clear_some()
         elif writes and self.record.schema < len(self.migrations or ()):
             await commit(self.rows.store, self._prepare_migration, timeout=self.rows.timeout)
+        if self.handle != handle:
+            return False  # another task of this request has logged out
         if await self._write(writes, contents._saved):
             contents._note_saved(writes)
             return True
-        had_owner = self.record is not None and self.record.owner is not None
-        if not self._has_new_secret or self._is_emptied or had_owner:
+        if not await self._has_lost_a_race_for_the_id():
             return False
-        # A login form was sent twice, and the other request won. This one is valid, too: give it a new id.
         self._take_new_id()
         contents._forget_saved()
         return await self.save(contents, even_empty=even_empty)
 
+    async def _has_lost_a_race_for_the_id(self) -> bool:
+        """Return whether a failed save has a login that is still valid, as when a form was sent twice.
+
+        The browser may keep the cookie of either request. So the loser gets a copy of the session.
+        """
+        old = self.record
+        if not self._has_new_secret or self._is_emptied:
+            return False
+        if old is None or old.owner is None:
+            return True
+        fresh = await self.rows.get(old.id, timeout=self.rows.timeout)
+        if fresh is None or fresh.secret_hash == old.secret_hash:
+            return False
+        return fresh.owner == old.owner == self.owner  # a logout would have removed the record or its owner
+
     async def _write(self, writes: dict[str, Write], known: Collection[str]) -> bool:
         """Commit the writes, merged with those of other requests. False: the session has ended."""
-        key = self.rows.key_of(self.handle)
+        handle = self.handle
+        key = self.rows.key_of(handle)
         keys = {name: key + pack((name,)) for name in writes}
         changes_owner = self.record is None or self.owner != self.record.owner
         while True:
@@ -219,6 +253,8 @@ class SessionRequest:
                     done = await send(self.rows.store, change, self.rows.timeout, reads)
             except NeededKeyMissingError:
                 return False  # its owner was forgotten
+            if self.handle != handle:
+                return False  # another task of this request has logged out
             if done.succeeded:
                 self.record = old if new is old else replace(new, revision=done.revision)
                 self.owner = new.owner
@@ -250,7 +286,7 @@ class SessionRequest:
 
     def _catch_up(self, old: SessionRecord, fresh: SessionRecord | None, known: Collection[str]) -> bool:
         """Go on with a newer record, unless it shows a logout or a login. `known`: the keys seen so far."""
-        if fresh is None:
+        if fresh is None or fresh.id != self.handle:
             return False
         if fresh.secret_hash != old.secret_hash:
             if fresh.emptied_hash != (old.emptied_hash or old.secret_hash):

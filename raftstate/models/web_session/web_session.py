@@ -87,6 +87,15 @@ class _Session(Contents):
         owner_component(owner, "session")
         self._loaded_request.log_in(plain_owner(owner), self)
 
+    def clear(self) -> None:
+        """Remove all values, and log out: if the session has an owner, the next save ends it, and this
+        becomes a new, empty one.
+        """
+        if self.owner is None:
+            super().clear()
+        else:
+            self._request.log_out(self)
+
 
 class AsyncWebSession(_Session):
     """A visitor's session: a dict that `async with` reads at its start, and saves at its end unless the block
@@ -95,7 +104,7 @@ class AsyncWebSession(_Session):
     Keys are stored as text. Values are whatever a checkpoint can hold; an enum, or a subclass of str, int,
     dict or list, is stored as its plain value.
 
-    A key has up to 200 bytes. As with JSON, a number as key comes back as text. A visitor can never choose
+    A key has up to 400 bytes. As with JSON, a number as key comes back as text. A visitor can never choose
     the id. The handle is the id's first 14 characters.
 
     To tell `+= 1` from `= 7`, `session["n"]` returns a subclass of int or float. If a library needs the exact

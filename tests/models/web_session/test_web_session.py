@@ -101,6 +101,30 @@ async def test_a_login_form_that_is_sent_twice_logs_in_twice(in_memory: Store) -
     assert [await opened(in_memory, session.id) for session in both] == [{"cart": ["book"]}] * 2
 
 
+async def test_a_new_id_of_the_same_owner_is_no_logout(in_memory: Store) -> None:
+    old = await stored(in_memory, {"cart": ["book"]}, "ann")
+    first, second, writer = [await opened(in_memory, old) for _ in range(3)]
+    for session in (first, second):
+        session.log_in("ann")
+        assert await session.save()
+    writer["planted"] = True
+    assert not await writer.save()
+    found = [await opened(in_memory, each.id) for each in (first, second)]
+    assert [(each.owner, each) for each in found] == [("ann", {"cart": ["book"]})] * 2
+    assert not (await opened(in_memory, old)).stored
+
+
+async def test_clear_logs_out(in_memory: Store) -> None:
+    async with in_memory.session(await stored(in_memory, {"a": 1}, "ann")) as session:
+        session.clear()
+    assert (session.owner, session.stored, in_memory.rows) == (None, False, {})
+
+
+@pytest.mark.parametrize("key", ["k" * 400, "\0" * 200], ids=["letters", "zeros"])
+async def test_a_key_may_be_long(store: raftstate.AsyncClient, key: str) -> None:
+    assert await opened(store, await stored(store, {key: 1}, "ann")) == {key: 1}
+
+
 async def test_another_owner_inherits_nothing(in_memory: Store) -> None:
     async with in_memory.session(await stored(in_memory, {"card": "1234"}, "ann")) as session:
         session.log_in("bob")
@@ -352,7 +376,8 @@ async def test_a_new_session_needs_no_migration(in_memory: Store) -> None:
         (lambda in_memory, _: in_memory.session(migrations=rename), "list of functions"),
         (lambda _, session: session.log_in(7), "owner must be a str"),
         (lambda _, session: session.update({b"a": 1}), "key of a session must be a number, or a str"),
-        (lambda _, session: session.setdefault("k" * 201), "up to 200 bytes"),
+        (lambda _, session: session.setdefault("k" * 401), "up to 400 bytes"),
+        (lambda _, session: session.setdefault("\0" * 201), "up to 400 bytes"),
         (lambda _, session: session.setdefault("tags", {1}), r"session\['tags'\]"),
     ],
 )
