@@ -124,7 +124,9 @@ def interval_to_delete(key: Key, range_end: Key | None, prefix: bool) -> tuple[b
         if range_end is not None:
             raise InvalidArgumentError("give range_end or prefix=True, not both", field="range_end")
         return limits.prefix_interval(key)
-    return limits.encode_key(key), b"" if range_end is None else limits.encode_bound(range_end, "range_end")
+    if range_end is None:
+        return limits.encode_key(key), b""
+    return limits.encode_bound(key, "key"), limits.encode_bound(range_end, "range_end")
 
 
 def interval_to_compare(key: Key | None, range_end: Key | None, prefix: Key | None) -> tuple[bytes, bytes]:

@@ -196,7 +196,7 @@ class KvCalls(ValueCalls):
 
         Args:
             key: the key, the first key of an interval, or the prefix ("": every key).
-            range_end: delete all keys of [key, range_end).
+            range_end: delete all keys of [key, range_end). Both may be any bound that `range` takes.
             prefix: delete all keys that begin with `key`.
             prev_kv: also return the deleted pairs, at most 10,000 and 9 MiB. Can't be combined with
                 `in_portions`.

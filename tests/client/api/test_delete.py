@@ -60,3 +60,16 @@ async def test_a_delete_in_portions_returns_no_pairs(filled: raftstate.AsyncClie
     with pytest.raises(InvalidArgumentError, match="prev_kv and in_portions can't be combined"):
         await filled.delete("k", prefix=True, prev_kv=True, in_portions=True)
     assert await keys(filled) == KEYS
+
+
+@pytest.mark.parametrize("in_portions", [False, True])
+@pytest.mark.parametrize("first", [b"k" * 2_048, b"\x07queue\x00" + b"k" * 473])
+async def test_a_delete_can_begin_right_after_the_longest_key(
+    store: raftstate.AsyncClient, first: bytes, in_portions: bool
+) -> None:
+    await store.put_many([(first, b""), (b"l", b"")])
+    start = (await store.range(limit=1)).next_start
+    assert start == first + b"\x00"
+    assert (await store.txn().when(raftstate.where(start, range_end="m").version == 1).commit()).succeeded
+    assert (await store.delete(start, range_end="m", in_portions=in_portions)).deleted == 1
+    assert await keys(store) == [first]
