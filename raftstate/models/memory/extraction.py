@@ -31,6 +31,10 @@ _MARKS = {
 _THOUGHT_BEGINS = re.compile("|".join([rf"<(?:\w+:)?(?:{_TAGS})>", *map(re.escape, _MARKS)]), re.I)
 _THOUGHT_ENDS = re.compile("|".join([rf"</(?:\w+:)?(?:{_TAGS})>", *map(re.escape, _MARKS.values())]), re.I)
 _OPENS = re.compile(r"""\[\s*[{"'\]]|\[\s*\Z|\{\s*["']""")
+_LINE_END = re.compile(r"[`. \t\r]*(?:\n|\Z)")
+_FIRST_WINDOW = 256
+_TOKEN_LENGTH_MAX = 12
+"""The longest JSON token besides strings and numbers: the two escapes of a surrogate pair."""
 _BLOCKS = ("text", "output_text", "thinking", "redacted_thinking", "reasoning")
 
 
@@ -111,24 +115,44 @@ def _choose_list(answer: str) -> list[ExtractedFact]:
 def _candidates(answer: str) -> Iterator[tuple[int, Any]]:
     """Yield each JSON value that may be the answer, or its error, with a rank: the higher, the likelier."""
     at = 0
+    end_of_words = len(answer.rstrip("`.* \t\r\n"))
     while (found := _OPENS.search(answer, at)) is not None:
         start = found.start()
-        try:
-            data, at = json.JSONDecoder().raw_decode(answer, start)
-        except json.JSONDecodeError as error:
-            data = error
-            at = max(error.pos, start + 1)
-        before = answer[:start].rstrip(" \t")
-        after = answer[at:].strip("`.* \t\r\n")
-        begins_line = not before or before.endswith(("\n", "```", "```json", ">"))
-        ends_line = not answer[at:].partition("\n")[0].strip("`. \t\r")
+        data, at = _decode_at(answer, start)
+        is_last = at >= end_of_words
+        begins_line = _begins_line(answer, start)
+        ends_line = _LINE_END.match(answer, at) is not None
         is_from_example = isinstance(data, list) and all(each in EXAMPLE for each in data)  # or it is empty
         if data == EXAMPLE:
             continue
         # Rank 3: on lines of its own, or at the very end. 2: less certain. 1: in the middle of a sentence.
         if isinstance(data, ValueError):
-            yield (3 if begins_line or not after else 2), data
-        elif (begins_line and ends_line) or not after:
+            yield (3 if begins_line or is_last else 2), data
+        elif (begins_line and ends_line) or is_last:
             yield (3 if begins_line or not is_from_example else 2), data
         elif not is_from_example or (begins_line and not data):
             yield 1, data
+
+
+def _decode_at(answer: str, start: int) -> tuple[Any, int]:
+    """Return the JSON value that begins at `start`, or its error, and the position after it.
+
+    Each error of `json` counts the lines of its whole text. So it gets a window, which grows as needed.
+    """
+    size = _FIRST_WINDOW
+    while True:
+        try:
+            data, length = json.JSONDecoder().raw_decode(answer[start : start + size])
+        except json.JSONDecodeError as error:
+            may_be_cut = error.pos >= size - _TOKEN_LENGTH_MAX or error.msg.startswith("Unterminated")
+            if not may_be_cut or start + size >= len(answer):
+                return ValueError(f"{error.msg}: character {start + error.pos}"), start + max(error.pos, 1)
+            size *= 2
+        else:
+            return data, start + length
+
+
+def _begins_line(answer: str, start: int) -> bool:
+    while start and answer[start - 1] in " \t":
+        start -= 1
+    return not start or answer.endswith(("\n", "```", "```json", ">"), 0, start)

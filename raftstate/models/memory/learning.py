@@ -224,6 +224,8 @@ async def _without_deleted(draft: Draft, answer: _Answer, lessons: list[_Lesson]
         for old, new in zip(answer.known, current, strict=True)
         if new is None and not old.is_expired(draft.rows.store)
     ]
+    if not deleted:  # this runs for each batch, so don't go through all lessons without need
+        return lessons
     texts = {plain_text(each.text) for each in deleted}
     lessons = [each for each in lessons if each.replaces not in deleted]
     return [each for each in lessons if plain_text(each.fact.record.text) not in texts]

@@ -8,7 +8,7 @@ import pytest
 
 from raftstate import InvalidArgumentError
 from raftstate.models.memory.bm25 import WordIndex
-from raftstate.models.memory.extraction import EXAMPLE, facts_in
+from raftstate.models.memory.extraction import EXAMPLE, _candidates, facts_in
 from tests.models.queue import queues
 
 clock = queues.clock
@@ -87,3 +87,29 @@ async def test_the_prompt_has_a_tool_call_without_its_thoughts_and_signatures(st
     await store.memory("ann").learn_from(chat, lambda prompt: prompts.append(prompt) or "[]")
     assert "order_tea" in prompts[0]
     assert "unseen" not in prompts[0]
+
+
+@pytest.mark.parametrize("piece", ['{"', "[] ", '["a"] x\n', "{' ", '{"a": "b"}'])
+def test_an_answer_is_searched_in_linear_time(piece: str) -> None:
+    def characters_handled(count: int) -> int:
+        handled = 0
+
+        class Answer(str):
+            def __getitem__(self, part):
+                nonlocal handled
+                found = super().__getitem__(part)
+                handled += len(found)
+                return found
+
+        for _ in _candidates(Answer(piece * count)):
+            pass
+        return handled
+
+    assert 0 < characters_handled(2_000) < 2.5 * characters_handled(1_000)
+
+
+def test_a_list_is_found_wherever_a_window_cuts_it() -> None:
+    for length in range(180, 260):
+        text = "a" * length + "\U0001f375"
+        facts = [{"text": text, "kind": None, "replaces": 123, "sure": False, "weight": -1.5e-30}]
+        assert [each.text for each in facts_in(f"Here:\n{json.dumps(facts)}\nBye")] == [text]
