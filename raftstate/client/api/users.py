@@ -7,9 +7,10 @@ import secrets
 from collections.abc import Iterable
 
 from raftstate.client.api.base import BaseClient
-from raftstate.client.connection.methods import USER_CHANGE, USER_LIST
+from raftstate.client.connection.engine import engine_of
+from raftstate.client.connection.methods import STATUS, USER_CHANGE, USER_LIST
 from raftstate.errors import InvalidArgumentError
-from raftstate.pb.v1 import users_pb2
+from raftstate.pb.v1 import cluster_pb2, users_pb2
 from raftstate.protocol import limits
 from raftstate.protocol.escapes import ends_within_name, unescaped
 from raftstate.protocol.types import RightStatus, Timeout, UserList, UserStatus
@@ -44,6 +45,18 @@ class UserCalls(BaseClient):
             },
             reply.open,
         )
+
+    async def _readable_prefixes(self, timeout: Timeout) -> list[bytes]:
+        """For the models: return the prefixes that the caller's roles may read, in order, and none within
+        another. Only a cluster with users names any.
+        """
+        if not engine_of(self.endpoints).has("users"):
+            return []
+        address, deadline = await self._home(timeout)
+        status = await self._ask_good_node(
+            address, STATUS, cluster_pb2.StatusRequest(), deadline, write=False
+        )
+        return [right.prefix for right in status.rights if right.action == "r"]
 
     async def add_user(self, name: str, roles: Iterable[str] = (), *, timeout: Timeout = None) -> str:
         """Add a user, and return the token that proves who it is. The cluster can't show the token again.

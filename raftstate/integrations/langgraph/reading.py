@@ -39,7 +39,7 @@ from raftstate.integrations.langgraph.values import Chunks, Tree, fill, grow, na
 from raftstate.models.base.chain import Link, Loaded, load, stored_bytes
 from raftstate.models.base.filters import ALL, Selection
 from raftstate.models.base.index.rows import TIME
-from raftstate.models.base.names import as_async, map_in_batches, names
+from raftstate.models.base.names import as_async, map_in_batches, names, visible_names
 from raftstate.models.base.ownership import refuse_another, refusing_others
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store
@@ -344,7 +344,7 @@ class Reader:
             return ThreadSummary(thread, newest, made_at(newest))
 
         index = thread_index(self.store)
-        named = names(self.store, KIND)
+        named = visible_names(self.store, KIND)
         if (selection.needs_times or owner is not None) and await index.is_usable():
             listed = (TIME,) if owner is None else index.rows.of_owner(owner)
             named = (each.name async for page in index.entries(listed, selection.period) for each in page)

@@ -9,9 +9,11 @@ from typing import TypeVar
 
 import msgspec
 
+from raftstate.errors import PermissionDeniedError
 from raftstate.models.base.scan import read_keys
 from raftstate.models.base.store import Store, Timeout
 from raftstate.models.base.tuples import pack, prefix_range, unpack
+from raftstate.protocol.limits import prefix_interval
 
 N = TypeVar("N")
 T = TypeVar("T")
@@ -29,6 +31,39 @@ async def names(store: Store, kind: str, *, timeout: Timeout = None) -> AsyncIte
     """
     async for name, _ in names_in(store, *prefix_range((kind,)), timeout):
         yield name
+
+
+async def visible_names(store: Store, kind: str, *, timeout: Timeout = None) -> AsyncIterator[str]:
+    """Like `names`, but yield only those that the user may read; see `where_readable`."""
+    async for name, _ in where_readable(store, kind, lambda *span: names_in(store, *span, timeout), timeout):
+        yield name
+
+
+async def where_readable(
+    store: Store, kind: str, read: Callable[[bytes, bytes], AsyncIterator[T]], timeout: Timeout
+) -> AsyncIterator[T]:
+    """Yield what `read(start, end)` finds among those models of a kind that the user may read.
+
+    This is for lists that people see. Whatever must cover all models, such as an export, has to fail instead.
+    Raises PermissionDeniedError if the user may read none of them.
+    """
+    start, end = prefix_range((kind,))
+    has_begun = False
+    try:
+        async for found in read(start, end):
+            has_begun = True
+            yield found
+    except PermissionDeniedError:
+        ask = getattr(store.outside, "_readable_prefixes", None)
+        prefixes = [] if has_begun or ask is None else await ask(timeout)
+        spans = [prefix_interval(prefix) for prefix in prefixes if start <= prefix < end]
+        if not spans:
+            raise
+    else:
+        return
+    for span in spans:
+        async for found in read(*span):
+            yield found
 
 
 async def names_in(

@@ -34,7 +34,7 @@ from msgspec.structs import replace
 from raftstate.models.base.arguments import owner_component, plain_owner, text_component
 from raftstate.models.base.change import Change
 from raftstate.models.base.filters import Period, moment_of
-from raftstate.models.base.names import map_in_batches, names
+from raftstate.models.base.names import map_in_batches, visible_names
 from raftstate.models.base.records import ListRow, Record, Records, id_component
 from raftstate.models.base.scan import ListReader, scan
 from raftstate.models.base.store import Row, Store, Timeout, is_moving, refuse_missing_keys
@@ -277,7 +277,8 @@ def head_of(row: Row | None) -> MemoryHead | None:
 def _sort_keys(value: object) -> object:
     """Return plain data with the keys of each dict sorted."""
     if isinstance(value, dict):
-        return {key: _sort_keys(value[key]) for key in sorted(value, key=codec.encode)}
+        keys = sorted(value, key=codec.encode)
+        return dict(zip(keys, map(_sort_keys, map(value.get, keys)), strict=True))
     return [*map(_sort_keys, value)] if isinstance(value, list) else value
 
 
@@ -288,7 +289,7 @@ def plain_text(text: str) -> str:
 
 async def owners(store: Store, timeout: Timeout) -> AsyncIterator[str]:
     """Yield the owners that have memories."""
-    named = names(store, KIND, timeout=timeout)
+    named = visible_names(store, KIND, timeout=timeout)
     async for owner, head in map_in_batches(named, lambda owner: MemoryRows(store, owner, timeout).head()):
         if head is not None and head.count:
             yield owner

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
+from raftstate.models.base.names import where_readable
 from raftstate.models.base.scan import read_keys
 from raftstate.models.base.store import Store, Timeout
 from raftstate.models.base.tuples import pack, prefix_range, unpack
@@ -13,9 +14,17 @@ from raftstate.models.queue.stored.rows import JobRows
 from raftstate.protocol.waiting import limiting_requests
 
 
-async def queues(store: Store, timeout: Timeout = None) -> AsyncIterator[str]:
+def queues(store: Store, timeout: Timeout = None) -> AsyncIterator[str]:
     """Yield the names of all queues that have jobs, workers or limits, or are paused."""
-    start, end = prefix_range(("queue",))
+    return _queues_in(store, *prefix_range(("queue",)), timeout)
+
+
+def visible_queues(store: Store, timeout: Timeout = None) -> AsyncIterator[str]:
+    """Like `queues`, but yield only those that the user may read."""
+    return where_readable(store, "queue", lambda start, end: _queues_in(store, start, end, timeout), timeout)
+
+
+async def _queues_in(store: Store, start: bytes, end: bytes, timeout: Timeout) -> AsyncIterator[str]:
     while rows := (await read_keys(store, start, end, 1, timeout)).kvs:
         name = unpack(rows[0].key)[1]
         start = pack(("queue", name)) + b"\xff"

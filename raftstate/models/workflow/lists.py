@@ -7,7 +7,7 @@ is then verified, because a claim can end without a write. Tags and metadata hav
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import aclosing, suppress
 from datetime import datetime
 from functools import partial
@@ -27,7 +27,7 @@ from raftstate.models.base.filters import (
 )
 from raftstate.models.base.index.lists import REFUSED_REPAIR, Index
 from raftstate.models.base.index.rows import CLAIMED, OUTCOME, TIME, IndexEntry
-from raftstate.models.base.names import map_in_batches, names
+from raftstate.models.base.names import map_in_batches, names, visible_names
 from raftstate.models.base.store import Store, Timeout
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.workflow.checkpoints import Checkpoint
@@ -104,10 +104,20 @@ class Wanted(NamedTuple):
 
 
 def workflows(
-    store: Store, wanted: Wanted, tag: str | None, metadata: Mapping[Any, Any] | None, newest_first: bool
+    store: Store,
+    wanted: Wanted,
+    tag: str | None,
+    metadata: Mapping[Any, Any] | None,
+    newest_first: bool,
+    *,
+    only_visible: bool = False,
 ) -> AsyncIterator[str]:
-    """Return the names of workflows; see `AsyncClient.workflows`. Raises InvalidArgumentError at once."""
+    """Return the names of workflows; see `AsyncClient.workflows`. Raises InvalidArgumentError at once.
+
+    `only_visible`: leave out those that the user may not read, instead of failing.
+    """
     wanted.checked()
+    read_names = partial(visible_names if only_visible else names, store, "workflow")
     if tag is not None:
         name_component(tag, "tag")
     wanted_pairs = wanted_metadata(metadata)
@@ -127,14 +137,14 @@ def workflows(
 
     async def candidates() -> AsyncIterator[str]:
         if newest_first:
-            async for each in _newest(store, wanted):
+            async for each in _newest(store, wanted, read_names):
                 yield each.name
         elif wanted in (Wanted(), Wanted("idle")):
-            async for name, passes in map_in_batches(names(store, "workflow"), is_listed):
+            async for name, passes in map_in_batches(read_names(), is_listed):
                 if passes:
                     yield name
         else:
-            found = [each.name async for each in _newest(store, wanted)]
+            found = [each.name async for each in _newest(store, wanted, read_names)]
             for name in sorted(found, key=lambda name: pack((name_component(name),))):
                 yield name
 
@@ -145,16 +155,21 @@ async def recent(store: Store, wanted: Wanted, limit: int) -> list[WorkflowSumma
     """Return the newest workflows; see `AsyncClient.recent_workflows`."""
     check_whole(limit, "limit", 1)
     found: list[WorkflowSummary] = []
-    async with aclosing(_newest(store, wanted.checked(), _STALE_MS, limit)) as summaries:
+    read_names = partial(visible_names, store, "workflow")
+    async with aclosing(_newest(store, wanted.checked(), read_names, _STALE_MS, limit)) as summaries:
         while len(found) < limit and (each := await anext(summaries, None)) is not None:
             found.append(each)
     return found
 
 
 async def _newest(
-    store: Store, wanted: Wanted, stale_ms: int = 0, first_page: int = 100
+    store: Store,
+    wanted: Wanted,
+    read_names: Callable[[], AsyncIterator[str]],
+    stale_ms: int = 0,
+    first_page: int = 100,
 ) -> AsyncGenerator[WorkflowSummary]:
-    """Yield the workflows that match, the newest first."""
+    """Yield the workflows that match, the newest first. `read_names` is for a list without the index."""
     summarize = partial(summary_of, store, reads_owner=wanted.owner is not None)
 
     async def matching(pages: AsyncIterator[list[IndexEntry]]) -> AsyncIterator[WorkflowSummary]:
@@ -167,7 +182,7 @@ async def _newest(
     unindexed: list[WorkflowSummary] = []
     list_name: tuple[Element, ...] | None = None
     if not await index.is_usable(stale_ms):
-        summaries = map_in_batches(names(store, "workflow"), summarize)
+        summaries = map_in_batches(read_names(), summarize)
         unindexed = [each async for _, each in summaries if each is not None and wanted.has(each)]
     else:
         # A claim ends without a write, so its workflow is not yet in the list of the abandoned.

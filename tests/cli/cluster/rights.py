@@ -15,7 +15,6 @@ READ_LOGS, WRITE_LOGS = r"r \x07log\x00", r"w \x07log\x00"
 READ_MAIL, WRITE_MAIL = r"r \x07queue\x00\x07mail\x00", r"w \x07queue\x00\x07mail\x00"
 READ_AGENTS, WRITE_AGENTS = r"r \x07agent\x00", r"w \x07agent\x00"
 READ_THREADS = r"r \x07graph\x00"
-READ_QUEUES = r"r \x07queue\x00"
 READ_SESSIONS, WRITE_SESSIONS = r"r \x07web session\x00", r"w \x07web session\x00"
 READ_ANN, WRITE_ANN = r"r \x07memory\x00\x07ann\x00", r"w \x07memory\x00\x07ann\x00"
 WRITE_WITHOUT_A_RIGHT = ("lease grant 60", "upkeep")
@@ -75,8 +74,8 @@ ROWS = (
     Row("agent back a", CHANGE_AGENTS),
     Row("agent hand-over a b --id 2", CHANGE_AGENTS),
     Row("agent delete b", (READ_AGENTS, WRITE_AGENTS, READ_LOGS, WRITE_LOGS)),
-    Row("queue list", (READ_QUEUES,)),
-    Row("queue metrics", (READ_QUEUES,)),
+    Row("queue list", (READ_MAIL,)),
+    Row("queue metrics", (READ_MAIL,)),
     Row("queue show mail --status dead", (READ_MAIL,)),
     Row("queue add mail 1", (READ_MAIL, WRITE_MAIL)),
     Row("queue cancel mail first", (READ_MAIL, WRITE_MAIL)),
@@ -93,7 +92,7 @@ ROWS = (
     Row("queue work builtins:repr --queue mail --ttl 60 --until-empty", (READ_MAIL, WRITE_MAIL)),
     Row("session list", (READ_SESSIONS,)),
     Row("session end --owner ann", (READ_SESSIONS, WRITE_SESSIONS)),
-    Row("memory list", (r"r \x07memory\x00",)),
+    Row("memory list", (READ_ANN,)),
     Row("memory add ann tea", (READ_ANN, WRITE_ANN)),
     Row("memory show ann", (READ_ANN,)),
     Row("memory search ann tea", (READ_ANN,)),

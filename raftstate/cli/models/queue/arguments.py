@@ -37,7 +37,6 @@ def json_argument(data: str) -> Any:
 
 def require_in_use(queue: Queue) -> None:
     """Raise NotFoundError if no program has used a queue, as when its name is misspelled."""
-    # Not by `queues()`: a role may have the right to this queue alone.
     if not list(queue.jobs(limit=1)) and not queue.stats().workers and queue.limits() == QueueLimits():
         raise NotFoundError(f"there is no queue {queue.name!r}; `raftstate queue list` shows the names")
 

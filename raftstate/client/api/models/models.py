@@ -52,7 +52,7 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls, QueueCalls):
         from raftstate.models.workflow.lists import Wanted, workflows
 
         wanted = Wanted(status, outcome, owner, Period(since, until))
-        return workflows(self, wanted, tag, metadata, newest_first)
+        return workflows(self, wanted, tag, metadata, newest_first, only_visible=True)
 
     async def recent_workflows(
         self: models.Store,

@@ -20,10 +20,13 @@ class QueueCalls:
     """A client's access to queues, which are imported on first use."""
 
     def queues(self: models.Store) -> AsyncIterator[str]:
-        """Return the names of all queues with jobs, workers, limits or a pause, as an async iterator."""
-        from raftstate.models.queue.all_queues import queues
+        """Return the names of all queues with jobs, workers, limits or a pause, as an async iterator.
 
-        return queues(self)
+        A user with the rights to some queues gets only those, here and from `jobs`.
+        """
+        from raftstate.models.queue.all_queues import visible_queues
+
+        return visible_queues(self)
 
     async def jobs(
         self: Any,
@@ -37,9 +40,9 @@ class QueueCalls:
 
         Their data and results come as plain data. For the types, open `queue(definition).job(job.id)`.
         """
-        from raftstate.models.queue.all_queues import queues
+        from raftstate.models.queue.all_queues import visible_queues
 
-        async for name in queues(self, timeout):
+        async for name in visible_queues(self, timeout):
             async for job in self.queue(name).jobs(
                 labels=labels, owner=owner, status=status, timeout=timeout
             ):
