@@ -23,6 +23,7 @@ from typing import Any, TextIO
 
 from raftstate._util.address import hide_secrets
 from raftstate._util.exit_cleanup import at_end
+from raftstate._util.text import as_entry
 from raftstate._util.threads import Workers, on_own_thread
 
 
@@ -31,6 +32,7 @@ class Logger:
 
     def __init__(self, name: str) -> None:
         self._logger = logging.getLogger(name)
+        self._logger.addFilter(_escape_traceback)
 
     def _log(self, level: int, event: str, /, *, exc_info: Any = None, **values: object) -> None:
         """Pass an event to `logging`. On the store's own threads, let another thread do it.
@@ -43,7 +45,7 @@ class Logger:
         if exc_info is True:
             exc_info = sys.exc_info()  # another thread would not find the exception
         # A sentence for any handler, and the values for ours.
-        sentence = " ".join([event, *(f"{name}={value}" for name, value in values.items())])
+        sentence = as_entry(" ".join([event, *(f"{name}={value}" for name, value in values.items())]))
         options = {"exc_info": exc_info, "extra": {"event": event, "values": values}}
         if on_own_thread():
             _log_thread.submit(self._logger.log, level, sentence, **options)
@@ -74,9 +76,11 @@ def get_logger(name: str) -> Logger:
 
 
 def hiding_logger(name: str) -> logging.Logger:
-    """Return a logger of `logging` whose records show no secrets."""
+    """Return a logger of `logging` whose records show no secrets, and are escaped by `as_entry`."""
     logger = logging.getLogger(name)
     logger.addFilter(_hide_in_record)
+    logger.addFilter(_escape_message)
+    logger.addFilter(_escape_traceback)
     return logger
 
 
@@ -93,6 +97,34 @@ def _hide_in_record(record: logging.LogRecord) -> bool:
         if safe_message != message:
             record.msg = safe_message
             record.args = ()
+    return True
+
+
+def _escape_message(record: logging.LogRecord) -> bool:
+    """Keep the record's template if escaping its arguments is enough, since error trackers group by it."""
+    with suppress(Exception):  # an argument can't be shown; the handler reports that
+        message = record.getMessage()
+        escaped = as_entry(message)
+        if escaped != message and isinstance(record.args, tuple):
+            record.args = tuple(map(_escape_argument, record.args))
+        if escaped != record.getMessage():
+            record.msg = escaped
+            record.args = ()
+    return True
+
+
+def _escape_argument(argument: object) -> object:
+    text = str(argument)
+    escaped = as_entry(text)
+    return argument if escaped == text else escaped
+
+
+def _escape_traceback(record: logging.LogRecord) -> bool:
+    """Set the text that formatters print in place of `exc_info`, which stays for error trackers."""
+    if record.exc_info and not record.exc_text:
+        record.exc_text = logging.Formatter().formatException(record.exc_info)
+    if record.exc_text:
+        record.exc_text = as_entry(record.exc_text)
     return True
 
 
@@ -318,7 +350,7 @@ class _Formatter(logging.Formatter):
 def _as_text(head: dict[str, str], values: Mapping[str, object], trace: str) -> str:
     pairs = " ".join(f"{name}={_format_value(value)}" for name, value in sorted(values.items()))
     line = f"{head['timestamp']} [{head['level']:9}] {head['event']:30} {pairs}".rstrip()
-    return f"{line}\n{trace}" if trace else line
+    return as_entry(f"{line}\n{trace}" if trace else line)
 
 
 def _format_value(value: object) -> str:

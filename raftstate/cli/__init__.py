@@ -11,6 +11,7 @@ import sys
 import warnings
 
 from raftstate._util.address import hide_secrets
+from raftstate._util.text import as_entry
 from raftstate.errors import (
     ConfigError,
     IndefiniteError,
@@ -109,4 +110,4 @@ def _discard_output() -> None:
 
 
 def _print(message: str) -> None:
-    sys.stderr.write(f"raftstate: {hide_secrets(message)}\n")
+    sys.stderr.write(f"raftstate: {as_entry(hide_secrets(message))}\n")

@@ -30,6 +30,7 @@ from raftstate.models.base.ownership import OwnedThings, is_anothers, refusing_o
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import Element, prefix_range
+from raftstate.models.codec.nesting import check_levels
 from raftstate.protocol.effects import whole_call
 
 _APPEND_TIMEOUT_S = 60.0
@@ -63,6 +64,8 @@ class RaftSessionStore:
     @whole_call
     async def append(self, key: Mapping[str, Any], entries: list[Any]) -> None:
         """Append entries to a transcript. Up to 50 entries and 1 MB are stored together, or not at all."""
+        for entry in entries:
+            check_levels(entry, "an entry")
         items = [(entry.get("uuid") or None, json.dumps(entry).encode()) for entry in entries]
         transcript = self._open(key)
         store = self._sessions.of(transcript.session, self._owner)

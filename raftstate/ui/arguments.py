@@ -11,6 +11,7 @@ import msgspec
 from starlette.requests import Request
 
 from raftstate.errors import InvalidArgumentError
+from raftstate.models.codec.nesting import too_deep
 
 S = TypeVar("S", bound=msgspec.Struct)
 
@@ -69,7 +70,7 @@ def from_json(text: str | bytes, what: str) -> Any:
     try:
         return msgspec.json.decode(text)
     except RecursionError:
-        raise InvalidArgumentError(f"{what} is nested too deeply; keep it within 300 levels") from None
+        raise InvalidArgumentError(too_deep(what)) from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidArgumentError(f"{what} must be JSON: {error}") from None
 

@@ -20,6 +20,7 @@ import msgspec
 
 from raftstate._util.shell import with_commands
 from raftstate.admin.follower_lag import lag_text
+from raftstate.admin.indenting import indented_lines
 from raftstate.admin.plural import counted
 from raftstate.admin.units import duration_text, size_text
 from raftstate.models import Wait
@@ -110,7 +111,18 @@ def brief(value: object, characters_max: int = 100) -> str:
 
 def pretty(value: object) -> str:
     """Return plain data as JSON on several lines."""
-    return cut(msgspec.json.format(_json_with_nan(value)).decode())
+    return _start_of_indented(_json_with_nan(value).decode())
+
+
+def _start_of_indented(compact: str) -> str:
+    lines = []
+    length = 0
+    for line in indented_lines(compact):
+        lines.append(line)
+        length += len(line)
+        if length > _CHARACTERS_MAX:
+            break
+    return cut("\n".join(lines))
 
 
 def _json_with_nan(value: object) -> bytes:
@@ -148,7 +160,7 @@ def reformatted(text: str | None) -> str | None:
     if text is None or not text.lstrip().startswith(("{", "[")):
         return None
     try:
-        return cut(msgspec.json.format(text))
+        return _start_of_indented(msgspec.json.format(text, indent=-1))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
 

@@ -26,7 +26,7 @@ CASES = {
     "long step": (["queue", "add", "q", "--id", "s", "--cron", f"*/{DIGITS} * * * *"], {}, "cron must"),
     "threads": ([*WORK, "--concurrency", HUGE], {}, "at most 100,000 threads"),
     "processes": ([*WORK, "--processes", HUGE], {}, "at most 100,000 processes"),
-    "deep value": (["queue", "add", "q", "[" * 900 + "]" * 900], {}, "within 300 levels"),
+    "deep value": (["queue", "add", "q", "[" * 900 + "]" * 900], {}, "within 500 levels"),
     "job": (["queue", "add", "q", DEEP], {}, TOO_DEEP),
     "message": (["queue", "send", "q", "j", "t", DEEP], {}, TOO_DEEP),
     "event": (["agent", "send", "a", "e", "--data", DEEP], {}, TOO_DEEP),

@@ -14,7 +14,7 @@ import pytest
 
 import raftstate
 from raftstate._util import logs
-from raftstate._util.logs import Repeats, _flush, get_logger
+from raftstate._util.logs import Repeats, _flush, get_logger, hiding_logger
 from raftstate._util.threads import OwnThread
 
 
@@ -196,3 +196,21 @@ def test_a_warning_is_logged_once_for_each_cause_and_the_oldest_cause_is_dropped
         logs.warn_once(logger, cause, "%s%d", cause, number)
     logs.warn_once(logger, "a", "another message")
     assert caplog.messages == ["a0", "b1", "c4", "a6", "another message"]
+
+
+def test_users_text_forges_no_line_and_error_trackers_keep_the_record(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    text = "a\nERROR b\x1b[2J"
+    error = ValueError(text)
+    hiding_logger("raftstate.test.text").error("job %r: %s", "7", text, exc_info=error)
+    hiding_logger("raftstate.test.text").error("job %r: %s", text, text)
+    get_logger("raftstate.test.events").error("failed", why=text, exc_info=error)
+    shown = "a\n    ERROR b\\u001b[2J"
+    assert [logging.Formatter().format(record) for record in caplog.records] == [
+        f"job '7': {shown}\nValueError: {shown}",
+        f"job {text!r}: {shown}",
+        f"failed why={shown}\nValueError: {shown}",
+    ]
+    first = caplog.records[0]
+    assert (first.msg, first.exc_info) == ("job %r: %s", (ValueError, error, None))

@@ -7,9 +7,9 @@ id, and counts each session whose record has changed as ended.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable
 
+from raftstate._util.logs import hiding_logger
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import BackupRecord
 from raftstate.admin.backup.pending import PendingChanges
@@ -24,7 +24,7 @@ from raftstate.models.things.kinds import WebSessions
 from raftstate.models.things.model import ThingId
 from raftstate.models.things.things import Things
 
-log = logging.getLogger(__name__)
+log = hiding_logger(__name__)
 
 JOBS = pack(Jobs.PLACES)
 SESSIONS = pack(WebSessions.PLACES)

@@ -24,11 +24,12 @@ import msgspec
 
 from raftstate._util.textfile import EncodingError, lines_of
 from raftstate.admin.export.lines import FORMAT, End, Line, Part, Start, ThingLine
-from raftstate.admin.export.values import Data, data_of, from_json
+from raftstate.admin.export.values import Data, RowData, data_of, from_json
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.delta import STATE_BYTES_MAX
 from raftstate.models.base.store import Store
 from raftstate.models.codec import codec
+from raftstate.models.codec.nesting import allowing_levels, levels_max, too_deep
 from raftstate.models.codec.note_bytes import attach
 from raftstate.protocol.limits import VALUE_BYTES_MAX
 
@@ -212,7 +213,7 @@ def _parse_line(number: int, text: str, types: dict[str, type[Line]]) -> Line:
     except UnicodeEncodeError as error:
         raise bad_line(number, f"{error.object[:80]!r} is not valid Unicode") from None
     except RecursionError:
-        raise bad_line(number, "this is nested too deeply") from None
+        raise bad_line(number, too_deep("this")) from None
     except (ValueError, OverflowError, msgspec.ValidationError) as error:
         raise bad_line(number, str(error)[:_MESSAGE_LENGTH_MAX].replace("`$.", "`")) from None
 
@@ -238,7 +239,7 @@ def _parse(text: str, types: dict[str, type[Line]]) -> Line:
     for name, each in notes.items():  # they are ignored if somebody has edited their value
         data = getattr(line, name, None)
         if isinstance(data, Data):
-            line = msgspec.structs.replace(line, **{name: Data(attach(data.raw, each))})
+            line = msgspec.structs.replace(line, **{name: type(data)(attach(data.raw, each))})
     return line
 
 
@@ -253,7 +254,10 @@ def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 _DECODER = json.JSONDecoder(object_pairs_hook=_without_repeats)
 
 
-def _decode_data(_kind: type, value: Any) -> Data:
+def _decode_data(kind: type, value: Any) -> Data:
+    if kind is RowData:
+        with allowing_levels(levels_max.get() + 1):
+            return RowData(codec.encode(from_json(value), "this row"))
     return data_of(codec.encode(from_json(value), "this value"))
 
 

@@ -14,7 +14,7 @@ import msgspec
 from raftstate.admin.export.checks import require_size
 from raftstate.admin.export.lines import Count, Part
 from raftstate.admin.export.times import Moment, ms_of
-from raftstate.admin.export.values import Data
+from raftstate.admin.export.values import Data, RowData
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.steps.caught import Caught
 from raftstate.models.base.tuples import Element
@@ -41,7 +41,7 @@ from raftstate.models.queue.stream.rows import EventRow
 from raftstate.models.queue.stream.writer import Marker
 from raftstate.models.queue.timeline.events import TimelineRow
 
-EMPTY = Data(b"")
+EMPTY = RowData(b"")
 ERROR = "error"
 """The data of a dead job's error. In an export they are a row, and no field of the job's line."""
 WARNING = "warning"
@@ -107,7 +107,7 @@ class RowLine(Part, frozen=True, kw_only=True, tag="job row"):
     """Another row, such as the result of a step, which has the key ["step", NAME]."""
 
     key: Data
-    value: Data = EMPTY
+    value: RowData = EMPTY
 
     def elements(self) -> tuple[Element, ...]:
         """Return the key. Raises InvalidArgumentError."""
@@ -151,15 +151,15 @@ def kind_of(key: tuple[Element, ...]) -> Element:
     return key[2] if key[0] == "run" and len(key) > 2 else key[0]
 
 
-def to_line_value(kind: Element, value: bytes) -> Data:
+def to_line_value(kind: Element, value: bytes) -> RowData:
     """Return the value of a row as a line has it."""
     if kind not in _ENCODED:
-        return Data(value)
+        return RowData(value)
     fields = codec.decode(value)
     decoded = {name: codec.decode(fields[name]) for name in _ENCODED[kind] if fields.get(name)}
     if notes := detach(fields.get("value") or fields.get("result") or b"")[1]:
         decoded["notes"] = notes
-    return Data(codec.encode(fields | decoded))
+    return RowData(codec.encode(fields | decoded))
 
 
 def from_line_value(kind: Element, value: Data) -> bytes:

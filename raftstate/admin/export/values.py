@@ -26,6 +26,12 @@ class Data:
         self.raw = raw
 
 
+class RowData(Data):
+    """A field that holds one of our own rows. The program's data in it are one level deeper."""
+
+    __slots__ = ()
+
+
 NULL = Data(codec.encode(None))
 
 

@@ -7,7 +7,6 @@ import errno
 import json
 import logging
 import os
-import re
 import select
 import shlex
 import shutil
@@ -23,6 +22,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import typer
 
+from raftstate._util.text import as_entry, as_line, without_controls
 from raftstate.cli._shared.dashes import START
 from raftstate.errors import InvalidArgumentError
 
@@ -38,8 +38,6 @@ JsonOption = Annotated[bool, typer.Option("--json", help="Print only JSON to std
 
 PROGRESS_S = 2.0
 _TABLE_WIDTH_MAX = 1_000
-_CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
-"""Terminal control characters except tab and line feed, and the marks that change the direction of text."""
 
 
 def group(name: str, help: str) -> typer.Typer:
@@ -68,7 +66,11 @@ def console(*, err: bool = False) -> Console:
 
     stream = sys.stderr if err else sys.stdout
     return Console(
-        stderr=err, soft_wrap=not stream.isatty(), highlight=False, width=None if stream.isatty() else 200
+        stderr=err,
+        soft_wrap=not stream.isatty(),
+        highlight=False,
+        emoji=False,
+        width=None if stream.isatty() else 200,
     )
 
 
@@ -135,7 +137,7 @@ class ProgressPrinter:
     def __call__(self, text: str) -> None:
         if time.monotonic() >= self._next_s:
             self._next_s = time.monotonic() + PROGRESS_S
-            typer.echo(text, err=True)
+            typer.echo(as_line(text), err=True)
 
 
 def reader_has_gone() -> bool:
@@ -147,19 +149,26 @@ def reader_has_gone() -> bool:
     return any(events & select.POLLERR for _, events in poll.poll(0))
 
 
-def without_controls(text: str) -> str:
-    """Return a text with its control characters escaped. JSON stays valid, and means the same."""
-    return _CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+def print_text(text: str) -> None:
+    """Print a text to stdout, at once, with its controls escaped. Its line breaks stay; see `print_lines`."""
+    write_out(f"{without_controls(text)}\n".encode(errors="backslashreplace"))
 
 
-def print_text(line: str) -> None:
-    """Print a line to stdout, at once. It may hold what users have written, so controls are escaped."""
-    write_out(f"{without_controls(line)}\n".encode(errors="backslashreplace"))
+def print_lines(*lines: str) -> None:
+    """Print lines to stdout, at once. They may hold what users have written, and each stays one line."""
+    if lines:
+        print_text("\n".join(map(as_line, lines)))
+
+
+def print_traceback(traceback: str | None) -> None:
+    """Print a traceback, if there is one. It is indented, so that an error's text can't pass for a field."""
+    if traceback:
+        print_text(as_entry(traceback.rstrip("\n")))
 
 
 def tell(text: str) -> None:
     """Print a note or a warning to stderr, after the program's name."""
-    typer.echo(f"raftstate: {text}", err=True)
+    typer.echo(f"raftstate: {as_entry(text)}", err=True)
 
 
 def print_json(value: object) -> None:
@@ -177,7 +186,9 @@ def parse_json(text: str, what: str) -> Any:
     try:
         return msgspec.json.decode(raw_argument(text))
     except RecursionError:
-        raise InvalidArgumentError(f"{what} is nested too deeply; keep it within 300 levels") from None
+        from raftstate.models.codec.nesting import too_deep  # `serve` needs no models
+
+        raise InvalidArgumentError(too_deep(what)) from None
 
 
 def is_number(word: str) -> bool:
@@ -290,6 +301,13 @@ def cell(text: str | None) -> Text:
     from rich.text import Text
 
     return Text(printable((text or "").encode()))
+
+
+def plain_cell(text: str | Text) -> Text:
+    """Return a cell that is no markup. Unlike `cell`, this is for a text whose backslashes are escapes."""
+    from rich.text import Text
+
+    return Text(as_line(text)) if isinstance(text, str) else text
 
 
 def short_cell(text: str, length_max: int = 60) -> Text:

@@ -7,14 +7,16 @@ because the figures matter most when no worker runs.
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from typing import Annotated
 
 import typer
 from prometheus_client import CollectorRegistry, generate_latest, start_http_server
+from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from raftstate._util.address import split_address
-from raftstate.cli._shared.common import interrupted_once, tell, write_out
+from raftstate.cli._shared.common import interrupted_once, printable, tell, write_out
 from raftstate.errors import ListenError
 
 ListenOption = Annotated[
@@ -27,10 +29,23 @@ ListenOption = Annotated[
 ]
 
 
+class _EscapedLabels(Collector):
+    """Writes users' names in labels as tables do. Prometheus' format lets control characters through."""
+
+    def __init__(self, inner: Collector) -> None:
+        self._inner = inner
+
+    def collect(self) -> Iterator[Metric]:
+        for metric in self._inner.collect():
+            for sample in metric.samples:
+                sample.labels.update({name: printable(text.encode()) for name, text in sample.labels.items()})
+            yield metric
+
+
 def export(collector: Collector, listen: str | None) -> None:
     """Print the figures once, or serve them at `listen` until interrupted."""
     registry = CollectorRegistry()
-    registry.register(collector)
+    registry.register(_EscapedLabels(collector))
     text = generate_latest(registry)  # also before serving, so that a wrong URL shows at once
     if listen is None:
         write_out(text)

@@ -17,7 +17,14 @@ from raftstate._connect import connect
 from raftstate._util.address import hide_secrets
 from raftstate._util.shell import quoted
 from raftstate.admin.looking import allow_making, missing_store
-from raftstate.cli._shared.common import JsonOption, new_table, print_json, print_table, print_text
+from raftstate.cli._shared.common import (
+    JsonOption,
+    new_table,
+    plain_cell,
+    print_json,
+    print_lines,
+    print_table,
+)
 from raftstate.client import Client
 from raftstate.client.connection.engine import EMBEDDED, SQLITE, engine_of
 from raftstate.client.connection.url import endpoints_of
@@ -127,7 +134,7 @@ class ClusterOptions:
             if self.json:
                 print_json(fields)
             else:
-                table.add_row(*cells)
+                table.add_row(*map(plain_cell, cells))
 
         yield add_row
         if table.rows:
@@ -135,11 +142,13 @@ class ClusterOptions:
         elif not self.json and sys.stdout.isatty():
             typer.echo("nothing to list")
 
-    def report(self, fields: object, readable: str | Table) -> None:
-        """Print a result: `fields` with --json, else the readable form."""
+    def report(self, fields: object, readable: str | list[str] | Table) -> None:
+        """Print a result: `fields` with --json, else a line, several lines or a table."""
         if self.json:
             print_json(fields)
         elif isinstance(readable, str):
-            print_text(readable)
+            print_lines(readable)
+        elif isinstance(readable, list):
+            print_lines(*readable)
         else:
             print_table(readable)

@@ -17,11 +17,12 @@ from raftstate.admin.plural import counted
 from raftstate.cli._shared.common import (
     JsonOption,
     ProgressPrinter,
+    cell,
     group,
     new_table,
     print_json,
+    print_lines,
     print_table,
-    print_text,
     printable,
 )
 from raftstate.cli._shared.private import make_stdout_private
@@ -81,7 +82,7 @@ def new(
     if json:
         print_json({"key": key})
     else:
-        print_text(key)
+        print_lines(key)
 
 
 @app.command()
@@ -211,7 +212,9 @@ def list_keys(
                 print_json({**fields, "forgotten": key.owner is None, "at": at.isoformat()})
             else:
                 name = "(forgotten)" if key.owner is None else printable(key.owner.encode()) or "(the store)"
-                table.add_row(Text(name), key.id, key.master, str(key.generations), f"{at:%Y-%m-%d %H:%M:%S}")
+                table.add_row(
+                    Text(name), key.id, cell(key.master), str(key.generations), f"{at:%Y-%m-%d %H:%M:%S}"
+                )
         phase = client._run(inner.encryption.phase(None))
     if table.rows:
         print_table(table)
@@ -282,9 +285,9 @@ def _print_with_members(
 ) -> None:
     """Print a result, and how far each member is with an erase."""
     if not options.json:
-        print_text(text)
+        print_lines(text)
     members = members_after_erase(client, index, wait=wait, json=options.json)
     if options.json:
         print_json({**fields, "members": msgspec.to_builtins(members)})
     elif any(member.state != "done" for member in members):
-        print_text(f"`raftstate erase --progress {index}` shows when their files are clean")
+        print_lines(f"`raftstate erase --progress {index}` shows when their files are clean")

@@ -80,7 +80,7 @@ def lag(
     if not options.json:
         print_text(f"{verdict}: {reason}")
     if problems:
-        raise FailedPreconditionError("\nraftstate: ".join(problems))
+        raise FailedPreconditionError("\n".join(problems))
 
 
 def _judge(nodes: list[dict[str, Any]], max_lag_ms: int, load_per_s: float) -> tuple[str, str]:

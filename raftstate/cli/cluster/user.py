@@ -13,7 +13,7 @@ import typer
 
 from raftstate._connect import connect
 from raftstate._util.address import is_wildcard, join_address, split_address
-from raftstate.cli._shared.common import group, new_table, print_json, print_text
+from raftstate.cli._shared.common import group, new_table, plain_cell, print_json, print_text
 from raftstate.cli._shared.private import make_stdout_private
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client
@@ -203,7 +203,7 @@ def list_roles(options: UserOptions) -> None:
         found = client.users().roles
     table = new_table("role", "rights")
     for name, rights in found.items():
-        table.add_row(name, ", ".join(map(str, rights)))
+        table.add_row(name, plain_cell(", ".join(map(str, rights))))
     options.report(
         [{"name": name, "rights": list(map(str, rights))} for name, rights in found.items()], table
     )

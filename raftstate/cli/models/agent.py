@@ -26,8 +26,8 @@ from raftstate.cli._shared.common import (
     parse_json,
     plain,
     print_json,
+    print_lines,
     print_table,
-    print_text,
     printable,
     short_cell,
 )
@@ -102,7 +102,7 @@ def show(options: ClusterOptions, name: NameArgument) -> None:
     for field, value in fields.items():
         if value is not None and field != "states":
             text = value if isinstance(value, str) else jsonlib.dumps(value, ensure_ascii=False)
-            print_text(f"{field:<11} {printable(text.encode())}")
+            print_lines(f"{field:<11} {printable(text.encode())}")
 
 
 @app.command()
@@ -210,7 +210,7 @@ def draw(options: ClusterOptions, name: NameArgument, svg: bool = False) -> None
     if not status.states:
         raise FailedPreconditionError(f"no program has declared agent {name!r} yet, so it has no table")
     drawing = (agent_drawing.svg if svg else agent_drawing.mermaid)(status.states, status.state)
-    options.report({"svg" if svg else "mermaid": drawing}, drawing.rstrip())
+    options.report({"svg" if svg else "mermaid": drawing}, drawing.rstrip().split("\n"))
 
 
 @app.command()
@@ -243,8 +243,8 @@ def stats(
     for table in (states, transitions):
         if table.rows:
             print_table(table)
-            print_text("")
-    print_text(f"refused: {found.refused:,} by a state, {found.invalid:,} by a type")
+            print_lines("")
+    print_lines(f"refused: {found.refused:,} by a state, {found.invalid:,} by a type")
 
 
 @app.command()

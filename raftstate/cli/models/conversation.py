@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from raftstate.cli._shared.common import cell, format_time, group, print_json, print_text, printable, tell
+from raftstate.cli._shared.common import cell, format_time, group, print_json, print_lines, printable, tell
 from raftstate.cli._shared.periods import SinceOption, UntilOption, period_of
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import InvalidArgumentError, NotFoundError
@@ -116,7 +116,7 @@ def erase(
         print_json({"shared_with": sharing})
         return
     for other in sharing:
-        print_text(f"{printable(other.encode())} still has some of its messages")
+        print_lines(f"{printable(other.encode())} still has some of its messages")
 
 
 def _unknown(name: str) -> str:

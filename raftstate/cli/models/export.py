@@ -16,6 +16,7 @@ from typing import Annotated
 import typer
 
 from raftstate._util.fsync import sync_file, sync_folder
+from raftstate._util.text import as_line, without_controls
 from raftstate.admin.export import transfer
 from raftstate.admin.export.agents import AgentLine
 from raftstate.admin.export.conversations import ConversationLine
@@ -36,7 +37,6 @@ from raftstate.cli._shared.common import (
     interrupted_once,
     new_table,
     print_json,
-    without_controls,
     write_out,
 )
 from raftstate.cli._shared.periods import SinceOption, period_of
@@ -54,6 +54,7 @@ from raftstate.integrations._shared.chats.openai_lines import OpenAISessionLine
 from raftstate.integrations._shared.chats.pydantic_lines import PydanticConversationLine
 from raftstate.integrations.langgraph.export import ThreadLine
 from raftstate.integrations.langgraph.export_items import ItemLine
+from raftstate.models.codec.nesting import LEVELS_MAX
 
 MODELS: dict[str, tuple[type[ThingLine], ...]] = {
     "conversations": (ConversationLine,),
@@ -184,9 +185,9 @@ def export(
             fields["damaged"] = damaged
         options.report(fields, f"exported to {file}: {summary}")
     if omitted:
-        typer.echo(f"Left out: {'; '.join(sorted(omitted))}.", err=True)
+        typer.echo(as_line(f"Left out: {'; '.join(sorted(omitted))}."), err=True)
     for each in damaged:
-        typer.echo(f"Damaged, and left out: {without_controls(each)}", err=True)
+        typer.echo(f"Damaged, and left out: {as_line(each)}", err=True)
 
 
 def _kinds_of(models: list[str], wanted: Wanted, chats: bool | None) -> list[type[ThingLine]]:
@@ -237,6 +238,7 @@ def import_(
     renew: bool = False,
     check: bool = False,
     log: bool = False,
+    max_levels: Annotated[int, typer.Option(min=LEVELS_MAX)] = LEVELS_MAX,
 ) -> None:
     """Load a file that `export` has written into the store. You may edit the file first.
 
@@ -261,6 +263,8 @@ def import_(
             Without this, they are left out. Expired sessions and keys are always left out.
         check: Only check the file.
         log: Print one line of JSON for each thing, with its outcome: imported, replaced, present or expired.
+        max_levels: Accept values that are nested this deeply. Raise it only for the data of a program that
+            raises Python's recursion limit, since no other can read them.
     """
     counts: dict[str, Counter[str]] = {}
     progress = ProgressPrinter()
@@ -274,7 +278,7 @@ def import_(
                 {"line": entry.number, "type": thing.kind(), "name": thing.identity, "outcome": outcome}
             )
 
-    with interrupted_once(), deep_stack(), _input(file) as path, options.client() as client:
+    with interrupted_once(), deep_stack(max_levels), _input(file) as path, options.client() as client:
         work = transfer.Import(client._async, path, KINDS, replaces=replace, renews=renew)
         with _adding_to_errors("Nothing was imported"):
             client._run(work.check(lambda entry: report(entry, "checked")))

@@ -16,8 +16,8 @@ from raftstate.cli._shared.common import (
     new_table,
     plain,
     print_json,
+    print_lines,
     print_table,
-    print_text,
 )
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.integrations.langgraph.inspection import NodeRun, checkpoints_of, messages_of, state_of
@@ -58,18 +58,18 @@ def show(
     if options.json:
         print_json(plain(state))
         return
-    print_text(f"{state.status}, at checkpoint {state.checkpoint.id} of {format_time(state.checkpoint.at)}")
+    print_lines(f"{state.status}, at checkpoint {state.checkpoint.id} of {format_time(state.checkpoint.at)}")
     for each in state.messages:
-        print_text(f"{each.role}: {each.text} {json_text(each.rest) if each.rest else ''}".rstrip())
+        print_lines(f"{each.role}: {each.text} {json_text(each.rest) if each.rest else ''}".rstrip())
     for name, value in state.values.items():
-        print_text(f"{name} = {json_text(value)}")
+        print_lines(f"{name} = {json_text(value)}")
     for run in state.open:
         for line in _interrupts_and_error(run):
-            print_text(f"{run.node} {line}")
+            print_lines(f"{run.node} {line}")
     if state.next:
-        print_text(f"next: {', '.join(state.next)}")
+        print_lines(f"next: {', '.join(state.next)}")
     for name in state.namespaces:
-        print_text(f"subgraph: {name}")
+        print_lines(f"subgraph: {name}")
 
 
 @app.command()

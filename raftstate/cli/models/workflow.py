@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import json as jsonlib
+from itertools import islice
 from typing import Annotated, Any
 
 import msgspec
 import typer
 
+from raftstate.admin.indenting import indented_lines
 from raftstate.cli._shared.common import (
     cell,
     format_time,
@@ -17,8 +18,9 @@ from raftstate.cli._shared.common import (
     parse_json,
     plain,
     print_json,
+    print_lines,
     print_table,
-    print_text,
+    print_traceback,
     printable,
     tell,
 )
@@ -29,6 +31,8 @@ from raftstate.errors import InvalidArgumentError, NotFoundError, PermissionDeni
 from raftstate.integrations.langgraph.inspection import FROM_OUTSIDE, checkpoints_of
 from raftstate.models import Step, Workflow
 from raftstate.models.base.log.rows import OPEN
+
+_LINES_AT_ONCE = 1_000
 
 app = group("workflow", "Inspect workflows, restore checkpoints, and delete old data.")
 
@@ -143,7 +147,7 @@ def show(
             }
         )
         return
-    print_text(f"claimed by {owner}" if owner else "claimed by nobody")
+    print_lines(f"claimed by {owner}" if owner else "claimed by nobody")
     table = new_table("step", "done", "took", "result", right=["took"])
     for step in steps:
         took = "" if step.seconds is None else f"{step.seconds:,.3f} s"
@@ -152,15 +156,14 @@ def show(
     table = new_table("checkpoint", "saved", "state", "stored", "tag")
     for each in checkpoints:
         sizes = (f"{each.size:,} bytes", f"{each.stored_bytes:,} bytes")
-        table.add_row(each.id, format_time(each.created_at), *sizes, cell(each.tag or ""))
+        table.add_row(cell(each.id), format_time(each.created_at), *sizes, cell(each.tag or ""))
     print_table(table)
     done = {step.name for step in steps}
     for step_name, error in {each.step: each.error for each in attempts if each.step not in done}.items():
-        print_text(printable(f"step {step_name!r} failed: {error}".encode()))
+        print_lines(printable(f"step {step_name!r} failed: {error}".encode()))
     if runs and runs[0].outcome is not None:
-        print_text(f"run {runs[0].number}: {runs[0].outcome}, {format_time(runs[0].at)}")
-        for line in (runs[0].traceback or "").splitlines():
-            print_text(line)
+        print_lines(f"run {runs[0].number}: {runs[0].outcome}, {format_time(runs[0].at)}")
+        print_traceback(runs[0].traceback)
 
 
 @app.command()
@@ -293,8 +296,12 @@ def restore(
                     f"{printable(worker.encode())} runs this workflow, and may write over the"
                     " restored state. Stop it, and repeat this command"
                 )
-    state = plain(restored.state)
-    options.report(state, jsonlib.dumps(state, indent=2, ensure_ascii=False))
+    if options.json:
+        print_json(plain(restored.state))
+        return
+    lines = indented_lines(json_text(restored.state))
+    while batch := [*islice(lines, _LINES_AT_ONCE)]:
+        print_lines(*batch)
 
 
 @app.command()

@@ -68,7 +68,10 @@ def ui(
         link = f"{address}login?{urlencode({'token': access.text})}"
         options.report(
             {"url": address, "link": link, "token_file": str(access.file)},
-            f"open {link} in a browser; interrupt to stop\nprograms send the bearer token in {access.file}",
+            [
+                f"open {link} in a browser; interrupt to stop",
+                f"programs send the bearer token in {access.file}",
+            ],
         )
 
     with suppress(KeyboardInterrupt), interrupted_once():

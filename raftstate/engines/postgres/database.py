@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Callable
 from contextlib import closing
@@ -11,6 +10,7 @@ from typing import Any, NamedTuple
 
 import grpc
 
+from raftstate._util.logs import hiding_logger
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.postgres_url import PostgresUrl
 from raftstate.engines.postgres import restores, schema
@@ -51,7 +51,7 @@ _OPTION_ADVICE = (
     " setting of the server as options=-cNAME%3DVALUE"
 )
 
-log = logging.getLogger("raftstate.client")
+log = hiding_logger("raftstate.client")
 
 
 class Seen(NamedTuple):

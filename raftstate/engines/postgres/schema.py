@@ -5,11 +5,11 @@ Functions that take a connection block, and raise `StatementError`.
 
 from __future__ import annotations
 
-import logging
 import re
 from importlib.resources import files
 from typing import Any
 
+from raftstate._util.logs import hiding_logger
 from raftstate.engines.postgres.statements import LONG_ANSWER_S, StatementError, select
 from raftstate.errors import ConfigError, FailedPreconditionError
 from raftstate.migrations import postgres as migration
@@ -25,7 +25,7 @@ _IN_USE = "55006"
 _DUPLICATES = ("42P07", "42710", "42723")
 _TABLES = "meta,past_epochs,log,keys,confirmed,unconfirmed,leases,sessions,pending"
 
-log = logging.getLogger("raftstate.client")
+log = hiding_logger("raftstate.client")
 
 
 def sql_of(name: str, schema: str) -> str:

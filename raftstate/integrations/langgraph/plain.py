@@ -62,5 +62,5 @@ def _decode_object(code: int, raw: memoryview) -> Any:
 def _text_keys(value: Any) -> Any:
     """Return a value with text as the keys of its dicts, which JSON needs."""
     if isinstance(value, dict):
-        return {key if isinstance(key, str) else str(key): _text_keys(item) for key, item in value.items()}
-    return [_text_keys(item) for item in value] if isinstance(value, list | tuple) else value
+        return dict(zip(map(str, value), map(_text_keys, value.values()), strict=True))
+    return [*map(_text_keys, value)] if isinstance(value, list | tuple) else value

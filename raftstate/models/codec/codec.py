@@ -24,6 +24,7 @@ import msgspec
 
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.codec.datetimes import DATETIMES
+from raftstate.models.codec.nesting import stack_ended
 from raftstate.models.codec.note_bytes import MARK, apart, note_in, with_note
 from raftstate.models.codec.plain import (
     EXT_NAIVE_DATETIME,
@@ -35,7 +36,7 @@ from raftstate.models.codec.plain import (
     plain_scalar,
 )
 from raftstate.models.codec.restorable import check
-from raftstate.models.codec.type_notes import Noted, has_part, has_zone, note_of
+from raftstate.models.codec.type_notes import Note, Noted, has_part, has_zone, note_of
 from raftstate.models.codec.typed import AmbiguousError, as_type
 from raftstate.models.codec.unions import check_members, with_marks
 
@@ -73,10 +74,7 @@ def encode(state: object, field: str = "state", *, is_typed: bool = False, as_fi
             check(record, _DECODER.decode)
         return apart(add_notes(state, encoded))[0] if is_typed and records else encoded
     except RecursionError:
-        raise InvalidArgumentError(
-            f"can't save {field}: it is nested too deeply, or holds itself; keep it within 300 levels",
-            field=field,
-        ) from None
+        raise stack_ended(field) from None
     except UnsupportedError as error:
         raise InvalidArgumentError(str(error), field=field) from None
 
@@ -86,14 +84,21 @@ def add_notes(value: object, encoded: bytes, hint: Any = None) -> bytes:
 
     `hint`: the value's annotation; None: its class.
     """
-    note = None if is_plain(value) else note_of(value, _DECODER.decode(encoded))
+    note = _note_of(value, encoded)
     return encoded if note is None else with_note(encoded, with_marks(note, hint or type(value)))
 
 
 def add_zones(value: object, encoded: bytes) -> bytes:
     """Do as `add_notes`, but only for a value that has a time in a zone."""
-    note = None if is_plain(value) else note_of(value, _DECODER.decode(encoded))
+    note = _note_of(value, encoded)
     return with_note(encoded, note) if note is not None and has_part(note, has_zone) else encoded
+
+
+def _note_of(value: object, encoded: bytes) -> Note | None:
+    try:
+        return None if is_plain(value) else note_of(value, _DECODER.decode(encoded))
+    except RecursionError:
+        raise stack_ended("this value") from None
 
 
 @overload

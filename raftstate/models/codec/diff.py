@@ -75,19 +75,19 @@ def differences(old: object, new: object, path: Path = ()) -> list[Difference]:
         return [Difference(path, "added", new=new)]
     if isinstance(new, _Missing):
         return [Difference(path, "removed", old=old)]
+    found: list[Difference] = []
     if isinstance(old, dict) and isinstance(new, dict):
-        found = [
-            differences(old.get(key, _MISSING), new.get(key, _MISSING), (*path, key))
-            for key in {**old, **new}
-        ]
-        return list(itertools.chain(*found))
+        for key in {**old, **new}:
+            found += differences(old.get(key, _MISSING), new.get(key, _MISSING), (*path, key))
+        return found
     if isinstance(old, list) and isinstance(new, list):
         begin = _common_prefix_length(old, new)
         end = min(_common_prefix_length(old[::-1], new[::-1]), min(len(old), len(new)) - begin)
         middles = old[begin : len(old) - end], new[begin : len(new) - end]
         pairs = itertools.zip_longest(*middles, fillvalue=_MISSING)
-        found = [differences(*pair, (*path, position)) for position, pair in enumerate(pairs, begin)]
-        return list(itertools.chain(*found))
+        for position, (old_item, new_item) in enumerate(pairs, begin):
+            found += differences(old_item, new_item, (*path, position))
+        return found
     return [Difference(path, "changed", old, new)]
 
 
@@ -119,8 +119,10 @@ def _merge(
         and isinstance(theirs, list)
         and len(base) == len(ours) == len(theirs)
     ):
-        triples = enumerate(zip(base, ours, theirs, strict=True))
-        return [_merge(*triple, (*path, position), undecided, combine) for position, triple in triples]
+        items = []
+        for position, triple in enumerate(zip(base, ours, theirs, strict=True)):
+            items.append(_merge(*triple, (*path, position), undecided, combine))
+        return items
     combined = _combine(base, ours, theirs) if combine else None
     if combined is not None:
         return combined
@@ -155,10 +157,11 @@ def same(one: object, other: object) -> bool:
     """Return whether two parts are saved identically: 1 is not True, and NaN is NaN."""
     if type(one) is not type(other):
         return False
+    # Unlike `all`, the operator takes no call of its own; see `nesting`.
     if isinstance(one, dict) and isinstance(other, dict):
-        return one.keys() == other.keys() and all(same(one[key], other[key]) for key in one)
+        return one.keys() == other.keys() and False not in map(same, one.values(), map(other.get, one))
     if isinstance(one, list) and isinstance(other, list):
-        return len(one) == len(other) and all(map(same, one, other))
+        return len(one) == len(other) and False not in map(same, one, other)
     return one == other or (one != one and other != other)
 
 

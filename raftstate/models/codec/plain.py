@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import enum
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import datetime, time, timedelta
 from itertools import chain
 from typing import Any, NamedTuple
@@ -17,8 +17,10 @@ from uuid import UUID
 
 import msgspec
 
+from raftstate.errors import InvalidArgumentError
 from raftstate.models.codec.datetimes import is_date, is_datetime, real_date, real_datetime
 from raftstate.models.codec.fields import fields, is_record, saved_form
+from raftstate.models.codec.nesting import check_levels, levels_max
 from raftstate.models.codec.pydantic_models import as_json, dump_model, is_known_to_pydantic, is_model
 from raftstate.models.codec.tracked_numbers import Tracked, untracked
 
@@ -30,10 +32,9 @@ _PLAIN = DIRECT | {dict, list, tuple}
 _KEYS = frozenset({str, int, bytes})
 _ORDERED = frozenset({str, int, bytes, float})
 _ENCODER = msgspec.msgpack.Encoder()
-_LEVELS_MAX = 100
-"""`is_plain` gives up beyond this depth, since a state may hold itself."""
 _PARTS_MAX = 10_000_000
-"""It also gives up at a level with more parts than this."""
+"""`is_plain` gives up beyond so many parts, since a state may hold itself."""
+_PATH_LENGTH_MAX = 1_000
 
 
 class UnsupportedError(Exception):
@@ -59,10 +60,15 @@ def encode_plain(value: object, path: str, records: list[SavedInstance] | None) 
 
     Raises:
         UnsupportedError: a part of the state can't be saved.
-        RecursionError: the state is nested too deeply, or contains itself.
+        InvalidArgumentError: the state is nested too deeply.
+        RecursionError: Python's stack has ended before that was found, or the state contains itself.
     """
     try:
-        return _ENCODER.encode(value if is_plain(value) else _to_plain(value, path, records))
+        if not is_plain(value):
+            plain = _to_plain(value, path, records)
+            check_levels(plain, path)
+            return _ENCODER.encode(plain)
+        return _ENCODER.encode(value)
     except OverflowError as error:
         fault = f"{error}; convert it to a str"
     except UnicodeEncodeError as error:
@@ -74,7 +80,7 @@ def try_encode(value: object) -> bytes | None:
     """Encode a value as a field of a class would be. None: it can't be saved."""
     try:
         return encode_plain(value, "", None)
-    except UnsupportedError:
+    except (UnsupportedError, InvalidArgumentError):
         return None
 
 
@@ -89,7 +95,7 @@ def is_api_class(kind: Any) -> bool:
 
 
 def is_plain(value: object) -> bool:
-    """Return whether MessagePack can hold a state as it is.
+    """Return whether MessagePack can hold a state as it is, and it is not nested too deeply.
 
     This looks at all parts of one depth together, which takes a fraction of the time that `_to_plain` takes.
     A large state must not stop the event loop for long.
@@ -98,14 +104,16 @@ def is_plain(value: object) -> bool:
         return True
     level = [value]
     kinds = {type(value)}
-    for _ in range(_LEVELS_MAX):
+    count = 0
+    for _ in range(levels_max.get() + 1):
         if not kinds <= _PLAIN:
             return False
         if kinds <= DIRECT:
             return True
         dicts: list[Any] = [part for part in level if type(part) is dict] if kinds != {dict} else level
         lists: list[Any] = [part for part in level if type(part) in (list, tuple)] if kinds != {dict} else []
-        if sum(map(len, dicts)) + sum(map(len, lists)) > _PARTS_MAX:
+        count += sum(map(len, dicts)) + sum(map(len, lists))
+        if count > _PARTS_MAX:
             return False
         if not set(map(type, chain.from_iterable(dicts))) <= _KEYS:
             return False
@@ -131,9 +139,9 @@ def _path_of_fault(value: object, path: str, records: list[SavedInstance] | None
 
 def _parts(value: object, path: str) -> Iterator[tuple[str, object]]:
     if isinstance(value, dict):
-        yield from ((f"{path}[{key!r}]", part) for key, part in value.items())
+        yield from ((_path_to(path, key), part) for key, part in value.items())
     elif isinstance(value, list | tuple):
-        yield from ((f"{path}[{position}]", part) for position, part in enumerate(value))
+        yield from ((_path_to(path, position), part) for position, part in enumerate(value))
     elif is_record(value):
         yield from ((f"{path}.{name}", part) for name, part in fields(value))
     elif is_model(value):
@@ -195,10 +203,11 @@ def _plain_list(
 ) -> object:
     if DIRECT.issuperset(map(type, value)):
         return value
-    return [
-        item if type(item) in DIRECT else _to_plain(item, f"{path}[{position}]", records)
-        for position, item in enumerate(value)
-    ]
+    plain = [*value]
+    for position, item in enumerate(value):
+        if type(item) not in DIRECT:
+            plain[position] = _CONVERTERS.get(type(item), _to_plain)(item, _path_to(path, position), records)
+    return plain
 
 
 def _plain_dict(value: dict[object, object], path: str, records: list[SavedInstance] | None) -> object:
@@ -214,10 +223,20 @@ def _plain_dict(value: dict[object, object], path: str, records: list[SavedInsta
         )
     if DIRECT.issuperset(map(type, value.values())):
         return value
-    return {
-        key: item if type(item) in DIRECT else _to_plain(item, f"{path}[{key!r}]", records)
-        for key, item in value.items()
-    }
+    plain = {**value}
+    for key, item in value.items():
+        if type(item) not in DIRECT:
+            plain[key] = _CONVERTERS.get(type(item), _to_plain)(item, _path_to(path, key), records)
+    return plain
+
+
+_CONVERTERS: dict[type, Callable[..., object]] = {dict: _plain_dict, list: _plain_list, tuple: _plain_list}
+"""These call each other directly, so that a level takes one call; see `nesting`."""
+
+
+def _path_to(path: str, key: object) -> str:
+    """Return the path of a part. It is cut short, because each level holds one."""
+    return f"{path}[{key!r:.200}]" if len(path) < _PATH_LENGTH_MAX else f"{path[:_PATH_LENGTH_MAX]}..."
 
 
 def _with_plain_keys(value: dict[object, object], path: str) -> dict[object, object]:

@@ -32,7 +32,7 @@ def compare(value: Any, back: Any, path: str) -> None:
         raise UnsupportedError(f"can't save {path}: {_difference(value, back)}")
     for part, other, place in parts:
         if type(part) not in DIRECT or type(other) is not type(part) or part != other:
-            compare(part, other, path + place)
+            compare(part, other, f"{path:.1000}{place}")  # cut, because each level holds one
 
 
 def _parts_to_compare(value: Any, back: Any) -> _Parts | None:

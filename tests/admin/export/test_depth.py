@@ -11,8 +11,11 @@ import pytest
 
 import raftstate
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
+from raftstate.models.codec.nesting import LEVELS_MAX, allowing_levels
 from tests.admin.export.things import STATES
 from tests.support.commands import Result
+from tests.support.nested import LEVELS as PLAIN_LEVELS
+from tests.support.nested import nested
 
 pytestmark = [pytest.mark.sqlite]
 
@@ -22,12 +25,7 @@ class Reply:
     to: Reply | bytes
 
 
-LEVELS = {
-    "dict": lambda inner: {"a": inner},
-    "list": lambda inner: [inner],
-    "numbered dict": lambda inner: {1: inner},  # JSON takes three levels for it
-    "dataclass": Reply,
-}
+LEVELS = {**PLAIN_LEVELS, "dataclass": Reply}
 
 
 def in_a_job(use):
@@ -37,7 +35,7 @@ def in_a_job(use):
         def function(job):
             try:
                 return use(job, value)
-            except (raftstate.InvalidArgumentError, RecursionError) as error:
+            except raftstate.InvalidArgumentError as error:
                 raised.append(error)
 
         job = store.queue(name, retries=0).add()
@@ -89,12 +87,8 @@ SAVES = {
     "session": save_session,
 }
 
-
-def nested(level, depth):
-    value = b"the core"
-    for _ in range(depth):
-        value = level(value)
-    return value
+IN_A_DICT = {"conversation", "memory", "agent", "checkpoint", "checkpoint's metadata"}
+"""These saves put the value into a dict, which is one more level."""
 
 
 def save_deepest(store, name, save, level):
@@ -102,11 +96,12 @@ def save_deepest(store, name, save, level):
     accepted, refused = 0, sys.getrecursionlimit()
     while refused - accepted > 1:
         depth = (accepted + refused) // 2
-        with suppress(raftstate.InvalidArgumentError, RecursionError):
+        with suppress(raftstate.InvalidArgumentError):
             save(store, f"{name} {depth}", nested(level, depth))
             accepted = depth
         refused = refused if accepted == depth else depth
     assert accepted > 50, name
+    return accepted
 
 
 def run_process(*arguments):
@@ -114,12 +109,13 @@ def run_process(*arguments):
     return Result(done.returncode, done.stdout, done.stderr.decode())
 
 
-def round_trip(run, folder):
+def round_trip(run, folder, *import_options):
     """Export a store, import it, and export the copy. Return the lines, which must be the same."""
     exports = []
     for verb, store in ("export", "old"), ("import", "new"), ("export", "new"):
         file = folder / ("new.jsonl" if (verb, store) == ("export", "new") else "old.jsonl")
-        done = run(verb, file, "--url", f"sqlite:///{folder}/{store}.db", "--timeout", 60)
+        options = import_options if verb == "import" else ()
+        done = run(verb, file, *options, "--url", f"sqlite:///{folder}/{store}.db", "--timeout", 60)
         assert done.code == 0, done.err[-2_000:]
         exports.append(sorted(file.read_bytes().splitlines()[1:]))
     is_same = exports[0] == exports[-1]  # pytest would take long to show a difference
@@ -134,21 +130,26 @@ def test_the_deepest_values_of_each_model_come_back(level, has_keys, run, tmp_pa
     monkeypatch.setenv(KEYS_VARIABLE, new_master_key("test") if has_keys else "")
     with raftstate.connect(f"sqlite:///{tmp_path}/old.db", timeout=60) as store:
         for name, save in SAVES.items():
-            save_deepest(store, name, save, LEVELS[level])
+            accepted = save_deepest(store, name, save, LEVELS[level])
+            if level != "dataclass":
+                assert accepted == LEVELS_MAX - (name in IN_A_DICT), name
     assert sum(b"dGhlIGNvcmU=" in line for line in round_trip(run, tmp_path)) >= len(SAVES)
 
 
 @pytest.mark.gate
-def test_values_of_a_program_that_has_raised_the_recursion_limit_come_back(tmp_path):
+def test_values_from_before_the_limit_come_back(tmp_path):
     limit = sys.getrecursionlimit()
     with raftstate.connect(f"sqlite:///{tmp_path}/old.db", timeout=60) as store:
         sys.setrecursionlimit(20_000)
         try:
-            for name in ("job's data", "message", "memory", "checkpoint"):
-                SAVES[name](store, name, nested(LEVELS["numbered dict"], 3_000))
+            with allowing_levels(10_000):
+                for name in ("job's data", "message", "memory", "checkpoint"):
+                    SAVES[name](store, name, nested(LEVELS["numbered dict"], 3_000))
         finally:
             sys.setrecursionlimit(limit)
-    round_trip(run_process, tmp_path)
+    round_trip(run_process, tmp_path, "--max-levels", 3_001)
+    refused = run_process("import", tmp_path / "old.jsonl", "--url", f"sqlite:///{tmp_path}/other.db")
+    assert (refused.code, "keep it within 500 levels" in refused.err) == (2, True)
 
 
 @pytest.mark.gate
@@ -174,7 +175,7 @@ def test_the_deepest_items_and_states_of_langgraph_come_back(level, run, tmp_pat
         try:
             RaftSaver(store).put(thread, checkpoint, {}, {"deep": 1})
         except TypeError as error:  # LangGraph's serializer has a limit of its own
-            raise RecursionError from error
+            raise raftstate.InvalidArgumentError(str(error)) from error
 
     with raftstate.connect(f"sqlite:///{tmp_path}/old.db", timeout=60) as store:
         save_deepest(store, "item", save_item, LEVELS[level])

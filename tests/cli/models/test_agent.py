@@ -73,4 +73,4 @@ def test_odd_names_stay_text(tmp_path, run, monkeypatch):
         assert (done.code, b"\x1b[2J" in done.out) == (0, False)
         assert json.loads(run("agent", *command, "--json").out)
     families = text_string_to_metric_families(run("agent", "metrics").out.decode())
-    assert next(families).samples[0].labels == {"state": odd}
+    assert next(families).samples[0].labels == {"state": r'a"\\\n[/b]\x1b[2J'}

@@ -65,9 +65,9 @@ def test_a_failed_workflow_is_listed_and_shows_its_traceback(run: Run, url: str)
     recent = map(json.loads, run("workflow", "recent", "--json").out.splitlines())
     assert [(each["name"], each["error"]) for each in recent] == [("good", None), ("bad", error)]
     shown = run("workflow", "show", "bad").out.decode().splitlines()
-    assert shown[-1] == error
+    assert shown[-1] == f"    {error}"
     assert f"step 'divide' failed: {error}" in shown
-    frames = [line.rpartition(" in ")[2] for line in shown if line.startswith("  File ")]
+    frames = [line.rpartition(" in ")[2] for line in shown if line.startswith("      File ")]
     assert frames == ["test_a_failed_workflow_is_listed_and_shows_its_traceback", "<lambda>"]
     last = json.loads(run("workflow", "timeline", "bad", "--json").out.splitlines()[-1])
     assert (last["what"], last["name"], last["error"]) == ("run", "failed", error)

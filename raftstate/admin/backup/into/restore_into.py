@@ -5,7 +5,6 @@ A "thing" is one object of a model with all its rows, such as a job or a convers
 
 from __future__ import annotations
 
-import logging
 import sqlite3
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import closing
@@ -13,6 +12,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import NamedTuple
 
+from raftstate._util.logs import hiding_logger
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.endings import JOBS, SESSIONS, Endings
 from raftstate.admin.backup.into.restore_sealed import NEEDS_KEYS, SealedRestorer
@@ -42,7 +42,7 @@ from raftstate.models.things.kinds import WebSessions
 from raftstate.models.things.things import PLACES, Things
 from raftstate.protocol import wrapped_keys
 
-log = logging.getLogger(__name__)
+log = hiding_logger(__name__)
 
 _MODEL_PREFIXES = tuple(pack((place,)) for place in PLACES)
 _LOGS = pack(("log",))

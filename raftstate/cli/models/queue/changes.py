@@ -6,6 +6,7 @@ import sys
 
 import typer
 
+from raftstate._util.text import as_line
 from raftstate.cli._shared.common import (
     tell,
 )
@@ -21,11 +22,11 @@ def report_unchanged(jobs: list[Job], done: str) -> None:
         raise typer.Exit(1)
 
 
-def confirm(options: ClusterOptions, plan: str, question: str, *, yes: bool) -> None:
+def confirm(options: ClusterOptions, plan: list[str], question: str, *, yes: bool) -> None:
     """Show a plan, and ask a person at a terminal. Exits with 1 unless they agree."""
     asks = not yes and sys.stdin.isatty()
     if asks or not options.json:
-        typer.echo(plan, err=options.json or (asks and not sys.stdout.isatty()))
+        typer.echo("\n".join(map(as_line, plan)), err=options.json or (asks and not sys.stdout.isatty()))
     if asks and not typer.confirm(question, err=True):
         tell("nothing was done")
         raise typer.Exit(1)

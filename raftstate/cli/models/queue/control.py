@@ -119,7 +119,7 @@ def limits(
     fields = msgspec.structs.asdict(stored.in_force)
     in_code = {field: f"  (code: {json_text(value)})" for field, value in stored.overridden.items()}
     lines = (f"{field:<14} {json_text(value)}{in_code.get(field, '')}" for field, value in fields.items())
-    options.report(fields | {"limits_in_code": stored.overridden}, "\n".join(lines))
+    options.report(fields | {"limits_in_code": stored.overridden}, [*lines])
 
 
 def _parse_rate(text: str | None) -> tuple[int, float] | None:

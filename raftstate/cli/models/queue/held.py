@@ -8,7 +8,7 @@ import typer
 
 from raftstate._util.shell import command
 from raftstate.admin.plural import counted
-from raftstate.cli._shared.common import one_line, print_json, print_text
+from raftstate.cli._shared.common import print_json, print_lines
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.queue.arguments import QueueArgument, require_in_use
 from raftstate.cli.models.queue.changes import confirm
@@ -69,21 +69,19 @@ def _list(options: ClusterOptions, name: str, groups: list[HeldGroup]) -> None:
             fields = {"reason": group.reason, "question": group.question, "answers": group.answers}
             print_json(fields | {"ids": [job.id for job in group.jobs]})
             continue
-        print_text(_describe(group))
+        print_lines(*_describe(group))
         for answer in group.answers:
             words = f"queue held{options.url_option()} --answer {str(answer).lower()}"
-            print_text(f"  {'to answer':<11} {command(words, name, group.reason)}")
+            print_lines(f"  {'to answer':<11} {command(words, name, group.reason)}")
     if not groups and not options.json:
-        print_text(f"no job of queue {name!r} is held")
+        print_lines(f"no job of queue {name!r} is held")
 
 
-def _describe(group: HeldGroup) -> str:
+def _describe(group: HeldGroup) -> list[str]:
     ids = ", ".join(job.id[:80] for job in group.jobs[:_IDS_SHOWN])
     more = len(group.jobs) - _IDS_SHOWN
-    return "\n".join(
-        [
-            one_line(f"{counted(len(group.jobs), 'job')} held for {group.reason!r}"),
-            f"  {'question':<11} {one_line(group.question)}",
-            f"  {'jobs':<11} {one_line(ids)}" + f" and {more:,} more" * (more > 0),
-        ]
-    )
+    return [
+        f"{counted(len(group.jobs), 'job')} held for {group.reason!r}",
+        f"  {'question':<11} {group.question}",
+        f"  {'jobs':<11} {ids}" + f" and {more:,} more" * (more > 0),
+    ]

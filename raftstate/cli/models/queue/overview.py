@@ -7,9 +7,8 @@ import msgspec
 from raftstate._util.shell import command
 from raftstate.cli._shared.common import (
     cell,
-    one_line,
     plain,
-    print_text,
+    print_lines,
 )
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.models import Queue
@@ -57,7 +56,7 @@ def list_queues(options: ClusterOptions) -> None:
             )
     if not options.json:
         for note in notes:
-            print_text(one_line(note))
+            print_lines(note)
 
 
 def _describe_waits(queue: Queue, stats: QueueStats) -> str:

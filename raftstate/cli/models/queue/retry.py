@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from raftstate.admin.plural import counted
-from raftstate.cli._shared.common import plain, printable, tell
+from raftstate.cli._shared.common import plain, tell
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.queue.arguments import (
     LabelOption,
@@ -85,11 +85,11 @@ def retry(
             jobs = list(plans)
             fields = {"plans": [{"id": job.id, **plain(plan)} for job, plan in plans.items()]}
             if dry_run:
-                options.report(fields | {"skipped": skipped}, _plan_text(plans))
+                options.report(fields | {"skipped": skipped}, _plan_lines(plans))
                 _report_skipped(skipped, is_failure=not dead)
                 return
             if plans:
-                confirm(options, _plan_text(plans), f"Retry {counted(len(plans), 'job')}?", yes=yes)
+                confirm(options, _plan_lines(plans), f"Retry {counted(len(plans), 'job')}?", yes=yes)
         if dead:
             retried = queue._run(retry_if_dead(queue._async, [job._async for job in jobs], from_step, owner))
         else:
@@ -156,12 +156,12 @@ def _plans_for(jobs: list[Job], from_step: str | None, skipped: Skipped, *, skip
     return plans
 
 
-def _plan_text(plans: Plans) -> str:
+def _plan_lines(plans: Plans) -> list[str]:
     """Return the plans for a person."""
     lines = [line for job, plan in plans.items() for line in _lines(job, plan)]
     if any(plan.from_step for plan in plans.values()):
         lines.append("Dropped steps get new idempotency keys, so a payment among them is made again.")
-    return "\n".join(printable(line.encode()) for line in lines) or "no job would be retried"
+    return lines or ["no job would be retried"]
 
 
 def _lines(job: Job, plan: RetryPlan) -> Iterator[str]:

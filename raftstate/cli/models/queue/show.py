@@ -16,7 +16,8 @@ from raftstate.cli._shared.common import (
     one_line,
     plain,
     print_json,
-    print_text,
+    print_lines,
+    print_traceback,
     printable,
     short_cell,
     tell,
@@ -134,12 +135,11 @@ def _show_job(options: ClusterOptions, client: Client, job: Job) -> None:
             _print_field("hint", one_line(str(hint)))
     for each in attempts:
         outcome = f"{each.outcome}  {each.worker}  {each.error or ''}".rstrip()
-        print_text(f"{format_time(each.started_at)}  try {each.number}  {printable(outcome.encode())}")
+        print_lines(f"{format_time(each.started_at)}  try {each.number}  {printable(outcome.encode())}")
     for line in lines:
         logged = printable(f"{line.level}  {line.message}".encode())
-        print_text(f"{format_time(line.at)}  try {line.attempt}  {logged}")
-    for text in (job.traceback or "").splitlines():
-        print_text(printable(text.encode()))
+        print_lines(f"{format_time(line.at)}  try {line.attempt}  {logged}")
+    print_traceback(job.traceback)
 
 
 def _print_wait(job: Job, wait: Wait, send: str) -> None:
@@ -158,7 +158,7 @@ def _print_wait(job: Job, wait: Wait, send: str) -> None:
 
 
 def _print_field(name: str, text: str) -> None:
-    print_text(f"{name:<11} {text}")
+    print_lines(f"{name:<11} {text}")
 
 
 def _describe_wait(wait: Wait) -> str:

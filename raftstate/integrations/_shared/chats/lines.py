@@ -14,6 +14,7 @@ from raftstate.models.base.arguments import name_component
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element
 from raftstate.models.codec import codec
+from raftstate.models.codec.nesting import LEVELS_MAX, allowing_levels
 
 _HASH = re.compile(r"(\$+)hash:((?:[0-9a-f]{2}){1,64})")
 
@@ -75,11 +76,12 @@ def parse(raw: bytes, what: str) -> Any:
 
 
 def to_field(value: Any) -> Data:
-    """Return a JSON value as a field. An object stays one, unless it has half a surrogate pair or a huge
-    number, which no line may have. Everything else becomes its JSON text.
+    """Return a JSON value as a field. An object stays one, unless it has half a surrogate pair, a huge
+    number or too many levels, which no line may have. Everything else becomes its JSON text.
     """
     try:
-        return Data(codec.encode(value if isinstance(value, dict) else json.dumps(value)))
+        with allowing_levels(LEVELS_MAX):  # the export has lifted the limit, and the import won't
+            return Data(codec.encode(value if isinstance(value, dict) else json.dumps(value)))
     except InvalidArgumentError:
         return Data(codec.encode(json.dumps(value)))
 

@@ -42,7 +42,7 @@ def get(chunk: Any, *path: str) -> Any:
 def plain(value: Any) -> Any:
     """Return a copy of a part of a chunk, as the provider has sent it."""
     if isinstance(value, dict):
-        return {field: plain(each) for field, each in value.items()}
+        return dict(zip(value, map(plain, value.values()), strict=True))
     if isinstance(value, list | tuple):
         return [*map(plain, value)]
     if hasattr(value, "model_dump"):
@@ -54,7 +54,7 @@ def plain(value: Any) -> Any:
 def well_formed(value: Any) -> Any:
     """Return plain data with UTF-16 surrogate pairs joined, and lone surrogates replaced by U+FFFD."""
     if isinstance(value, dict):
-        return {field: well_formed(each) for field, each in value.items()}
+        return dict(zip(value, map(well_formed, value.values()), strict=True))
     if isinstance(value, list):
         return [*map(well_formed, value)]
     if isinstance(value, str) and not value.isascii():
