@@ -110,7 +110,7 @@ class SessionStore(SessionBase):
             return
         values = self._values()
         # A save without changes asks the store nothing. Django would send a dead key over a newer one.
-        is_unchanged = values.session_request.record is not None and not values._writes()
+        is_unchanged = values.session_request.is_unchanged(values)
         if (is_unchanged and not self.exists(self.session_key)) or not self._save(values):
             raise UpdateError
 

@@ -174,6 +174,10 @@ class SessionRequest:
             self._abandoned = ""
         return was_there
 
+    def is_unchanged(self, contents: Contents) -> bool:
+        """Return whether the session is stored, and this request has no values to write."""
+        return self.record is not None and not contents._writes()
+
     async def save(self, contents: Contents, *, even_empty: bool = False) -> bool:
         """Write what has changed. Return False, and write nothing, if the session has ended meanwhile."""
         contents._check_open()
