@@ -12,10 +12,9 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 from msgspec.structs import replace
 
-from raftstate.errors import InvalidArgumentError
+from raftstate.integrations import django_values
 from raftstate.integrations.django_client import client
 from raftstate.models.base import records
-from raftstate.models.codec import codec
 from raftstate.models.maintenance.cache_rows import CacheEntry, CacheRows
 
 _Make = Callable[[CacheEntry | None], CacheEntry | None]
@@ -24,25 +23,15 @@ _NEVER_MS = 0
 """The deadline of an entry that never expires."""
 _EXPIRED_MS = 1
 """The deadline of an entry that has expired already, by every machine's clock."""
-
-
-class _Plain:
-    """The default serializer. Unlike with pickle, write access to the cache can't run code in its readers."""
-
-    @staticmethod
-    def dumps(value: Any) -> bytes:
-        try:
-            return codec.encode(value, "value")
-        except InvalidArgumentError as error:
-            raise InvalidArgumentError(
-                f'{error}. Or give the cache "OPTIONS": {{"SERIALIZER": "pickle"}}', field="value"
-            ) from None
-
-    loads = staticmethod(codec.decode)
+_TIMEOUT_S_MAX = 1_000 * 365 * 86_400
+"""A longer timeout, such as infinity, counts as none."""
 
 
 class RaftCache(BaseCache):
     """See Django's `BaseCache`. `add`, `incr` and `touch` are atomic across all processes.
+
+    A value comes back as it was given. Without a SERIALIZER, one that would not raises
+    `InvalidArgumentError` when it is stored.
 
     Args:
         location: the URL of the store; empty: the one in the setting RAFTSTATE.
@@ -55,9 +44,9 @@ class RaftCache(BaseCache):
         self._url = location
         name = params.get("OPTIONS", {}).get("SERIALIZER")
         try:
-            serializer: Any = _Plain if name is None else pkgutil.resolve_name(name)
-            self._dumps = serializer.dumps
-            self._loads = serializer.loads
+            serializer: Any = None if name is None else pkgutil.resolve_name(name)
+            self._dumps = None if name is None else serializer.dumps
+            self._loads = None if name is None else serializer.loads
         except (AttributeError, ImportError, TypeError, ValueError) as error:
             raise ImproperlyConfigured(
                 f"the cache's SERIALIZER must name something with dumps and loads, got {name!r}: {error}"
@@ -71,7 +60,7 @@ class RaftCache(BaseCache):
         """Return the values of those keys that have one."""
         ids = {key: self.make_and_validate_key(key, version) for key in keys}
         entries = self._for_each(CacheRows.get, [(id,) for id in ids.values()])
-        return {key: self._loads(entry.value) for key, entry in zip(ids, entries, strict=True) if entry}
+        return {key: self._value_of(entry) for key, entry in zip(ids, entries, strict=True) if entry}
 
     def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
         """Store a value for `timeout` seconds; None: for ever."""
@@ -102,11 +91,11 @@ class RaftCache(BaseCache):
         """Add to a value, and return the sum. Its timeout stays. Raises ValueError if there is no value."""
         _, new = self._update(
             self.make_and_validate_key(key, version),
-            lambda old: replace(old, value=self._dumps(self._loads(old.value) + delta)) if old else None,
+            lambda old: self._with_value(old, self._value_of(old) + delta) if old else None,
         )
         if new is None:
             raise ValueError(f"the cache has no key {key!r}")
-        return self._loads(new.value)
+        return self._value_of(new)
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
         """See `incr`. Django's own version is not atomic."""
@@ -128,7 +117,16 @@ class RaftCache(BaseCache):
 
     def _entry(self, key: Any, value: Any, timeout: Any, version: int | None) -> CacheEntry:
         id = self.make_and_validate_key(key, version)
-        return CacheEntry(id, self._until_ms(timeout), value=self._dumps(value))
+        return self._with_value(CacheEntry(id, self._until_ms(timeout)), value)
+
+    def _with_value(self, entry: CacheEntry, value: Any) -> CacheEntry:
+        raw, types = django_values.encode(value) if self._dumps is None else (self._dumps(value), b"")
+        return replace(entry, value=raw, types=types)
+
+    def _value_of(self, entry: CacheEntry) -> Any:
+        if self._loads is None:
+            return django_values.decode(entry.value, entry.types)
+        return self._loads(entry.value)
 
     def _until_ms(self, timeout: Any) -> int:
         """Return the deadline for a timeout of Django, in milliseconds since 1970.
@@ -137,7 +135,7 @@ class RaftCache(BaseCache):
         for the cache's setting TIMEOUT.
         """
         seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
-        if seconds is None:
+        if seconds is None or seconds > _TIMEOUT_S_MAX:
             return _NEVER_MS
         return records.now_ms() + round(seconds * 1_000) if seconds > 0 else _EXPIRED_MS
 

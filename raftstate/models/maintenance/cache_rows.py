@@ -18,6 +18,8 @@ class CacheEntry(Record, frozen=True, omit_defaults=True):
     """A cached value. `id` is its key."""
 
     value: bytes = b""
+    types: bytes = b""
+    """What a plain value lacks to be the one that was given; see `integrations.django_values`."""
 
 
 class CacheRows(Expiring[CacheEntry]):
