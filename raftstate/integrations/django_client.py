@@ -4,6 +4,8 @@
 
 The keys are the arguments of `raftstate.connect`. Each may be missing, and so may the setting. In place of
 `URL`, `"DATABASE": "default"` puts the store into one of `DATABASES`, which must be a PostgreSQL.
+
+Django's tests get a temporary store, or the one that `"TEST": {"URL": ...}` names with the same keys.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ import raftstate
 from raftstate._util.logs import hiding_logger
 from raftstate.client.api.base import MayLoseCommits
 from raftstate.errors import ConfigError, InvalidArgumentError
+from raftstate.integrations import django_test_store
 
 _KEYS = ("URL", "TIMEOUT", "CLUSTER", "TLS", "TOKEN", "KEYS", "DATABASE")
 _NOT_FOR_LIBPQ = (
@@ -57,22 +60,17 @@ def client(url: str | None = None) -> raftstate.Client:
     server has forked its workers, and is closed when the process ends. If a PostgreSQL has lost commits that
     the client has seen, this logs an error and returns a new one.
 
+    During Django's tests, a temporary store takes the place of each store in the site's settings.
+
     Args:
         url: another store than the one in the settings.
 
     Raises:
         ImproperlyConfigured: the setting RAFTSTATE is wrong.
     """
-    given = getattr(settings, "RAFTSTATE", {})
-    if not isinstance(given, Mapping) or not given.keys() <= set(_KEYS):
-        got = list(given) if isinstance(given, Mapping) else type(given).__name__  # values may be secret
-        raise ImproperlyConfigured(f"RAFTSTATE must be a dict with some of {', '.join(_KEYS)}; got {got}")
-    options = dict(given)
-    alias = options.pop("DATABASE", None)
-    if alias is not None and "URL" in options:
-        raise ImproperlyConfigured("RAFTSTATE takes either URL or DATABASE")
-    if url or alias is not None:
-        options["URL"] = url or _url_of(alias)
+    options = _options(url)
+    if "DATABASE" in options:
+        options["URL"] = _url_of(options.pop("DATABASE"))
     key = tuple(str(options.get(name)) for name in _KEYS)
     found = _clients.get(key)
     return _connect(key, options) if found is None or _is_lost(found) else found
@@ -80,19 +78,59 @@ def client(url: str | None = None) -> raftstate.Client:
 
 def open_transaction() -> Any:
     """Return Django's connection, if the store is in its database and it is in a transaction; else None."""
-    alias = getattr(settings, "RAFTSTATE", {}).get("DATABASE")
+    alias = _options(None).get("DATABASE")
     if alias is None:
         return None
     connection = connections[alias]
     return connection if connection.in_atomic_block or not connection.get_autocommit() else None
 
 
+def _options(url: str | None) -> dict[str, Any]:
+    """Return the settings of the store that `client(url)` opens."""
+    options = _checked(getattr(settings, "RAFTSTATE", {}), "RAFTSTATE", (*_KEYS, "TEST"))
+    for_tests = _checked(options.pop("TEST", {}), "RAFTSTATE['TEST']", _KEYS)
+    if url:
+        options.pop("DATABASE", None)
+        options["URL"] = url
+    return _options_in_tests(options, for_tests) if django_test_store.is_test_run() else options
+
+
+def _checked(given: object, name: str, keys: tuple[str, ...]) -> dict[str, Any]:
+    if not isinstance(given, Mapping) or not given.keys() <= set(keys):
+        got = list(given) if isinstance(given, Mapping) else type(given).__name__  # values may be secret
+        raise ImproperlyConfigured(f"{name} must be a dict with some of {', '.join(keys)}; got {got}")
+    alias = given.get("DATABASE")
+    if alias is None:
+        return {key: value for key, value in given.items() if key != "DATABASE"}
+    if "URL" in given:
+        raise ImproperlyConfigured(f"{name} takes either URL or DATABASE")
+    if alias not in connections or connections[alias].vendor != "postgresql":
+        raise ImproperlyConfigured(f"{name}['DATABASE'] must name a PostgreSQL in DATABASES; got {alias!r}")
+    return dict(given)
+
+
+def _options_in_tests(options: dict[str, Any], for_tests: dict[str, Any]) -> dict[str, Any]:
+    """Replace a store of the site. Any other URL is one that a test has named."""
+    url = options.get("URL")
+    site_url, locations = django_test_store.site_urls()
+    is_main = not url or url == site_url
+    # Also if it stays unused: this tells the processes that a test starts that they belong to one.
+    temporary = django_test_store.temporary_url("" if is_main else str(url), close)
+    if not is_main and url not in locations:
+        return options
+    kept: dict[str, Any] = {name: options[name] for name in ("TIMEOUT", "KEYS") if name in options}
+    if is_main:
+        kept |= for_tests
+    if "URL" in kept or "DATABASE" in kept:
+        return kept
+    alias = options.get("DATABASE")
+    if alias is not None and django_test_store.is_test_database(connections[alias].settings_dict):
+        return options | for_tests
+    return kept | {"URL": temporary}
+
+
 def _url_of(alias: str) -> str:
     """Return the URL of a store in one of DATABASES. During tests, that is the test database."""
-    if alias not in connections or connections[alias].vendor != "postgresql":
-        raise ImproperlyConfigured(
-            f"RAFTSTATE['DATABASE'] must name a PostgreSQL in DATABASES; got {alias!r}"
-        )
     _close_before_drop(connections[alias].creation)
     database = connections[alias].settings_dict
     given = database["OPTIONS"]

@@ -3,17 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import math
+from collections import Counter, namedtuple
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
+from dataclasses import make_dataclass
+from datetime import UTC, datetime, timedelta, timezone
+from http import HTTPStatus
 from types import SimpleNamespace
 from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pytest
 
 import raftstate
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base import records
+from raftstate.models.codec import codec
+from raftstate.models.maintenance.cache_rows import CacheRows
 from tests.system.docs.pages import blocks
 
 django = pytest.importorskip("django")
@@ -25,9 +33,10 @@ from django.contrib.sessions.exceptions import SessionInterrupted  # noqa: E402
 from django.contrib.sessions.middleware import SessionMiddleware  # noqa: E402
 from django.core.exceptions import ImproperlyConfigured  # noqa: E402
 from django.core.management import call_command  # noqa: E402
-from django.http import HttpResponse  # noqa: E402
+from django.http import HttpResponse, QueryDict  # noqa: E402
 from django.template import Context, Engine  # noqa: E402
 from django.test import RequestFactory, override_settings  # noqa: E402
+from django.utils.safestring import SafeString  # noqa: E402
 
 from raftstate.integrations import django_client  # noqa: E402
 from raftstate.integrations.django_cache import RaftCache  # noqa: E402
@@ -193,12 +202,65 @@ def test_fragments_of_templates_need_no_pickle_and_other_objects_name_it() -> No
         RaftCache("", {}).set("page", HttpResponse())
 
 
+def described(value: Any) -> Any:
+    """Return what tells a value from an equal one of another type or time zone."""
+    if isinstance(value, dict | list | tuple):
+        return type(value), [*map(described, value.items() if isinstance(value, dict) else value)]
+    return type(value), repr(value)
+
+
+def test_the_cache_returns_what_it_was_given(store: raftstate.Client) -> None:
+    zones = None, UTC, ZoneInfo("Europe/Berlin"), ZoneInfo("UTC"), timezone(timedelta(hours=-3))
+    times = [datetime(2026, 10, 25, 2, 30, tzinfo=zone) for zone in zones]
+    html = SafeString("<b>")
+    values = {
+        "html": html,
+        "rows": [(1, "<i>", html), (), [None, True, 0.5, b"x", UUID(int=1)]],
+        "times": {0: times, b"1": (times[2].replace(fold=1),), "2": {}},
+    }
+    cache = RaftCache("", {})
+    cache.set_many(values)
+    assert cache.touch("html")
+    assert described(cache.get_many(values)) == described(values)
+    assert described(cache.incr("html", "<i>")) == described("<b><i>")
+    # A program that knows no types reads the plain value.
+    entry = store._run(CacheRows(store._async).get(cache.make_key("rows")))
+    assert codec.decode(entry.value)[:2] == [[1, "<i>", "<b>"], []]
+
+
+@pytest.mark.usefixtures("store")
+def test_the_cache_refuses_what_it_would_change() -> None:
+    cache = RaftCache("", {})
+    for value in (
+        QueryDict("a=1&a=2", encoding="utf-8"),
+        Counter("a"),
+        HTTPStatus.OK,
+        namedtuple("Point", "x")(1),
+        make_dataclass("Point", "x")(1),
+        {SafeString("a"): 1},
+        {1},
+    ):
+        with pytest.raises(InvalidArgumentError, match=r'value\[0\].*"SERIALIZER": "pickle"'):
+            cache.set("k", [value])
+    assert not cache.has_key("k")
+
+
+@pytest.mark.usefixtures("store")
+@pytest.mark.parametrize("timeout", [math.inf, 10**30])
+def test_an_endless_timeout_never_ends(clock_ms: list[int], timeout: float) -> None:
+    cache = RaftCache("", {})
+    cache.set("k", 1, timeout)
+    clock_ms.append(86_400_000)
+    assert cache.get("k") == 1
+
+
 @pytest.mark.usefixtures("store")
 def test_wrong_settings_are_explained() -> None:
     for wrong, said in (
         ("a URL", "got str"),
         ({"url": ""}, r"got \['url'\]"),
         ({"TIMEOUT": 0}, "timeout must"),
+        ({"TEST": {"url": ""}}, r"RAFTSTATE\['TEST'\] must be a dict .* got \['url'\]"),
     ):
         with override_settings(RAFTSTATE=wrong), pytest.raises(ImproperlyConfigured, match=said):
             django_client.client()

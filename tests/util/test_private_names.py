@@ -92,6 +92,11 @@ def open_saver(_: Any) -> None:
     importlib.import_module("raftstate.integrations.langgraph").AsyncRaftSaver(URL)
 
 
+def ask_about_tests(module: Any) -> None:
+    importlib.import_module("django.test.utils")
+    module.is_test_run()
+
+
 FEATURES = {
     "server.rpc.port.core": ("grpc", lambda module: module.CoreServer((), print)),
     "client.connection.forked_channels": (
@@ -124,6 +129,7 @@ FEATURES = {
         lambda module: module.RaftKeyValue(raftstate.connect_async(URL)),
     ),
     "integrations.django_sessions": ("django", lambda module: module.SessionStore()),
+    "integrations.django_test_store": ("django", ask_about_tests),
     "integrations.django_queue": ("django_tasks", lambda module: module.RaftBackend("default", {})),
 }
 """Each module that declares private names, the package that it needs, and the first use of its feature."""
