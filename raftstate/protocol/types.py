@@ -425,6 +425,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     durable_applied_index: int = 0
     first_log_index: int = 0
     last_log_index: int = 0
+    last_log_term: int = 0
     digest: int = 0
     machine_version: int = 0
     log_bytes: int = 0

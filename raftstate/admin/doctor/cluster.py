@@ -16,6 +16,7 @@ from raftstate.admin.doctor import access, clocks, jobs, postgres, progress, sql
 from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed, note, ok, warning
 from raftstate.admin.looking import allow_making, missing_store
 from raftstate.admin.summary import heard_by, summary
+from raftstate.admin.survivors import recovery_advice
 from raftstate.client import AsyncClient, Client, KeyValue, NodeStatus
 from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.methods import GET
@@ -278,7 +279,7 @@ def _judge_members(nodes: Sequence[NodeStatus], nodes_up: Sequence[NodeStatus]) 
     hung = [node for node in nodes_up if node.disk == "hung" and node.role != "learner"]
     may_fail = spare - len(hung)
     if spare < 0:
-        advice = f"start {names}; if their data are lost, read about recovery (raftstate recover --help)"
+        advice = "; ".join(filter(None, [f"start {names}", recovery_advice(nodes)]))
         if any(node.endpoint != own_address(node) for node in nodes_up):
             advice = f"check that at the nodes' own addresses. Then {advice}"
         yield failed("members", f"{found}; that is no majority", advice)

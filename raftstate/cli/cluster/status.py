@@ -22,6 +22,7 @@ from raftstate.admin.doctor.progress import disk_text
 from raftstate.admin.follower_lag import follower_lags_ms, lag_text
 from raftstate.admin.looking import missing_store
 from raftstate.admin.summary import Summary, summary
+from raftstate.admin.survivors import recovery_advice
 from raftstate.admin.units import size_text
 from raftstate.cli._shared.common import (
     console,
@@ -299,6 +300,8 @@ def _notes(nodes: list[NodeStatus]) -> Iterator[Text]:
         yield Text("most numbers are withheld, and shown as 0: this user lacks the right status")
     if passed_on := [node for node in nodes if node.via]:
         yield Text(f"asked through {passed_on[0].via}: {', '.join(node.name for node in passed_on)}")
+    if advice := recovery_advice(nodes):
+        yield Text(advice)
     for node in nodes:
         if node.error:
             yield Text(f"{node.endpoint}: {node.error}", style="red")

@@ -7,12 +7,15 @@ import json
 import os
 import re
 import shutil
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from raftstate import connect
+from raftstate.admin.joiner_folder import write_joiner
 from raftstate.admin.offline import recover as module
 from raftstate.admin.offline.check import check
 from raftstate.admin.offline.recover import look, recover
@@ -25,9 +28,10 @@ from raftstate.server.storage import replacement
 from raftstate.server.storage.directory import DataDirectory
 from raftstate.server.storage.state import buffer
 from raftstate.server.storage.state.state import StateStore
-from raftstate.supervisor import LocalCluster
+from raftstate.supervisor import LocalCluster, free_ports
 from tests.admin.offline.folders import KEYS, cut_power, image, killed, stopped, wipe
 from tests.support.commands import Run
+from tests.support.waiting import until
 
 
 def keys_of(folder: Path) -> set[str]:
@@ -242,3 +246,21 @@ def test_ids_of_former_members_are_not_used_again(tmp_path: Path) -> None:
     assert [(member.id, member.incarnation) for member in machine.members] == [(1, 2)]
     assert machine.last_member_id == 1
     assert load_settings(folder / "node.toml").log_map_bytes == module.LOG_MAP_BYTES
+
+
+@pytest.mark.slow
+def test_a_learner_says_that_a_voter_may_have_more(tmp_path: Path, run: Run) -> None:
+    folder = tmp_path / "learner"
+    with LocalCluster(tmp_path / "cluster", nodes=1, port=0) as cluster, connect(cluster.url) as client:
+        peer, address = (f"127.0.0.1:{port}" for port in free_ports(2))
+        write_joiner(folder, client.add_member("n2", peer_address=peer, client_address=address, learner=True))
+        with subprocess.Popen([sys.executable, "-m", "raftstate", "serve", "--data", folder]) as learner:
+            try:
+                until(lambda: any(node.role == "learner" and node.last_log_term for node in client.status()))
+                cluster.kill("n1")
+                said = " ".join(run("status", "--url", address, "--timeout", "2").out.decode().split())
+            finally:
+                learner.terminate()
+    assert "DIR` on n2: it has the most of the nodes that answer, but it is a learner" in said
+    assert look(folder).losses[0].startswith("this node is a learner")
+    assert not any("learner" in loss for loss in look(cluster.nodes[0].data).losses)

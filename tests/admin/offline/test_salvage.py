@@ -12,12 +12,13 @@ from unittest.mock import patch
 
 import pytest
 
-from raftstate import Keyring, connect
+from raftstate import Keyring, connect, where
 from raftstate.admin.offline.check import check, examine
 from raftstate.admin.offline.recover import look, recover
 from raftstate.config.tomlfile import read_toml
 from raftstate.errors import ClosedError, DataLossError, RaftstateError
 from raftstate.models.queue.stored import adding
+from raftstate.server.machine.new_cluster import REVISION_STEP
 from raftstate.server.machine.rows import layout
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.storage.state import start
@@ -208,7 +209,7 @@ def test_values_come_from_the_log_their_own_pages_and_their_checksums(folder: Pa
     assert values_of(folder) == before
 
 
-def test_a_forget_behind_a_lost_entry_holds(folder: Path) -> None:
+def test_behind_a_lost_entry_only_erases_and_forgets_hold_and_are_named(folder: Path) -> None:
     with keys_of("encrypted"):
         with without_log(folder) as store:
             for name in ("ann", "bob", "eve"):
@@ -216,11 +217,38 @@ def test_a_forget_behind_a_lost_entry_holds(folder: Path) -> None:
         with until_killed(folder) as store:
             store.put("lost entry", b"")
             store.forget("ann")
-            store.delete("eve")
+            store.delete("bob")
+            store.erase("eve")
         cut_power(folder)
         wipe(folder / "data" / "log" / "data.mdb", b"lost entry")
-        assert recover(folder).losses[0].startswith("the last writes")
+        lost, forgotten, erased, *_ = recover(folder).losses
+        assert lost.startswith("the last writes")
+        assert forgotten.startswith("a forget among those writes is carried out")
+        assert erased == "an erase among those writes is carried out: key 'eve' is gone"
         assert values_of(folder) == {b"bob": b"secret"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("between", ["nothing", "a lease", "a compare"])
+def test_without_the_stores_own_record_a_prefix_of_the_writes_is_kept(folder: Path, between: str) -> None:
+    with without_log(folder) as store:
+        store.put("inbox", b"letter")
+    hot = rows_of(folder, Table.HOT)
+    with until_killed(folder) as store:
+        revision = store.put("archive", b"letter").revision
+        if between == "a lease":
+            store.lease(60).grant()
+        elif between == "a compare":
+            assert store.txn().when(where("archive").mod_revision == revision).commit()
+        store.delete("inbox")
+    cut_power(folder)
+    for row in hot.values():
+        wipe(state_file(folder), row)
+    is_complete = not recover(folder).losses[0].startswith("the last writes")
+    assert is_complete == (between == "nothing")
+    assert values_of(folder) == {b"archive": b"letter"} | ({} if is_complete else {b"inbox": b"letter"})
+    with opened(folder) as store:
+        assert store.put("later", b"").revision > revision + REVISION_STEP // 2
 
 
 @pytest.mark.slow

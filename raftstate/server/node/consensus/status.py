@@ -24,6 +24,7 @@ def consensus_status(driver: Driver) -> cluster_pb2.StatusResponse:
         commit_index=raft.raft_log.committed,
         first_log_index=raft.raft_log.first_index(),
         last_log_index=raft.raft_log.last_index(),
+        last_log_term=raft.raft_log.last_entry_id().term,
         digest=applied.digest,
         machine_version=applied.machine_version,
         sessions=applied.sessions,
