@@ -25,7 +25,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Only {{ $value }} nodes of {{ $labels.job }} answer. That is no majority, so writes fail."
-          action: "Start the nodes that are down. No acknowledged write is lost. If a majority is lost for good, use raftstate recover."
+          action: "Start the nodes that are down. No acknowledged write is lost. If a majority is lost for good, raftstate status names the node for raftstate recover."
       - alert: RaftstateNoLeader
         expr: raftstate_server_has_leader == 0
         for: 30s
@@ -94,9 +94,9 @@ groups:
           action: "A write waits for the disks and networks of a majority. Check RaftstateSlowLogWrites on each node, then the processors."
       - alert: RaftstateGrpcErrors
         expr: >-
-          sum without (grpc_code, grpc_method, grpc_type) (rate(grpc_server_handled_total{grpc_service=~"raftstate.*",
+          sum without (grpc_code, grpc_method, grpc_type) (rate(grpc_server_handled_total{job=~".*raftstate.*",
           grpc_code=~"Unknown|Internal|Unavailable|DataLoss|ResourceExhausted"}[5m]))
-          / sum without (grpc_code, grpc_method, grpc_type) (rate(grpc_server_handled_total{grpc_service=~"raftstate.*"}[5m])) > 0.05
+          / sum without (grpc_code, grpc_method, grpc_type) (rate(grpc_server_handled_total{job=~".*raftstate.*"}[5m])) > 0.05
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -188,28 +188,28 @@ groups:
           summary: "The last durable checkpoint of {{ $labels.instance }} is {{ $value | humanizeDuration }} old. Normally there is a new one every second."
           action: "The disk syncs the state too slowly, or readers use all slots: check the node's log output. Meanwhile its Raft log grows, and a restart takes longer."
       - alert: RaftstateDiskLow
-        expr: raftstate_disk_free_bytes < 4 * 1024 * 1024 * 1024
+        expr: raftstate_disk_free_bytes < raftstate_disk_soft_floor_bytes + 3 * 1024 * 1024 * 1024
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk left."
-          action: "Free some space. Below disk_soft_floor_bytes the node refuses puts, below disk_hard_floor_bytes all writes."
+          action: "Free or add some space. Below disk_soft_floor_bytes the node refuses puts, below disk_hard_floor_bytes all writes."
       - alert: RaftstateDiskFillsUp
-        expr: predict_linear(raftstate_disk_free_bytes[1h], 4 * 3600) < 0
+        expr: predict_linear(raftstate_disk_free_bytes[1h], 4 * 3600) < raftstate_disk_soft_floor_bytes
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "At this rate, the disk of {{ $labels.instance }} will be full within four hours."
-          action: "Find out who writes so much. Free some space, or compact the history (raftstate compact)."
+          summary: "At this rate, the disk of {{ $labels.instance }} will be too full for puts within four hours."
+          action: "Find out who writes so much. Free or add some space, or compact the history (raftstate compact), so that the state reuses its room."
       - alert: RaftstateStateNearQuota
-        expr: raftstate_mvcc_db_total_size_in_bytes / raftstate_server_quota_backend_bytes > 0.8
+        expr: raftstate_mvcc_db_total_size_in_use_in_bytes / raftstate_server_quota_backend_bytes > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The state of {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its maximum size."
-          action: "Delete unneeded keys and compact the history, which frees room within the file. Or raise the limit (state_map_bytes) on all nodes."
+          summary: "The state of {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota. At the quota, puts are refused."
+          action: "Delete unneeded keys, and compact the history (raftstate compact). Or raise quota_bytes, or state_map_bytes if that is not set, on all nodes."
       - alert: RaftstateLogNearLimit
-        expr: raftstate_disk_log_size_bytes / raftstate_disk_log_map_bytes > 0.8
+        expr: raftstate_disk_log_size_in_use_bytes / raftstate_disk_log_map_bytes > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -295,7 +295,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of the clients that its open files allow."
-          action: "Raise the limit (ulimit -n, LimitNOFILE=), and restart the nodes one by one."
+          action: "Raise the limit (ulimit -n, LimitNOFILE=), and restart the nodes one by one (raftstate may-stop)."
       - alert: RaftstateShortOfMemory
         expr: increase(raftstate_server_clients_refused_total{limit="client_memory_bytes"}[5m]) > 0
         for: 10m

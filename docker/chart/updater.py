@@ -3,6 +3,8 @@
 Kubernetes doesn't do that for pods that start in parallel: it restarts the last one whatever the others do.
 Pods that start in order would wait for ever, because none is ready without a majority.
 
+A node is not ready while it catches up or waits for its vote, so such a node counts as down.
+
 It also notes that the cluster exists, so that pods never begin a second one on empty volumes.
 
 This file comes with the chart and needs only the standard library, so it runs in every version of the image.

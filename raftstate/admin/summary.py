@@ -88,7 +88,7 @@ def _with_leader(leader: NodeStatus, nodes_up: list[NodeStatus]) -> tuple[bool |
     }
     heard = heard_by(leader) - answered
     connected = voters.keys() & {leader.node_id, *following, *heard}
-    stalled = {peer.id for peer in leader.progress if peer.lag_ms >= _STALLED_MS}
+    stalled = {peer.id for peer in leader.progress if peer.lag_ms >= _STALLED_MS or peer.state == "snapshot"}
     stalled |= {
         node.node_id for node in nodes_up if node.disk == "hung" or AlarmKind.HALTED in node.alarm_kinds
     }

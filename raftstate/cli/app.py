@@ -58,6 +58,7 @@ _TASKS = {
     "Run a store": {
         "serve": _Source("run.serve", "serve"),
         "member": _Source("cluster.member", "app"),
+        "may-stop": _Source("cluster.may_stop", "may_stop"),
         "transfer-leader": _Source("cluster.leader", "transfer_leader"),
         "compact": _Source("data.txn", "compact"),
         "defragment": _Source("cluster.erase", "defragment"),

@@ -398,6 +398,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     `via`: the node gave no answer at `endpoint`, so a node at this address has passed its status on, as
     behind a load balancer. `heartbeat_ms` and `election_timeout_ms` are its settings. `begins_alone`: it
     would begin a new cluster if it lost its disk. `short_of_space`: its disk or its quota is nearly full.
+    `quota_bytes`: how much the state may use; 0: unknown. `stopping`: it was told to stop.
 
     `alarm_kinds` says for each of the `alarms` what it means for clients: "halted", "wrong_cluster" (the node
     refuses all clients), "no_reads", "no_space" (as the leader, it refuses writes), "little_space" (only puts
@@ -447,6 +448,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     disk_free_bytes: int = 0
     log_map_bytes: int = 0
     state_map_bytes: int = 0
+    quota_bytes: int = 0
     wall_clock_ms: int = 0
     last_erase_index: int = 0
     erased_index: int = 0
@@ -469,6 +471,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     election_timeout_ms: int = 0
     begins_alone: bool = False
     short_of_space: bool = False
+    stopping: bool = False
     restricted: bool = False
     user: str = ""
     rights: tuple[RightStatus, ...] = ()

@@ -433,6 +433,7 @@ def test_status_shows_all_nodes_including_unreachable_ones(run: Run, client: Fak
         "follower replication heard match entries behind ms behind round trip ms",
         "n2 replicate no 70 20 1,500 -",
         "cluster 00000000000000ff",
+        "0 more may fail: n2 does not answer the leader",
         "n1: disk is [almost] full",
         "127.0.0.1:7003: connection [to] n3 refused",
     ]

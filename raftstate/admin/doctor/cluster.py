@@ -15,6 +15,7 @@ from raftstate._util.shell import command
 from raftstate.admin.doctor import access, clocks, jobs, postgres, progress, sqlite
 from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed, note, ok, warning
 from raftstate.admin.looking import allow_making, missing_store
+from raftstate.admin.spare_voters import spare_voters
 from raftstate.admin.summary import heard_by, summary
 from raftstate.admin.survivors import recovery_advice
 from raftstate.client import AsyncClient, Client, KeyValue, NodeStatus
@@ -41,6 +42,7 @@ SERVICE = "service"
 
 MORE_FILES = "raise the hard limit of open files (ulimit -Hn, LimitNOFILE=), and restart the nodes one by one"
 MORE_MEMORY = "raise the setting client_memory_bytes"
+_WAIT_TO_STOP = "before you stop a node, wait until it may stop (raftstate may-stop)"
 FILES_PART_MAX = 0.8
 MEMORY_PART_MAX = 0.4
 """New streams are refused when idle ones hold half of the memory."""
@@ -274,26 +276,28 @@ def _judge_members(nodes: Sequence[NodeStatus], nodes_up: Sequence[NodeStatus]) 
     found = f"{len(members)} members ({len(voters)} voters), {len(answered)} answer"
     if heard:
         found += f", and the leader hears {len(heard)} more"
-    spare = (len(voters) - 1) // 2 - sum(not member.learner for member in missing)
+    without_missing = (len(voters) - 1) // 2 - sum(not member.learner for member in missing)
     names = ", ".join(f"{member.name} ({member.client_address})" for member in missing)
     hung = [node for node in nodes_up if node.disk == "hung" and node.role != "learner"]
-    may_fail = spare - len(hung)
-    if spare < 0:
+    spare = spare_voters(nodes_up)
+    more = f"{found}; {spare.count} more may fail"
+    if without_missing < 0:
         advice = "; ".join(filter(None, [f"start {names}", recovery_advice(nodes)]))
         if any(node.endpoint != own_address(node) for node in nodes_up):
             advice = f"check that at the nodes' own addresses. Then {advice}"
         yield failed("members", f"{found}; that is no majority", advice)
-    elif may_fail < 0:
+    elif without_missing < len(hung):
         advice = f"start {names}, or " if missing else ""
         found += "; without the hung disks, that is no majority"
         yield failed("members", found, f"{advice}repair the disk of {_names(hung)}")
     elif missing:
         advice = f"start {names}, or have it replaced (raftstate member replace)"
-        make_finding = warning if may_fail else failed
-        yield make_finding("members", f"{found}; {may_fail} more may fail", advice)
-    elif hung:
-        advice = f"count {_names(hung)} as down while the disk hangs"
-        yield warning("members", f"{found}; {may_fail} more may fail", advice)
+        make_finding = warning if spare.count or (spare.obstacle and without_missing) else failed
+        yield make_finding("members", more, advice)
+    elif spare.down:
+        yield warning("members", f"{more}: {spare.reasons}", _WAIT_TO_STOP)
+    elif spare.obstacle and len(voters) > 2:
+        yield note("members", f"{found}; {spare.obstacle}", _WAIT_TO_STOP)
     elif len(voters) == 1:
         advice = (
             "one voter survives no failure: add two (raftstate member add). "
@@ -303,7 +307,7 @@ def _judge_members(nodes: Sequence[NodeStatus], nodes_up: Sequence[NodeStatus]) 
     elif len(voters) % 2 == 0:
         yield warning("members", found, "an even number of voters survives no more failures than one less")
     else:
-        yield ok("members", f"{found}; {spare} may fail")
+        yield ok("members", f"{found}; {spare.count} may fail")
     silent = [node.endpoint for node in nodes if node.error]
     if silent and not missing:
         advice = "name the members' client ports, and take removed nodes out of the URL"
@@ -391,13 +395,15 @@ def _judge_disks(nodes_up: Sequence[NodeStatus]) -> Iterator[Finding]:
         for node in nodes_up
         for what, size, limit in (
             ("log", node.log_bytes, node.log_map_bytes),
-            ("state", node.state_bytes, node.state_map_bytes),
+            ("state", node.state_bytes - node.state_free_bytes, node.quota_bytes or node.state_map_bytes),
         )
         if limit and size > MAP_PART_MAX * limit
     ]
     if full:
         yield warning(
-            "file sizes", "; ".join(full), "raise log_map_bytes or state_map_bytes, or delete and compact"
+            "file sizes",
+            "; ".join(full),
+            "delete and compact, or raise log_map_bytes, or quota_bytes and state_map_bytes",
         )
     else:
         yield ok("file sizes", f"below {MAP_PART_MAX:.0%} of what they can be")

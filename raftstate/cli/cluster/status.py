@@ -21,6 +21,7 @@ from raftstate.admin.doctor.cluster import without_guesses
 from raftstate.admin.doctor.progress import disk_text
 from raftstate.admin.follower_lag import follower_lags_ms, lag_text
 from raftstate.admin.looking import missing_store
+from raftstate.admin.spare_voters import spare_voters
 from raftstate.admin.summary import Summary, summary
 from raftstate.admin.survivors import recovery_advice
 from raftstate.admin.units import size_text
@@ -66,6 +67,7 @@ def status(
     the followers' logs with the leader's.
 
     With --json, `summary` is the first sentence, and `serves` is true, false, or null if that is uncertain.
+    `may_fail` says how many more voters may stop, as `may-stop` counts them.
     The lag is `visibility_lag_ms`: null if it is unknown, and for the leader. `lag` counts the committed
     entries that a node has not applied yet. `lag_entries` and `lag_ms` compare logs. `disk` is "ok", "slow"
     or "hung", and `disk_wait_ms` has its time. A silent node has only `endpoint` and `error`.
@@ -150,7 +152,7 @@ def _fields(nodes: list[NodeStatus], options: ClusterOptions) -> dict[str, objec
     lags_ms = follower_lags_ms(nodes)
     serves, sentence = _summary(nodes, options)
     fields = [_node_fields(node, commit, lags_ms.get(node.node_id)) for node in nodes]
-    return {"serves": serves, "summary": sentence, "nodes": fields}
+    return {"serves": serves, "summary": sentence, "may_fail": spare_voters(nodes).count, "nodes": fields}
 
 
 def _node_fields(node: NodeStatus, commit: int, lag_ms: float | None) -> dict[str, object]:
@@ -300,6 +302,9 @@ def _notes(nodes: list[NodeStatus]) -> Iterator[Text]:
         yield Text("most numbers are withheld, and shown as 0: this user lacks the right status")
     if passed_on := [node for node in nodes if node.via]:
         yield Text(f"asked through {passed_on[0].via}: {', '.join(node.name for node in passed_on)}")
+    spare = spare_voters(nodes)
+    if spare.down:
+        yield Text(f"{spare.count} more may fail: {spare.reasons}", style="yellow")
     if advice := recovery_advice(nodes):
         yield Text(advice)
     for node in nodes:

@@ -17,6 +17,7 @@ from raftstate.pb.v1 import cluster_pb2
 from raftstate.server.histogram import Snapshot
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.files.applier import StateApplier
+from raftstate.server.node.files.disk_space import DiskWatch
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.peers.links import PeerLinks
 from raftstate.server.rpc.access import Gate
@@ -44,6 +45,7 @@ class Parts:
     log: LogStore
     log_writer: LogWriter
     state: StateStore
+    disk: DiskWatch
     meter: Meter | None
     gate: Gate | None = None
     certificates: Sequence[Certificates] = ()

@@ -52,3 +52,15 @@ def ready(driver: Driver) -> Iterator[Check]:
     )
     blank = "this node is joining the cluster and has no data yet" if driver.applied.is_blank else ""
     yield Check("readable", driver.health.why_not_read() or blank)
+    yield Check("joined", _why_not_joined(driver))
+
+
+def _why_not_joined(driver: Driver) -> str:
+    """Whoever restarts the nodes by their readiness must not stop the next one while this one is no help."""
+    raft = driver.raw.raft
+    if raft.lead != NONE and not driver.stalls.has_caught_up:
+        return "this node is catching up with the leader"
+    member = driver.applied.member(raft.id)
+    if member is not None and member.learner and member.promote:
+        return "this node waits for its vote"
+    return ""

@@ -232,7 +232,7 @@ def test_behind_a_lost_entry_only_erases_and_forgets_hold_and_are_named(folder: 
 @pytest.mark.parametrize("between", ["nothing", "a lease", "a compare"])
 def test_without_the_stores_own_record_a_prefix_of_the_writes_is_kept(folder: Path, between: str) -> None:
     with without_log(folder) as store:
-        store.put("inbox", b"letter")
+        store.put("inbox", b"letter", lease=store.lease(600).grant().id)
     hot = rows_of(folder, Table.HOT)
     with until_killed(folder) as store:
         revision = store.put("archive", b"letter").revision

@@ -108,6 +108,7 @@ ROWS = (
     Row("memory erase ann", (READ_ANN, WRITE_ANN, "erase")),
     Row("status"),
     Row("doctor"),
+    Row("may-stop", ("status",), code=1),  # fails, because the only voter may never stop
     Row("member list", ("status",)),
     Row("member add n2 --address 127.0.0.1:1", ("members",)),
     Row("member promote n2", ("members",), code=1),  # fails, because n2 does not run

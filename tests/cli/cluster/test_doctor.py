@@ -214,7 +214,7 @@ def test_nodes_with_other_timings_or_without_protection_get_a_warning() -> None:
 
 @pytest.mark.parametrize(("heard", "verdict"), [(True, OK), (False, FAILED)])
 def test_a_node_counts_as_up_if_the_leader_hears_it(heard: bool, verdict: Verdict) -> None:
-    peer = PeerProgress(3, 100, 101, "replicate", recently_active=True, heard=heard)
+    peer = PeerProgress(3, 100, 101, "replicate", recently_active=True, heard=heard, visibility_lag_ms=0)
     assert judged(node(1, progress=(peer,)), node(2))["members"].verdict is verdict
 
 

@@ -50,10 +50,12 @@ tests:
       - {series: 'raftstate_disk_slow{instance="n1:7201", job="raftstate-RaftstateDiskSlow"}', values: '1x60'}
       - {series: 'raftstate_disk_checkpoint_age_seconds{instance="n1:7201", job="raftstate-RaftstateCheckpointOld"}', values: '61+60x60'}
       - {series: 'raftstate_disk_free_bytes{instance="n1:7201", job="raftstate-RaftstateDiskLow"}', values: '2000000000x60'}
+      - {series: 'raftstate_disk_soft_floor_bytes{instance="n1:7201", job="raftstate-RaftstateDiskLow"}', values: '1073741824x60'}
       - {series: 'raftstate_disk_free_bytes{instance="n1:7201", job="raftstate-RaftstateDiskFillsUp"}', values: '50000000000-500000000x60'}
-      - {series: 'raftstate_mvcc_db_total_size_in_bytes{instance="n1:7201", job="raftstate-RaftstateStateNearQuota"}', values: '810x60'}
+      - {series: 'raftstate_disk_soft_floor_bytes{instance="n1:7201", job="raftstate-RaftstateDiskFillsUp"}', values: '1073741824x60'}
+      - {series: 'raftstate_mvcc_db_total_size_in_use_in_bytes{instance="n1:7201", job="raftstate-RaftstateStateNearQuota"}', values: '810x60'}
       - {series: 'raftstate_server_quota_backend_bytes{instance="n1:7201", job="raftstate-RaftstateStateNearQuota"}', values: '1000x60'}
-      - {series: 'raftstate_disk_log_size_bytes{instance="n1:7201", job="raftstate-RaftstateLogNearLimit"}', values: '810x60'}
+      - {series: 'raftstate_disk_log_size_in_use_bytes{instance="n1:7201", job="raftstate-RaftstateLogNearLimit"}', values: '810x60'}
       - {series: 'raftstate_disk_log_map_bytes{instance="n1:7201", job="raftstate-RaftstateLogNearLimit"}', values: '1000x60'}
       - {series: 'raftstate_server_alarms{instance="n1:7201", job="raftstate-RaftstateAlarm", kind="disk"}', values: '1x60'}
       - {series: 'raftstate_server_may_read{instance="n1:7201", job="raftstate-RaftstateNodeShowsNothing"}', values: '0x60'}
@@ -264,10 +266,12 @@ tests:
       - {series: 'raftstate_disk_slow{instance="n1:7201", job="raftstate-RaftstateDiskSlow"}', values: '0x60'}
       - {series: 'raftstate_disk_checkpoint_age_seconds{instance="n1:7201", job="raftstate-RaftstateCheckpointOld"}', values: '1x60'}
       - {series: 'raftstate_disk_free_bytes{instance="n1:7201", job="raftstate-RaftstateDiskLow"}', values: '50000000000x60'}
+      - {series: 'raftstate_disk_soft_floor_bytes{instance="n1:7201", job="raftstate-RaftstateDiskLow"}', values: '1073741824x60'}
       - {series: 'raftstate_disk_free_bytes{instance="n1:7201", job="raftstate-RaftstateDiskFillsUp"}', values: '50000000000-1000000x60'}
-      - {series: 'raftstate_mvcc_db_total_size_in_bytes{instance="n1:7201", job="raftstate-RaftstateStateNearQuota"}', values: '790x60'}
+      - {series: 'raftstate_disk_soft_floor_bytes{instance="n1:7201", job="raftstate-RaftstateDiskFillsUp"}', values: '1073741824x60'}
+      - {series: 'raftstate_mvcc_db_total_size_in_use_in_bytes{instance="n1:7201", job="raftstate-RaftstateStateNearQuota"}', values: '790x60'}
       - {series: 'raftstate_server_quota_backend_bytes{instance="n1:7201", job="raftstate-RaftstateStateNearQuota"}', values: '1000x60'}
-      - {series: 'raftstate_disk_log_size_bytes{instance="n1:7201", job="raftstate-RaftstateLogNearLimit"}', values: '790x60'}
+      - {series: 'raftstate_disk_log_size_in_use_bytes{instance="n1:7201", job="raftstate-RaftstateLogNearLimit"}', values: '790x60'}
       - {series: 'raftstate_disk_log_map_bytes{instance="n1:7201", job="raftstate-RaftstateLogNearLimit"}', values: '1000x60'}
       - {series: 'raftstate_server_alarms{instance="n1:7201", job="raftstate-RaftstateAlarm", kind="disk"}', values: '0x60'}
       - {series: 'raftstate_server_may_read{instance="n1:7201", job="raftstate-RaftstateNodeShowsNothing"}', values: '1x60'}

@@ -130,6 +130,7 @@ async def test_an_alarm_has_a_metric_and_makes_the_node_unready(tmp_path: Path) 
                 "[+]leader ok",
                 "[+]applied ok",
                 "[-]readable failed: the state is damaged",
+                "[+]joined ok",
                 "readyz check failed",
             ],
         )

@@ -7,6 +7,7 @@ have now. So the replay ends before that entry.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -18,7 +19,7 @@ from raftstate.pb.v1.pipeline_pb2 import CommandBatch
 from raftstate.server.machine.commands.checks import parse_batch
 from raftstate.server.machine.limits import SESSION_TTL_MS_DEFAULT, SHORT_KEY_BYTES_MAX
 from raftstate.server.machine.rows import hot_rows
-from raftstate.server.machine.rows.hot_rows import LEASES_START, META_KEY, SUMS_KEY, USERS_KEY, Meta
+from raftstate.server.machine.rows.hot_rows import META_KEY, SUMS_KEY, USERS_KEY, Meta
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import (
     MACHINE_VERSION,
@@ -61,12 +62,13 @@ def for_replay(
     state: FoundState, live: keys.Index, meta: Meta, entries: Mapping[int, Entry]
 ) -> tuple[dict[bytes, bytes], dict[int, Entry]]:
     """Return rows for HOT, and the entries that have the same results on them as they had."""
-    found = state.rows[Table.HOT]
-    rows = {key: row for key, row in found.items() if key == USERS_KEY or key.startswith(LEASES_START)}
+    rows = {key: row for key, row in state.rows[Table.HOT].items() if key == USERS_KEY}
     rows |= {META_KEY: hot_rows.meta_row(meta), SUMS_KEY: hot_rows.sums_row(keys.sums_of(live))}
-    for key, (_, _, _, _, lease, _) in live.items():
-        if len(key) > SHORT_KEY_BYTES_MAX or (lease and hot_rows.lease_key(lease) not in rows):
-            return rows, {}  # a write of this key needs a row that may be lost
+    if any(len(key) > SHORT_KEY_BYTES_MAX for key in live):
+        return rows, {}  # their index is in HOT, too
+    # A write of a key only takes it off its lease, so the lease's times don't matter.
+    leases = Counter(hot_rows.lease_key(lease) for _, _, _, _, lease, _ in live.values() if lease)
+    rows |= {key: hot_rows.lease_row(key, 0, 0, count, "", 0) for key, count in leases.items()}
     sessions = _open_sessions(entries, meta.applied_index)
     for row_key in map(hot_rows.session_key, sessions):
         rows[row_key] = hot_rows.session_row(row_key, meta.lease_clock_ms, SESSION_TTL_MS_DEFAULT, 0, "")

@@ -35,6 +35,7 @@ def consensus_status(driver: Driver) -> cluster_pb2.StatusResponse:
         alarms=[reason for reason, _ in alarms],
         alarm_kinds=[kind for _, kind in alarms],
         short_of_space=driver.gate.is_short_of_space,
+        quota_bytes=driver.gate.quota_bytes,
         disk=driver.disk.verdict,
         disk_wait_ms=driver.disk.wait_ns // 1_000_000,
         incarnation=member.incarnation if member is not None else 0,

@@ -285,7 +285,7 @@ def test_a_long_snapshot_is_not_blamed_on_the_disk() -> None:
     behind.state_throttle.set(2)  # building the new state takes long
     behind.start()
     cluster.run_until(lambda: behind.driver.health.alarms)
-    assert why_not_ready(behind).endswith("it catches up from a snapshot; wait for that")
+    assert "it catches up from a snapshot; wait for that" in why_not_ready(behind)
     assert behind.driver.disk.verdict == "ok"
 
 

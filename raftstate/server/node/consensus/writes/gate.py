@@ -70,6 +70,8 @@ class Gate:
         """Why some writes are refused: a sentence for users that says what still works and what to do."""
         self.left_bytes = UNLIMITED
         """How many bytes of entries may be proposed before the free space must be measured again."""
+        self.quota_bytes = 0
+        """How much the state may use, for the status; 0: not measured yet."""
 
     @property
     def is_open(self) -> bool:

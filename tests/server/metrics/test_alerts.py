@@ -1,0 +1,212 @@
+"""The alerts on real nodes: each fires in time, and ends when the operator does what it says."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from raftstate import Client, connect
+from raftstate.admin.doctor.cluster import Look, judge
+from raftstate.errors import ResourceExhaustedError
+from raftstate.server.storage.log.log import LogStore
+from raftstate.server.storage.state.checkpoint import Checkpoint
+from raftstate.supervisor import LocalCluster
+from tests.server.metrics.alerting import RULES, Alerts, evaluate, page_of
+from tests.support.commands import Run
+from tests.support.waiting import until
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.in_clear,
+    pytest.mark.skipif(
+        shutil.which("promtool") is None,
+        reason="promtool is not installed (Debian: apt-get install prometheus)",
+    ),
+]
+MB = 1 << 20
+GB = 1 << 30
+
+
+def alerts_of(store: Client) -> Alerts:
+    return Alerts({each.name: partial(page_of, each.metrics_address) for each in store.status()})
+
+
+@contextmanager
+def node(folder: Path, **settings: int) -> Iterator[tuple[Client, Alerts]]:
+    """Run a node in this process, so that a test can slow down its disk."""
+    variables = {f"RAFTSTATE_{name.upper()}": str(value) for name, value in settings.items()}
+    with (
+        patch.dict(os.environ, variables, RAFTSTATE_LISTEN_METRICS="127.0.0.1:0"),
+        connect(f"embedded:{folder}", timeout=60) as store,
+    ):
+        store.put("first", b"")
+        yield store, alerts_of(store)
+
+
+@contextmanager
+def before_each(kind: type, method: str, delay: Callable[[], object]) -> Iterator[None]:
+    real = getattr(kind, method)
+
+    def delayed(*arguments: Any, **options: Any) -> Any:
+        delay()
+        return real(*arguments, **options)
+
+    with patch.object(kind, method, delayed):
+        yield
+
+
+def fill(store: Client, is_full: Callable[[], bool]) -> None:
+    while not is_full():
+        store.put(f"photos/{os.urandom(8).hex()}", os.urandom(200_000))
+
+
+@pytest.mark.parametrize("settings", [{"quota_bytes": 8 * MB}, {"state_map_bytes": 16 * MB}])
+def test_the_quota_warns_before_it_refuses(tmp_path: Path, settings: dict[str, int]) -> None:
+    with node(tmp_path, **settings) as (store, alerts):
+        assert alerts.firing("StateNearQuota") == set()
+        quota = store.status()[0].quota_bytes
+        fill(store, lambda: alerts.value("raftstate_mvcc_db_total_size_in_use_in_bytes") > 0.82 * quota)
+        assert alerts.firing("StateNearQuota", "Alarm") == {"StateNearQuota"}
+        [sizes] = [each for each in judge(Look(store.status(), 0, 0)) if each.check == "file sizes"]
+        assert "state 8" in sizes.found
+        with pytest.raises(ResourceExhaustedError):
+            fill(store, lambda: False)
+        alerts.expect("Alarm", fire=True)
+
+        def put() -> None:
+            for _ in range(50):
+                with suppress(ResourceExhaustedError):
+                    store.put("more", b"")
+
+        alerts.expect("ProposalsFailed", fire=True, during=put)
+        store.compact(store.delete("photos/", prefix=True).revision)
+        alerts.expect("StateNearQuota", "Alarm", "ProposalsFailed", fire=False, during=put)
+
+
+def test_the_log_warns_before_it_refuses_and_until_it_is_cut(tmp_path: Path) -> None:
+    may_sync = threading.Event()
+    with node(tmp_path, log_map_bytes=32 * MB, log_margin_bytes=MB) as (store, alerts):
+        try:
+            with before_each(Checkpoint, "sync", may_sync.wait):
+                fill(store, lambda: alerts.value("raftstate_disk_log_size_bytes") > 0.82 * 32 * MB)
+                alerts.expect("LogNearLimit", "CheckpointOld", fire=True)
+                store.put("still", b"taken")
+        finally:
+            may_sync.set()
+        alerts.expect("LogNearLimit", fire=False, during=lambda: store.put("more", b""))
+        alerts.expect("CheckpointOld", fire=False)
+
+
+def test_the_disk_warns_before_its_floor(tmp_path: Path) -> None:
+    usage = shutil.disk_usage(tmp_path)
+    with (
+        patch.object(shutil, "disk_usage", return_value=usage._replace(free=100 * GB)) as disk,
+        node(tmp_path, disk_soft_floor_bytes=20 * GB) as (store, alerts),
+    ):
+        roomy = alerts.scrape().values
+        assert alerts.firing("DiskLow", "DiskFillsUp") == set()
+        disk.return_value = usage._replace(free=88 * GB)
+        later = alerts.scrape().values
+        # At this pace, the floor is less than four hours away, and the end of the disk more.
+        series = {
+            name: [value + (later[name] - value) * at / 40 for at in range(40)]
+            for name, value in roomy.items()
+            if name in later
+        }
+        assert evaluate(("DiskLow", "DiskFillsUp"), series) == {"DiskFillsUp"}
+        disk.return_value = usage._replace(free=22 * GB)
+        assert alerts.firing("DiskLow") == {"DiskLow"}
+        store.put("still", b"taken")
+        disk.return_value = usage._replace(free=100 * GB)
+        assert alerts.firing("DiskLow", "DiskFillsUp") == set()
+
+
+def test_a_slow_disk_and_a_hung_one(tmp_path: Path) -> None:
+    slow, hung = ("DiskSlow", "SlowLogWrites", "SlowCommits"), ("DiskHung", "LogWriteStuck")
+    may_write = threading.Event()
+    with node(tmp_path) as (store, alerts):
+        put = partial(store.put, "k", b"")
+        with before_each(LogStore, "write", partial(time.sleep, 0.9)):
+            alerts.expect(*slow, fire=True, during=put)
+        alerts.expect(*slow, fire=False, during=lambda: [put() for _ in range(5)])
+        writer = threading.Thread(target=put)
+        try:
+            with before_each(LogStore, "write", may_write.wait):
+                writer.start()
+                alerts.expect(*hung, fire=True)
+        finally:
+            may_write.set()
+            writer.join()
+        alerts.expect(*hung, fire=False)
+
+
+def test_backups_that_are_missing_failed_or_old(tmp_path: Path, run: Run) -> None:
+    with node(tmp_path / "node") as (_, alerts):
+        backup = partial(run, "backup", tmp_path / "backup", "--url", f"embedded:{tmp_path}/node")
+        assert alerts.firing("BackupMissing") == {"BackupMissing"}
+        (tmp_path / "backup").touch()
+        assert backup().code == 1
+        assert alerts.firing("BackupFailed") == {"BackupFailed"}
+        (tmp_path / "backup").unlink()
+        assert backup().code == 0
+        assert alerts.firing("BackupFailed", "BackupOld") == set()
+        assert alerts.firing("BackupMissing", "BackupOld") == {"BackupOld"}  # after a day without another
+
+
+def test_an_erase_that_does_not_reach_the_files(tmp_path: Path) -> None:
+    may_sync = threading.Event()
+    with node(tmp_path) as (store, alerts):
+        try:
+            with before_each(Checkpoint, "sync", may_sync.wait):
+                store.erase("first")
+                assert alerts.firing("ErasePending") == {"ErasePending"}
+        finally:
+            may_sync.set()
+        alerts.expect("ErasePending", fire=False)
+
+
+def test_a_queue_without_workers(tmp_path: Path, run: Run) -> None:
+    url = f"sqlite:///{tmp_path}/store.db"
+    alerts = Alerts({"queues": lambda: run("queue", "metrics", "--url", url).out.decode()})
+    with connect(url) as store:
+        store.queue("mail").add("letter")
+        alerts.expect("QueueStuck", fire=True)
+        store.queue("mail").work(lambda job: None, until_empty=True)
+        assert alerts.firing("QueueStuck", "JobsHeld", "WorkNotUndone") == set()
+
+
+@pytest.mark.processes
+def test_lost_nodes(tmp_path: Path) -> None:
+    one = "MemberDown", "PeerUnreachable", "FollowerLag"
+    two = "InsufficientMembers", "NoLeader"
+    with LocalCluster(tmp_path, nodes=3, port=0) as cluster, connect(cluster.url, timeout=60) as store:
+        store.put("first", b"")
+        addresses = {each.name: each.metrics_address for each in store.status()}
+        alerts = Alerts({name: lambda name=name: page_of(addresses[name]) for name in addresses})
+        # The others depend on this machine's disk, or on time alone.
+        quiet = RULES.keys() - {"DiskLow", "BackupMissing", "VersionsDiffer", "ErasePending"}
+        alerts.expect(*quiet, fire=False)
+        leader = cluster.wait_for_leader()
+        first, second = (name for name in addresses if name != leader)
+        cluster.kill(first)
+        store.put("missed", b"")
+        alerts.expect(*one, fire=True)
+        assert alerts.firing("InsufficientMembers") == set()
+        cluster.kill(second)
+        alerts.expect(*two, fire=True)
+        for name in (first, second):
+            cluster.restart(name)
+        store.put("again", b"")
+        until(lambda: not any(each.error for each in store.status()))
+        addresses |= {each.name: each.metrics_address for each in store.status()}
+        alerts.expect(*one, *two, fire=False)
