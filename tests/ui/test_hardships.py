@@ -18,7 +18,7 @@ from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.models.base.tuples import pack
 from raftstate.supervisor import LocalCluster
 from raftstate.ui.routes import VIEWS
-from tests.support import threads
+from tests.support import nested, threads
 from tests.support.etcd_server import EtcdServer, needs_etcd
 from tests.support.waiting import until
 from tests.ui import shop
@@ -303,3 +303,18 @@ def test_an_encrypted_etcd_offers_no_forget(tmp_path, monkeypatch):
             store.conversation("c", owner="di").append("hello")
         with serving(etcd.url, "--timeout", TIMEOUT_S) as server:
             assert "an etcd would keep" in server.ask("/api/person/forget", owner="di").json["message"]
+
+
+def test_pages_show_values_at_the_limit_of_nesting(tmp_path):
+    url = f"sqlite:///{tmp_path}/state.db"
+    with raftstate.connect(url, timeout=60) as store:
+        nested.fill(store, "dict", None)
+    with serving(url, "--timeout", TIMEOUT_S) as server:
+        for path, query in (
+            ("job", {"queue": "q", "id": "1"}),
+            ("conversation", {"name": "c"}),
+            ("workflow", {"name": "w"}),
+            ("agent", {"name": "a"}),
+            ("memory", {"owner": "m"}),
+        ):
+            assert [server.ask(f"{root}/{path}", **query).status for root in ("", "/api")] == [200, 200], path

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
 import msgspec
@@ -35,7 +36,7 @@ async def names(store: Store, kind: str, *, timeout: Timeout = None) -> AsyncIte
 
 async def visible_names(store: Store, kind: str, *, timeout: Timeout = None) -> AsyncIterator[str]:
     """Like `names`, but yield only those that the user may read; see `where_readable`."""
-    async for name, _ in where_readable(store, kind, lambda *span: names_in(store, *span, timeout), timeout):
+    async for name, _ in where_readable(store, kind, partial(names_in, store, timeout=timeout), timeout):
         yield name
 
 

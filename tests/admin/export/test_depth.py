@@ -136,7 +136,7 @@ def test_the_deepest_values_of_each_model_come_back(level, has_keys, run, tmp_pa
     assert sum(b"dGhlIGNvcmU=" in line for line in round_trip(run, tmp_path)) >= len(SAVES)
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_values_from_before_the_limit_come_back(tmp_path):
     limit = sys.getrecursionlimit()
     with raftstate.connect(f"sqlite:///{tmp_path}/old.db", timeout=60) as store:
