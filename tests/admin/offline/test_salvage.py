@@ -15,6 +15,7 @@ import pytest
 from raftstate import Keyring, connect, where
 from raftstate.admin.offline.check import check, examine
 from raftstate.admin.offline.recover import look, recover
+from raftstate.admin.offline.salvage.found import FoundState, read_entries
 from raftstate.config.tomlfile import read_toml
 from raftstate.errors import ClosedError, DataLossError, RaftstateError
 from raftstate.models.queue.stored import adding
@@ -472,6 +473,10 @@ def test_random_damage_costs_only_what_it_hit(
     left, changes = state_file(origin).relative_to(origin), rows_of(origin, Table.CHANGES)
     content = (folder / left).read_bytes()
     hit = {layout.verified_head(row)[1] for row in changes.values() if row not in content}
+    log = (folder / "data" / "log" / "data.mdb").read_bytes()
+    entries = read_entries(origin / "data", None, is_sole=True).values()
+    checkpoint = FoundState(origin / "data").applied_index
+    is_write_hit = any(entry.data not in log for entry in entries if entry.index > checkpoint)
     done = recover(folder)
     assert check(folder).findings == []
     lost = set() if done.salvage is None else set(done.salvage[0].losses.keys)
@@ -480,7 +485,12 @@ def test_random_damage_costs_only_what_it_hit(
         assert values_of(folder) == values
         return
     saved = {key: pair.value for key, pair in done.salvage[0].pairs.items()}
-    assert saved == {key: value for key, value in values.items() if key not in lost}
+    states = [{key: value for key, value in values.items() if key not in lost}]
+    if is_write_hit:  # the log had its only copy, so the store is as it was after an earlier one
+        _, before = origins[1]
+        after_put = before | {b"motto": b"Newer"}
+        states += [before, after_put, {key: after_put[key] for key in after_put.keys() - {b"cookies/bob"}}]
+    assert saved in states
     with opened(folder) as store:
         for name in store.queues():
             jobs = store.queue(name)

@@ -13,11 +13,12 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import psutil
 import pytest
 
 from raftstate import Client, connect
 from raftstate.admin.doctor.cluster import Look, judge
-from raftstate.errors import ResourceExhaustedError
+from raftstate.errors import RaftstateError, ResourceExhaustedError
 from raftstate.server.storage.log.log import LogStore
 from raftstate.server.storage.state.checkpoint import Checkpoint
 from raftstate.supervisor import LocalCluster
@@ -210,3 +211,43 @@ def test_lost_nodes(tmp_path: Path) -> None:
         until(lambda: not any(each.error for each in store.status()))
         addresses |= {each.name: each.metrics_address for each in store.status()}
         alerts.expect(*one, *two, fire=False)
+
+
+@pytest.mark.processes
+def test_failing_calls_of_etcds_api_wrong_tokens_and_few_open_files(tmp_path: Path) -> None:
+    cluster = LocalCluster(tmp_path, nodes=1, port=0, etcd="grpc")
+    settings = cluster.nodes[0].data / "node.toml"
+    settings.write_text(f"quota_bytes = {2 * MB}\n{settings.read_text()}")
+
+    def put(client: Client) -> None:
+        with suppress(RaftstateError):
+            client.put("more", b"")
+
+    with (
+        cluster,
+        connect(cluster.url, timeout=60) as store,
+        connect(f"etcd://{cluster.etcd_endpoints[0]}", timeout=60) as etcd,
+    ):
+        alerts = alerts_of(store)
+        with pytest.raises(ResourceExhaustedError):
+            fill(store, lambda: False)
+        alerts.expect("GrpcErrors", fire=True, during=partial(put, etcd))
+        store.compact(store.delete("photos/", prefix=True).revision)
+        alerts.expect("GrpcErrors", fire=False, during=partial(put, etcd))
+
+        process = psutil.Process(cluster.nodes[0].pid)
+        soft, hard = process.rlimit(psutil.RLIMIT_NOFILE)
+        process.rlimit(psutil.RLIMIT_NOFILE, (int(process.num_fds() / 0.85), hard))
+        alerts.expect("OpenFiles", fire=True)
+        process.rlimit(psutil.RLIMIT_NOFILE, (soft, hard))
+        alerts.expect("OpenFiles", fire=False)
+
+        with connect(f"embedded:{cluster.nodes[0].data}", timeout=60) as owner:
+            token = owner.add_user("ann", roles=["admin"])
+
+        def put_as(token: str) -> None:
+            with suppress(RaftstateError), connect(cluster.url, token=token) as client:
+                put(client)
+
+        alerts.expect("RefusedUsers", fire=True, during=partial(put_as, token[::-1]))
+        alerts.expect("RefusedUsers", fire=False, during=partial(put_as, token))
