@@ -12,6 +12,7 @@ from rich.markup import escape
 from rich.table import Table
 
 from raftstate._util.shell import with_commands
+from raftstate._util.text import as_line
 from raftstate.admin.doctor import cluster, disk, master_keys
 from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed, note
 from raftstate.cli._shared.common import JsonOption, console, print_json, print_text
@@ -108,8 +109,9 @@ def _show(findings: Iterable[Finding]) -> None:
     for finding in findings:
         commands += with_commands(finding.advice)[1::2]
         style = _STYLES[finding.verdict]
-        advice = f"\n[{style}]{escape(finding.advice)}[/]" if finding.advice else ""
-        table.add_row(finding.check, f"[{style}]{finding.verdict}[/]", f"{escape(finding.found)}{advice}")
+        advice = f"\n[{style}]{escape(as_line(finding.advice))}[/]" if finding.advice else ""
+        found = escape(as_line(finding.found))
+        table.add_row(finding.check, f"[{style}]{finding.verdict}[/]", f"{found}{advice}")
     output = console()
     output.print(table)
     with output.capture() as drawn:

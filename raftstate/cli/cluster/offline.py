@@ -14,7 +14,7 @@ import typer
 
 from raftstate._util.permissions import as_owner
 from raftstate._util.shell import quoted
-from raftstate.cli._shared.common import JsonOption, print_json, program, tell
+from raftstate.cli._shared.common import JsonOption, print_json, print_lines, program, tell
 from raftstate.config.platforms import ON_ITS_MACHINE, require_node_platform
 from raftstate.config.sources import environment
 from raftstate.config.tomlfile import dump_toml
@@ -64,12 +64,12 @@ def _show(report: Report, *, json: bool, **more: bool) -> None:
         print_json({**fields, "pending": report.pending, "fine": report.fine, **more})
     else:
         for line in report.fine:
-            typer.echo(f"fine     {line}")
+            print_lines(f"fine     {line}")
         for line in report.pending:
-            typer.echo(f"pending  {line}")
+            print_lines(f"pending  {line}")
         for finding in report.findings:
-            typer.echo(f"DAMAGE   {finding.part}: {finding.problem}")
-            typer.echo(f"         {finding.meaning}")
+            print_lines(f"DAMAGE   {finding.part}: {finding.problem}")
+            print_lines(f"         {finding.meaning}")
         if not report.findings:
             typer.echo("no damage found")
     if report.findings:
@@ -182,7 +182,7 @@ def _recover_file(file: Path, backup: Catalog | None, *, accept_loss: bool, json
 def _show_losses(losses: Sequence[str], is_recovered: bool) -> None:
     typer.echo("Recovered. What may be missing:" if is_recovered else "What may be missing:")
     for loss in losses:
-        typer.echo(f"  - {loss}")
+        print_lines(f"  - {loss}")
 
 
 def _environment_has_cluster() -> bool:

@@ -78,8 +78,9 @@ def _merge(start: Any, ours: Any, theirs: Any) -> Any:
         return ours
     if kind is list:
         return _merge_lists(start, ours, theirs)
-    sides = start, ours, theirs
-    merged = {key: _merge(*(side.get(key, _MISSING) for side in sides)) for key in theirs | ours}
+    merged = {}
+    for key in theirs | ours:  # a comprehension would take a second call for each level; see `nesting`
+        merged[key] = _merge(*(side.get(key, _MISSING) for side in (start, ours, theirs)))
     return {key: value for key, value in merged.items() if value is not _MISSING}
 
 

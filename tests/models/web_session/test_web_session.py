@@ -18,8 +18,10 @@ from raftstate.errors import FailedPreconditionError, IndefiniteError, InvalidAr
 from raftstate.models import AsyncWebSession
 from raftstate.models.base import records
 from raftstate.models.codec import codec
+from raftstate.models.codec.nesting import LEVELS_MAX
 from raftstate.models.web_session.rows import clear_sessions
 from tests.models.memory_store import MemoryStore
+from tests.support.nested import LEVELS, nested
 
 DAY_MS = 86_400_000
 
@@ -227,6 +229,20 @@ async def test_changes_are_merged_and_replacements_overwrite(
         exec(code, {"s": session})
         assert await session.save()
     assert await opened(in_memory, id) == after
+
+
+async def test_changes_are_merged_at_the_limit_of_nesting(in_memory: Store) -> None:
+    def deep(core: dict[str, int]) -> Any:
+        return nested(LEVELS["dict"], LEVELS_MAX - 2, core)
+
+    id = await stored(in_memory, {"a": deep({})})
+    for name, session in [(name, await opened(in_memory, id)) for name in "xy"]:
+        core = session["a"]
+        while core:
+            core = core["a"]
+        core[name] = 1
+        assert await session.save()
+    assert (await opened(in_memory, id))["a"] == deep({"x": 1, "y": 1})
 
 
 async def test_a_second_save_adds_only_what_is_new(in_memory: Store) -> None:

@@ -14,6 +14,7 @@ from tempfile import TemporaryDirectory
 import msgspec
 
 from raftstate._util.permissions import leave_to_owner
+from raftstate._util.text import as_line
 from raftstate.admin.offline.salvage.repair import Losses
 from raftstate.config.embedded import without_member_variables
 from raftstate.config.settings import MemberConfig
@@ -36,7 +37,7 @@ def note(aside: Path, losses: Losses) -> None:
 
 def keep(aside: Path, sentences: list[str]) -> list[str]:
     """Store the report in the folder of the damaged files. Return it, with a sentence about that folder."""
-    durable_write(aside / "lost.txt", "".join(f"{each}\n" for each in sentences).encode())
+    durable_write(aside / "lost.txt", "".join(f"{as_line(each)}\n" for each in sentences).encode())
     return [
         *sentences,
         f"the damaged files and this list are kept in {aside}. Delete that folder when you don't need it: no"
