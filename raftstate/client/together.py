@@ -55,7 +55,7 @@ from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.limits import BytesLike, HasId, Key
 from raftstate.protocol.operations import Delete, Get, Put, Range
 from raftstate.protocol.requests import refusing_lone_start
-from raftstate.protocol.sealed import MODELS_PREFIX, OwnedKeyValue
+from raftstate.protocol.sealed import MODELS_PREFIX, OwnedKeyValue, Owner
 from raftstate.protocol.types import (
     DeleteResult,
     KeyValue,
@@ -378,9 +378,11 @@ class AsyncTogether(ModelCalls):
             created, version = (revision, 1) if old is None else (old.create_revision, old.version + 1)
             fields = key, operation.value, created, revision, version, operation.lease
             owner = operation.owner
-            if owner is None and old is not None and not key.startswith(MODELS_PREFIX):
-                owner = old.owner
-            self._written[key] = OwnedKeyValue(*fields, owner) if owner else KeyValue(*fields)
+            if owner is None and self.encryption is not None and not key.startswith(MODELS_PREFIX):
+                # The commit has no delete before this put, so it must say that the key has no owner.
+                is_deleted = key in self._written and old is None
+                owner = Owner("") if is_deleted else _sealed_for(old)
+            self._written[key] = KeyValue(*fields) if owner is None else OwnedKeyValue(*fields, owner)
             return PutResult(revision, old if operation.prev_kv else None)
         if isinstance(operation, Delete):
             deleted_rows = await self._read_covered(operation.key, operation.range_end)
@@ -558,7 +560,7 @@ class AsyncTogether(ModelCalls):
     def _writes(self) -> list[Put | Delete]:
         rows = self._written.maps[0].items()
         return [
-            Delete(key) if row is None else Put(key, row.value, lease=row.lease, owner=row.owner)
+            Delete(key) if row is None else Put(key, row.value, lease=row.lease, owner=_sealed_for(row))
             for key, row in rows
         ]
 
@@ -586,6 +588,10 @@ class Together(SyncModelCalls[AsyncTogether]):
     def txn(self) -> Txn:
         """Begin a transaction that becomes a part of the one commit; see `AsyncClient.txn`."""
         return Txn(self._async._apply, self._run)
+
+
+def _sealed_for(row: KeyValue | None) -> str | None:
+    return row.sealed_for if isinstance(row, OwnedKeyValue) else None
 
 
 def _real_revision(revision: int | None) -> int | None:

@@ -17,11 +17,11 @@ from raftstate.client.connection.engine import POSTGRES, engine_of, require_eras
 from raftstate.client.connection.transport import Transport
 from raftstate.client.txn import TxnCommand
 from raftstate.client.watch.watch import AsyncWatch
-from raftstate.encryption import forgetting, keeping, reading, writing
+from raftstate.encryption import comparing, forgetting, keeping, reading, writing
 from raftstate.encryption.answers import check_rows
 from raftstate.encryption.keyring import Keyring
 from raftstate.encryption.keys import Keys
-from raftstate.encryption.sealing import OwnerKey, key_id_of
+from raftstate.encryption.sealing import OwnerKey
 from raftstate.encryption.watching import OpeningWatch
 from raftstate.errors import FailedPreconditionError, WrongClusterError
 from raftstate.pb.v1 import common_pb2, kv_pb2, watch_pb2
@@ -124,7 +124,7 @@ class EncryptingClient(AsyncClient):
     async def _write(self, operation: Operation[T], timeout: Timeout) -> Any:
         keys = self.encryption
         if isinstance(operation, TxnCommand):
-            return await keeping.commit(keys, operation, timeout)
+            return await comparing.commit(keys, operation, timeout)
         if isinstance(operation, Erase):
             writing.refuse_key_row(operation.key)
             return await self._execute(operation, timeout)
@@ -143,8 +143,7 @@ class EncryptingClient(AsyncClient):
         cache = await self.encryption.for_rows(() if pair is None else (pair,), timeout)
         if pair is None:
             return None
-        if keeping.is_plain(key):
-            cache.note_key_id(key, pair.mod_revision, key_id_of(pair.value))
+        keeping.note(cache, pair)
         opened = cache.open(pair)
         return None if opened is None else answered_by(pair.node_id, opened)
 

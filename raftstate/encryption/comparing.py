@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Sequence
 
 from raftstate.client.txn import TxnCommand
-from raftstate.encryption import writing
+from raftstate.encryption import keeping
 from raftstate.encryption.keys import Keys
 from raftstate.errors import ConflictError, InvalidArgumentError
 from raftstate.protocol.compare import Compare, where
@@ -22,6 +22,8 @@ from raftstate.protocol.operations import Delete, Get, Put
 from raftstate.protocol.types import KeyValue, Timeout, TxnResult
 
 _ATTEMPTS_MAX = 200
+_PICKING_COMPARES_MAX = 16
+"""Each takes a read, and room in the transaction."""
 _REMEMBERED_MAX = 10_000
 _REMEMBERED_BYTES_MAX = 1_000
 
@@ -31,8 +33,8 @@ _Rows = dict[bytes, KeyValue | None]
 async def commit(keys: Keys, command: TxnCommand, timeout: Timeout) -> TxnResult:
     """Commit a transaction with any compares."""
     checked = [each for each in command.compares if each.target == "value"]
-    if not checked:
-        return await writing.commit(keys, command.compares, command.success, command.failure, timeout)
+    if not checked and not _needs_spare_branch(command):
+        return await keeping.commit(keys, command.compares, command.success, command.failure, timeout)
     if _must_pick_branch(command):
         checked = list(command.compares)
     if any(each.range_end for each in checked):
@@ -52,6 +54,16 @@ async def commit(keys: Keys, command: TxnCommand, timeout: Timeout) -> TxnResult
     raise ConflictError(
         f"the value of {checked[0].key!r:.200} changed {_ATTEMPTS_MAX} times while it was compared; nothing"
         " was written"
+    )
+
+
+def _needs_spare_branch(command: TxnCommand) -> bool:
+    """Return whether the client should choose the branch, so that `keeping` can guard its puts."""
+    return (
+        _must_pick_branch(command)
+        and any(map(keeping.keeps_owner, (*command.success, *command.failure)))
+        and 0 < len(command.compares) <= _PICKING_COMPARES_MAX
+        and not any(each.range_end for each in command.compares)
     )
 
 
@@ -83,7 +95,7 @@ async def _try_commit(
         unchanged = tuple(where(key).mod_revision == _revision(row) for key, row in rows.items())
         branch = command.success if holds else command.failure
         compares = unchanged + others if holds else unchanged
-        done = await writing.commit(keys, compares, branch, otherwise, timeout)
+        done = await keeping.commit(keys, compares, branch, otherwise, timeout)
         if done.succeeded:
             written = (each for each in branch if isinstance(each, Put) and each.key in rows)
             _remember(remembered, rows | {put.key: _row_after(put, done.revision) for put in written})
@@ -98,7 +110,11 @@ async def _try_commit(
 
 async def _get(keys: Keys, key: bytes, timeout: Timeout) -> KeyValue | None:
     row = await keys.raw.get(key, timeout=timeout)
-    return None if row is None else (await keys.for_rows((row,), timeout)).open(row)
+    if row is None:
+        return None
+    cache = await keys.for_rows((row,), timeout)
+    keeping.note(cache, row)
+    return cache.open(row)
 
 
 def _all_hold(compares: Sequence[Compare], rows: _Rows) -> bool:

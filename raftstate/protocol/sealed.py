@@ -54,7 +54,7 @@ class OwnedKeyValue(KeyValue, frozen=True):
     @property
     def owner(self) -> str | None:
         """See `KeyValue.owner`."""
-        return self.sealed_for
+        return self.sealed_for or None
 
 
 def checked_owner(owner: str) -> str:

@@ -9,7 +9,8 @@ import pytest
 
 from raftstate import Get, Put, where
 from raftstate.client.api.base import BaseClient
-from raftstate.encryption import comparing, key_rows, keys
+from raftstate.encryption import keeping, key_rows, keys, writing
+from raftstate.encryption.sealing import key_id_of
 from tests.encryption.conftest import plant
 
 
@@ -42,7 +43,7 @@ WAYS = {
     "revision": compared,
     "value": lambda store, key: store.txn().when(where(key).value == b"old").then(Put(key, b"new")).commit(),
     "otherwise": lambda store, key: (
-        store.txn().when(where(key).missing()).otherwise(Put(key, b"new")).commit()
+        store.txn().when(where("none").exists()).otherwise(Put(key, b"new")).commit()
     ),
     "large": lambda store, key: store.txn().then(*[Get("none")] * 40, Put(key, b"new")).commit(),
     "together": lambda store, key: store.together(lambda t: t.put(key, b"new")),
@@ -100,20 +101,64 @@ def test_a_put_replaces_a_value_that_nobody_can_open(store, raw, value):
         assert store.get("a").value == b"new"
 
 
-@pytest.mark.parametrize("holds", [True, False])
-def test_a_transaction_sees_a_key_that_is_created_after_its_read(store, other, monkeypatch, holds):
-    commit, creations = comparing.commit, [lambda: other.put("a", b"old", owner="ann")]
+def overtake(monkeypatch, write):
+    """Let another client write just before the next transaction is sent."""
+    commit, writes = writing.commit, [write]
 
     async def late(*arguments):
-        while creations:
-            await asyncio.to_thread(creations.pop())
+        while writes:
+            await asyncio.to_thread(writes.pop())
         return await commit(*arguments)
 
-    monkeypatch.setattr(comparing, "commit", late)
-    condition = where("b").missing() if holds else where("b").exists()
-    done = store.txn().when(condition).then(Put("a", b"new")).otherwise(Get("a")).commit()
-    assert (done.succeeded, len(done)) == (holds, 1)
-    assert (store.get("a").value, store.get("a").owner) == (b"new" if holds else b"old", "ann")
+    monkeypatch.setattr(writing, "commit", late)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("way", ["then", "otherwise", "large", "together"])
+def test_a_transaction_sees_an_owner_who_comes_at_the_last_moment(store, other, monkeypatch, way):
+    store.put("plain", b"old")
+    store.put("his", b"old", owner="bob")
+    for key in "fresh", "plain", "his":
+        overtake(monkeypatch, lambda key=key: other.put(key, b"old", owner="ann"))
+        WAYS[way](store, key)
+    assert [(pair.value, pair.owner) for pair in map(store.get, ["fresh", "plain", "his"])] == [
+        (b"new", "ann")
+    ] * 3
+
+
+def test_a_wrong_guess_is_not_taken_for_a_failed_compare(store, other):
+    for key, condition in ("a", where("none").missing()), ("b", where("none").exists()):
+        other.put(key, b"old", owner="ann")
+        done = store.txn().when(condition).then(Put(key, b"new")).otherwise(Get(key)).commit()
+        assert (done.succeeded, len(done)) == (key == "a", 1)
+    assert [(pair.value, pair.owner) for pair in store.scan()] == [(b"new", "ann"), (b"old", "ann")]
+
+
+@pytest.mark.gate
+def test_a_transaction_without_room_for_guards_keeps_owners_too(store, other):
+    other.put_many([("a", b""), ("b", b"")], owner="ann")
+    assert store.txn().then(Put("a", b"new"), *[Get("none")] * 1_023).commit()
+    assert not store.txn().when(where(prefix="b").missing()).otherwise(Put("b", b"new")).commit()
+    assert [(pair.value, pair.owner) for pair in store.scan()] == [(b"new", "ann")] * 2
+
+
+def test_a_key_that_together_has_deleted_begins_without_an_owner(store):
+    def renew(t):
+        t.delete("a")
+        t.put("a", b"1")
+        t.put("a", b"public")
+        return t.get("a").owner
+
+    store.put("a", b"", owner="ann")
+    assert store.together(renew) is store.get("a").owner is None
+
+
+def test_a_put_fetches_no_value_without_an_owner(is_new, store, other, monkeypatch):
+    other.put("a", b"large")
+    fetched = []
+    monkeypatch.setattr(keeping, "key_id_of", lambda value: fetched.append(value) or key_id_of(value))
+    store.put("a", b"")
+    assert fetched == []
 
 
 def test_the_usual_puts_take_one_request(is_new, store, other, monkeypatch):
@@ -135,5 +180,6 @@ def test_the_usual_puts_take_one_request(is_new, store, other, monkeypatch):
 
     counts = [count(store.put, key, b"") for key in ("fresh", "fresh", "read", "hers", "theirs")]
     assert counts == [1, 1, 1, 1, 1 if is_new else 2]
+    assert count(WAYS["then"], store, "hers") == count(WAYS["then"], store, "new") == 1
     assert count(compared, store, "hers") == 2
     assert count(store.txn().when(where("b").missing()).then(Put("b", b"")).commit) == 1
