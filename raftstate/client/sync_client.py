@@ -202,6 +202,11 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
                 "together() got a coroutine function; only a client of `raftstate.connect_async` takes those",
                 field="function",
             )
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise InvalidArgumentError(
+                "together() got a generator function, whose body would not run; return a list instead",
+                field="function",
+            )
         attempts = count()
         loan = Loan(self._async)
         with closing(CallerThread(loan, self._finish)) as caller:

@@ -278,4 +278,6 @@ def test_threads_have_it_too_and_what_can_t_be_a_part_is_refused(url: str) -> No
             client.together(too_much)
         with pytest.raises(raftstate.InvalidArgumentError, match="got a coroutine function"):
             client.together(echo)
+        with pytest.raises(raftstate.InvalidArgumentError, match="got a generator function"):
+            client.together(lambda t: (yield t.put("row/1", b"")))
         assert client.range(prefix="row/").kvs == ()

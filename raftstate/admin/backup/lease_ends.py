@@ -9,7 +9,7 @@ from __future__ import annotations
 from raftstate.admin.backup.layout import Moment, Part, PartNote
 
 HELD_TTL_MS_MAX = 60_000
-"""In a new cluster, leases up to this long begin anew, so that their holders have the time to come back."""
+"""In a new cluster, such short leases of locks and workers begin anew: their holders may still be at work."""
 
 
 class LeaseEnds:

@@ -177,6 +177,28 @@ def test_a_lease_ends_as_recorded_unless_it_may_have_been_renewed(
 
 
 @gate
+def test_a_restored_folder_has_no_key_whose_ttl_is_over(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def let_pass(seconds: int) -> None:
+        now_ns = time.time_ns
+        monkeypatch.setattr(time, "time_ns", lambda: now_ns() + seconds * 10**9)
+
+    url = f"sqlite:///{tmp_path}/state.db"
+    with raftstate.connect(url, timeout=60) as store, store.lock("report", ttl=50):
+        for ttl in 50, 200, 3_600:
+            store.put(f"code/{ttl}", b"", ttl=ttl)
+        done(run("backup", str(tmp_path / "backup"), "--url", url))
+    let_pass(100)
+    done(run("restore", str(tmp_path / "backup"), str(tmp_path / "restored")))
+    let_pass(20)
+    with raftstate.connect(f"embedded:{tmp_path}/restored", timeout=60) as store:
+        assert [pair.key for pair in store.range(prefix="code/")] == [b"code/200", b"code/3600"]
+        assert store.lease(id=store.get("code/200").lease).time_to_live().remaining_s < 95
+        assert store.range(prefix="report/").count == 1  # its holder may still be at work
+
+
+@gate
 def test_a_key_with_another_user_s_lease_is_not_dropped_in_silence(
     closed: Closed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
