@@ -28,6 +28,7 @@ from raftstate.errors import ConfigError, InvalidArgumentError
 from raftstate.integrations import django_test_store
 
 _KEYS = ("URL", "TIMEOUT", "CLUSTER", "TLS", "TOKEN", "KEYS", "DATABASE")
+_FOR_ANY_STORE = ("TIMEOUT", "KEYS")
 _NOT_FOR_LIBPQ = (
     "assume_role",
     "client_encoding",
@@ -118,14 +119,15 @@ def _options_in_tests(options: dict[str, Any], for_tests: dict[str, Any]) -> dic
     temporary = django_test_store.temporary_url("" if is_main else str(url), close)
     if not is_main and url not in locations:
         return options
-    kept: dict[str, Any] = {name: options[name] for name in ("TIMEOUT", "KEYS") if name in options}
+    kept: dict[str, Any] = {name: options[name] for name in _FOR_ANY_STORE if name in options}
+    if is_main and for_tests.get("URL"):
+        return kept | for_tests
     if is_main:
-        kept |= for_tests
-    if "URL" in kept or "DATABASE" in kept:
-        return kept
-    alias = options.get("DATABASE")
-    if alias is not None and django_test_store.is_test_database(connections[alias].settings_dict):
-        return options | for_tests
+        kept |= {name: for_tests[name] for name in _FOR_ANY_STORE if name in for_tests}
+        chosen = (kept if "DATABASE" in for_tests else options) | for_tests
+        alias = chosen.get("DATABASE")
+        if alias is not None and django_test_store.is_test_database(connections[alias].settings_dict):
+            return chosen
     return kept | {"URL": temporary}
 
 

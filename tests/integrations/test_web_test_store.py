@@ -103,8 +103,13 @@ def test_the_settings_can_name_a_store_for_tests(tmp_path: Path) -> None:
     assert run_tests(tmp_path, setting, PUT) == ["named.db"]
 
 
-def test_tests_without_a_test_database_stay_out_of_the_real_one(tmp_path: Path) -> None:
+def test_a_missing_url_for_tests_does_not_mean_the_one_in_the_environment(tmp_path: Path) -> None:
+    assert run_tests(tmp_path, {"TEST": {"URL": None, "TOKEN": "for a cluster"}}, PUT) == []
+
+
+@pytest.mark.parametrize("setting", [{"DATABASE": "default"}, {"TEST": {"DATABASE": "default"}}], ids=str)
+def test_tests_without_a_test_database_stay_out_of_the_real_one(tmp_path: Path, setting: Any) -> None:
     pytest.importorskip("psycopg")
     database = {"ENGINE": "django.db.backends.postgresql", "NAME": "shop", "HOST": str(tmp_path)}
     tests = PUT + "        count.enqueue()\n"
-    assert run_tests(tmp_path, {"DATABASE": "default"}, tests, DATABASES={"default": database}) == []
+    assert run_tests(tmp_path, setting, tests, DATABASES={"default": database}) == []
