@@ -16,7 +16,7 @@ from raftstate._util.private_names import PrivateNames, require
 from raftstate.integrations.django_client import client
 from raftstate.models.web_session.contents import Contents
 from raftstate.models.web_session.request import SessionRequest
-from raftstate.models.web_session.rows import SessionRows
+from raftstate.models.web_session.rows import SessionRecord, SessionRows
 
 _USER = "_auth_user_id"
 """Where `django.contrib.auth` notes the user. Importing it from there would require that app."""
@@ -38,6 +38,13 @@ class _Request(SessionRequest):
         if self.has_fixed_end or keep_ms <= 0:
             return max(1, now_ms + keep_ms)
         return super().deadline(now_ms, keep_ms)
+
+    async def may_copy_login(self, old: SessionRecord) -> bool:
+        """After a new SECRET_KEY, each request changes the key. A new password ends the copies, too."""
+        fresh = await self.rows.get(old.id, timeout=self.rows.timeout)
+        if fresh is None or fresh.secret_hash == old.secret_hash:
+            return False
+        return fresh.owner == old.owner == self.owner  # a logout would have removed the record or its owner
 
 
 class _Values(Contents):

@@ -210,12 +210,11 @@ class SessionRequest:
         old = self.record
         if not self._has_new_secret or self._is_emptied:
             return False
-        if old is None or old.owner is None:
-            return True
-        fresh = await self.rows.get(old.id, timeout=self.rows.timeout)
-        if fresh is None or fresh.secret_hash == old.secret_hash:
-            return False
-        return fresh.owner == old.owner == self.owner  # a logout would have removed the record or its owner
+        return old is None or old.owner is None or await self.may_copy_login(old)
+
+    async def may_copy_login(self, old: SessionRecord) -> bool:
+        """Return whether the loser of a race keeps the login that it has read. Its cookie may be stolen."""
+        return False
 
     async def _write(self, writes: dict[str, Write], known: Collection[str]) -> bool:
         """Commit the writes, merged with those of other requests. False: the session has ended."""

@@ -103,17 +103,17 @@ async def test_a_login_form_that_is_sent_twice_logs_in_twice(in_memory: Store) -
     assert [await opened(in_memory, session.id) for session in both] == [{"cart": ["book"]}] * 2
 
 
-async def test_a_new_id_of_the_same_owner_is_no_logout(in_memory: Store) -> None:
+async def test_a_request_with_an_old_id_does_not_outlive_a_new_one(in_memory: Store) -> None:
     old = await stored(in_memory, {"cart": ["book"]}, "ann")
-    first, second, writer = [await opened(in_memory, old) for _ in range(3)]
-    for session in (first, second):
-        session.log_in("ann")
-        assert await session.save()
+    ann, thief, writer = [await opened(in_memory, old) for _ in range(3)]
+    ann.log_in("ann")
+    assert await ann.save()
+    thief.log_in("ann")
     writer["planted"] = True
-    assert not await writer.save()
-    found = [await opened(in_memory, each.id) for each in (first, second)]
-    assert [(each.owner, each) for each in found] == [("ann", {"cart": ["book"]})] * 2
-    assert not (await opened(in_memory, old)).stored
+    assert (await thief.save(), await writer.save()) == (False, False)
+    assert await opened(in_memory, ann.id) == {"cart": ["book"]}
+    await ann.end()
+    assert in_memory.rows == {}
 
 
 async def test_clear_logs_out(in_memory: Store) -> None:
