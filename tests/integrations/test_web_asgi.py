@@ -164,10 +164,9 @@ def test_fastapi_has_the_session_in_all_kinds_of_endpoints(url: str) -> None:
             assert browser.post("/count").json()["n"] == 1
 
 
-@pytest.mark.parametrize("log_out", [AsyncWebSession.clear, lambda session: session.pop("cart")])
-async def test_a_cookie_from_before_a_logout_opens_nothing(store: Any, log_out: Any) -> None:
+async def test_a_cookie_from_before_the_last_key_was_removed_opens_nothing(store: Any) -> None:
     async def leave(session: AsyncWebSession) -> None:
-        log_out(session)
+        session.pop("cart")
 
     old = id_in((await ask(store, buy))[0])
     new = id_in((await ask(store, leave, old))[0])
@@ -185,6 +184,7 @@ async def show(session: AsyncWebSession) -> None:
 
 async def clear(session: AsyncWebSession) -> None:
     session.clear()
+    session["flash"] = "Goodbye"
 
 
 async def bring_back(session: AsyncWebSession) -> None:
@@ -203,8 +203,8 @@ async def bring_back(session: AsyncWebSession) -> None:
         ([show], bring_back, {"cart": ["book"]}),
         ([show, buy], show, {"cart": ["book"]}),
         ([log_in], show, {"flash": "Thanks"}),
-        ([clear], buy, {}),
-        ([show, clear], buy, {}),
+        ([clear], buy, {"flash": "Goodbye"}),
+        ([show, clear], buy, {"flash": "Goodbye"}),
         ([show, log_in], buy, {}),
     ],
 )
@@ -282,24 +282,27 @@ async def test_keys_and_values_are_taken_as_json_takes_them(store: Any) -> None:
 
 
 @pytest.mark.parametrize("status", [200, 503])
-@pytest.mark.parametrize("call", ["clear", "end", "delete"])
-async def test_a_logout_needs_no_await(store: Any, call: str, status: int) -> None:
+@pytest.mark.parametrize(
+    ("first", "call"), [(buy, "clear"), (log_in, "clear"), (log_in, "end"), (log_in, "delete")]
+)
+async def test_a_logout_needs_no_await(store: Any, first: View, call: str, status: int) -> None:
     async def log_out(session: AsyncWebSession) -> None:
         getattr(session, call)()
         assert session.owner is None
 
-    cookie, sessions = await ask(store, log_out, id_in((await ask(store, log_in))[0]), status)
+    cookie, sessions = await ask(store, log_out, id_in((await ask(store, first))[0]), status)
     assert (sessions, "Max-Age=0" in (cookie or "")) == ([], status == 200)
 
 
-async def test_a_logout_holds_if_the_application_raises(store: Any) -> None:
+@pytest.mark.parametrize("first", [buy, log_in])
+async def test_a_logout_holds_if_the_application_raises(store: Any, first: View) -> None:
     async def fail(session: AsyncWebSession) -> None:
         session.clear()
         await buy(session)
         raise KeyError
 
     with pytest.raises(KeyError):
-        await ask(store, fail, id_in((await ask(store, log_in))[0]))
+        await ask(store, fail, id_in((await ask(store, first))[0]))
     assert [each async for each in store.sessions()] == []
 
 
@@ -375,6 +378,17 @@ async def test_a_websocket_that_is_refused_saves(store: Any) -> None:
 
     seen = await serve(store, app, id_in((await ask(store, log_in))[0]), "websocket")
     assert seen == [[{"cart": ["book"]}]] * 2
+
+
+@pytest.mark.parametrize("first", [buy, log_in])
+async def test_a_websocket_logs_out_also_what_was_saved_since_it_began(store: Any, first: View) -> None:
+    async def app(session: AsyncWebSession, _: Any, send: Any) -> None:
+        await send({"type": "websocket.accept"})
+        await ask(store, flash, id)
+        session.clear()
+
+    id = id_in((await ask(store, first))[0])
+    assert (await serve(store, app, id, "websocket"))[-1] == []
 
 
 async def test_a_failed_response_saves_nothing_later(store: Any) -> None:

@@ -57,6 +57,10 @@ class ServedSession(AsyncWebSession):
             raise FailedPreconditionError("a login needs a new cookie, so log in before the response begins")
         super().log_in(owner)
 
+    def clear(self) -> None:
+        """Log out, also without an owner: the site may note its user in a value."""
+        self._request.log_out(self)
+
     def end(self) -> Coroutine[Any, Any, bool]:
         """Log out. Unless this is awaited, the middleware deletes the session before its next message."""
         self._request.log_out(self)
@@ -105,8 +109,8 @@ async def save_for_response(
     request = session._request
     # A site that does not use `log_in` may also log out by deleting its only key.
     is_emptied = had_values and not session and session.owner is None
-    if session.stored and (session._was_cleared or is_emptied):
-        request.change_id(is_emptied=not session._was_cleared)
+    if session.stored and is_emptied:
+        request.change_id(is_emptied=True)
     elif session.stored and renew_after_ms is not None:
         request.is_reissued = cookie_age_ms(session) >= renew_after_ms
     is_saved = await session.save()

@@ -130,7 +130,6 @@ class Contents(dict[str, Any]):
         self._convert = convert
         """Turns each value into the one to store."""
         self._is_open = False
-        self._was_cleared = False
         self._saved: dict[str, bytes] = {}
         self._starts: dict[str, _Start] = {}
 
@@ -174,11 +173,6 @@ class Contents(dict[str, Any]):
         for key, value in dict(*others, **values).items():
             self[key] = value
 
-    def clear(self) -> None:
-        """See `dict.clear`."""
-        super().clear()
-        self._was_cleared = True
-
     def __ior__(self, other: Any) -> Self:  # type: ignore[override,misc]
         self.update(other)
         return self
@@ -209,7 +203,6 @@ class Contents(dict[str, Any]):
         self._starts = {key: _Start(raw, values[key]) for key, raw in rows.items()}
         self._saved = rows
         self._is_open = True
-        self._was_cleared = False
 
     def _forget_saved(self) -> None:
         """Count all values as new."""
