@@ -380,6 +380,17 @@ async def test_a_websocket_that_is_refused_saves(store: Any) -> None:
     assert seen == [[{"cart": ["book"]}]] * 2
 
 
+async def test_a_websocket_that_is_refused_keeps_the_id_that_the_visitor_has(store: Any) -> None:
+    async def app(session: AsyncWebSession, _: Any, send: Any) -> None:
+        await log_in(session)
+        await flash(session)
+        await send({"type": "websocket.close"})
+
+    await serve(store, app, id := id_in((await ask(store, buy))[0]), "websocket")
+    async with store.session(id) as session:
+        assert (session.owner, session) == (None, {"cart": ["book"]})
+
+
 @pytest.mark.parametrize("first", [buy, log_in])
 async def test_a_websocket_logs_out_also_what_was_saved_since_it_began(store: Any, first: View) -> None:
     async def app(session: AsyncWebSession, _: Any, send: Any) -> None:

@@ -114,15 +114,16 @@ async def save_for_response(
     elif session.stored and renew_after_ms is not None:
         request.is_reissued = cookie_age_ms(session) >= renew_after_ms
     is_saved = await session.save()
-    fix_cookie(session)
+    session._has_fixed_cookie = True
     is_reissued, request.is_reissued = request.is_reissued, False
     # If the save has failed, a dead id stays in the browser: the answer to a login may have replaced it.
     return is_saved and (cookie_id != (session.id if session.stored else None) or is_reissued)
 
 
-def fix_cookie(session: ServedSession) -> None:
-    """Note that the cookie can't change any more. From now on, `save_late_changes` saves values."""
-    session._has_fixed_cookie = True
+def keep_cookie(session: ServedSession) -> None:
+    """Let `save_late_changes` save values for a response without headers, unless they need a new cookie."""
+    if not session._request.has_new_secret:
+        session._has_fixed_cookie = True
 
 
 async def save_late_changes(session: ServedSession) -> None:

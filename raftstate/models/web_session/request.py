@@ -69,7 +69,8 @@ class SessionRequest:
         """As it was last read or written; None: the session is not stored."""
         self._seen: dict[str, Row] = {}
         """The value rows as they were last read. A save that finds them changed tries again."""
-        self._has_new_secret = False
+        self.has_new_secret = False
+        """Whether the next save changes the id."""
         self._is_emptied = False
         """Whether the secret is new only because the last key was removed; see `change_id`."""
         self._blocked_keys: set[str] | None = None
@@ -103,7 +104,7 @@ class SessionRequest:
         self._blocked_keys = None
         self.handle = found.record.id
         self.owner = found.record.owner
-        self._has_new_secret = False
+        self.has_new_secret = False
 
     def begin(self, contents: Contents) -> None:
         """Begin a new, empty session. Its id is never one that a visitor has chosen."""
@@ -116,7 +117,7 @@ class SessionRequest:
         self.secret = random_token(SECRET_LENGTH)
         self.record = None
         self._seen = {}
-        self._has_new_secret = False
+        self.has_new_secret = False
         self._blocked_keys = None
 
     def _matches_secret(self, record: SessionRecord) -> bool:
@@ -138,7 +139,7 @@ class SessionRequest:
         """
         self._is_emptied = is_emptied
         self.secret = random_token(SECRET_LENGTH)
-        self._has_new_secret = True
+        self.has_new_secret = True
 
     def log_out(self, contents: Contents) -> None:
         """Begin a new session. `finish_logout` or the next save deletes the old one."""
@@ -208,7 +209,7 @@ class SessionRequest:
         The browser may keep the cookie of either request. So the loser gets a copy of the session.
         """
         old = self.record
-        if not self._has_new_secret or self._is_emptied:
+        if not self.has_new_secret or self._is_emptied:
             return False
         return old is None or old.owner is None or await self.may_copy_login(old)
 
@@ -225,7 +226,7 @@ class SessionRequest:
         while True:
             old = self.record
             if self._blocked_keys is not None:  # another request has emptied the session
-                if self._has_new_secret or changes_owner:
+                if self.has_new_secret or changes_owner:
                     return False
                 self.is_reissued = False  # the old cookie would replace the new one
             writes, compared = self._filter_writes(writes, known)
@@ -261,7 +262,7 @@ class SessionRequest:
             if done.succeeded:
                 self.record = old if new is old else replace(new, revision=done.revision)
                 self.owner = new.owner
-                self._has_new_secret = False
+                self.has_new_secret = False
                 return True
             # Another request has saved first. Take over what it wrote, and try again.
             head, *rows = done.responses
@@ -326,10 +327,10 @@ class SessionRequest:
         """Return the record to write, or `old` if that will do."""
         now = records.now_ms()
         new = old or SessionRecord(self.handle, created_ms=now, schema=len(self.migrations or ()))
-        if old is None or self._has_new_secret:
+        if old is None or self.has_new_secret:
             emptied_hash = (new.emptied_hash or new.secret_hash) if self._is_emptied else b""
             new = replace(new, secret_hash=hashed(self.secret), emptied_hash=emptied_hash)
-        if old is not None and (self._has_new_secret or self.is_reissued):
+        if old is not None and (self.has_new_secret or self.is_reissued):
             new = replace(new, issued_ms=now)
         if changes_owner:
             new = replace(new, owner=self.owner)
