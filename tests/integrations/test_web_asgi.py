@@ -402,6 +402,23 @@ async def test_a_websocket_logs_out_also_what_was_saved_since_it_began(store: An
     assert (await serve(store, app, id, "websocket"))[-1] == []
 
 
+@pytest.mark.parametrize("other", [log_in, clear])
+async def test_a_websocket_learns_of_each_change_that_is_lost(store: Any, other: View) -> None:
+    async def app(session: AsyncWebSession, receive: Any, send: Any) -> None:
+        await send({"type": "websocket.accept"})
+        await ask(store, other, id)
+        for _ in range(2):
+            await buy(session)
+            with pytest.raises(FailedPreconditionError, match=r"session\['cart'\] was not saved"):
+                await receive()
+            await receive()
+        await buy(session)
+        assert not await session.save()  # then the application knows, and gets no error
+
+    id = id_in((await ask(store, flash))[0])
+    assert [list(each) for each in (await serve(store, app, id, "websocket"))[-1]] == [["flash"]]
+
+
 async def test_a_failed_response_saves_nothing_later(store: Any) -> None:
     async def app(session: AsyncWebSession, _: Any, send: Any) -> None:
         await buy(session)

@@ -13,6 +13,7 @@ from typing import Any
 
 from raftstate.errors import FailedPreconditionError, RaftstateError
 from raftstate.models.base import records
+from raftstate.models.web_session.contents import Write
 from raftstate.models.web_session.web_session import AsyncWebSession
 
 
@@ -46,8 +47,8 @@ class ServedSession(AsyncWebSession):
         super().__init__(unread._request)
         self._has_fixed_cookie = False
         """Whether the headers of a response with a status below 500 have left."""
-        self._has_ended = False
-        """Whether a save has found that another request has ended the session."""
+        self._refused: dict[str, Write] = {}
+        """What the last save could not write, because another request has ended the session or its id."""
         self._turn = asyncio.Lock()
         self._unknown_outcome: RaftstateError | None = None
 
@@ -82,13 +83,15 @@ class ServedSession(AsyncWebSession):
                 raise self._unknown_outcome
             if self._has_fixed_cookie and not self.stored:
                 return not self  # no cookie would open it
+            writes = self._writes()
             try:
-                self._has_ended = not await super().save()
+                is_saved = await super().save()
             except RaftstateError as error:
                 if not error.definite:
                     self._unknown_outcome = error
                 raise
-            return not self._has_ended
+            self._refused = {} if is_saved else writes
+            return is_saved
 
 
 def cookie_age_ms(session: AsyncWebSession) -> int:
@@ -127,11 +130,20 @@ def keep_cookie(session: ServedSession) -> None:
 
 
 async def save_late_changes(session: ServedSession) -> None:
-    """Carry out a logout. If the response has begun, also save what has changed since."""
+    """Carry out a logout. If the response has begun, also save what has changed since.
+
+    Raises `FailedPreconditionError`, once for each change, if another request has ended the session.
+    """
     if session._request.is_logging_out:
         await asyncio.shield(session._request.finish_logout())
-    if session._has_fixed_cookie and session.stored and not session._has_ended and session._writes():
-        await session.save()
+    if not session._has_fixed_cookie or not session.stored:
+        return
+    changed = [key for key, write in session._writes().items() if write != session._refused.get(key)]
+    if changed and not await session.save() and session.stored:  # else this request has logged out
+        raise FailedPreconditionError(
+            f"session[{changed[0]!r}] was not saved, because the session has ended or has a new id, as after"
+            " a login in another tab; let the visitor connect again"
+        )
 
 
 def check_nothing_is_lost(session: ServedSession) -> None:
