@@ -4,13 +4,14 @@ A value is stored as plain data. If that loses a type, a *note* is stored with i
 
     ["safe", None]              a SafeString, which a template doesn't escape again
     ["zone", [name, offset]]    a datetime in a time zone
+    ["named", [offset, name]]   a datetime with a fixed offset that has a name
     ["tuple", notes]            a tuple; `notes` has those of its items, by position
     ["parts", notes]            a list or a dict with parts that have notes
 """
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timezone
+from datetime import UTC, datetime, timedelta, timezone
 from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -19,7 +20,7 @@ from django.utils.safestring import SafeString
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.codec import codec
-from raftstate.models.codec.datetimes import in_zone, is_datetime
+from raftstate.models.codec.datetimes import DATETIMES, in_zone, is_datetime
 from raftstate.models.codec.plain import DIRECT
 from raftstate.models.codec.tracked_numbers import Tracked
 
@@ -48,7 +49,7 @@ def _note_of(value: Any, path: str) -> tuple[str, Any] | None:
         return None
     if kind is SafeString:
         return "safe", None
-    if is_datetime(value):
+    if kind in DATETIMES or (is_datetime(value) and kind.__module__ == "freezegun.api"):  # a test's clock
         return _note_of_time(value, path)
     if kind not in (dict, list, tuple):
         raise _refusal(path, f"a {kind.__name__}")
@@ -71,7 +72,8 @@ def _note_of_time(value: datetime, path: str) -> tuple[str, list[str]] | None:
         return None
     offset_s = str(offset.total_seconds())
     if isinstance(zone, timezone):
-        return "zone", [offset_s]
+        name = zone.tzname(None)
+        return ("zone", [offset_s]) if name == timezone(offset).tzname(None) else ("named", [offset_s, name])
     if isinstance(zone, ZoneInfo) and zone.key:
         return "zone", [zone.key, offset_s]
     raise _refusal(path, f"a time zone that is a {type(zone).__name__}")
@@ -86,6 +88,9 @@ def _restored(value: Any, kind: str, detail: Any) -> Any:
         return SafeString(value)
     if kind == "zone":
         return in_zone(value, *detail)
+    if kind == "named":
+        offset_s, name = detail
+        return value.astimezone(timezone(timedelta(seconds=float(offset_s)), name))
     for key, note in detail.items():
         value[key] = _restored(value[key], *note)
     return tuple(value) if kind == "tuple" else value

@@ -211,7 +211,8 @@ def described(value: Any) -> Any:
 
 def test_the_cache_returns_what_it_was_given(store: raftstate.Client) -> None:
     zones = None, UTC, ZoneInfo("Europe/Berlin"), ZoneInfo("UTC"), timezone(timedelta(hours=-3))
-    times = [datetime(2026, 10, 25, 2, 30, tzinfo=zone) for zone in zones]
+    named = timezone(timedelta(hours=1), "CET"), timezone(timedelta(), "GMT")
+    times = [datetime(2026, 10, 25, 2, 30, tzinfo=zone) for zone in (*zones, *named)]
     html = SafeString("<b>")
     values = {
         "html": html,
@@ -237,12 +238,19 @@ def test_the_cache_refuses_what_it_would_change() -> None:
         HTTPStatus.OK,
         namedtuple("Point", "x")(1),
         make_dataclass("Point", "x")(1),
+        type("Moment", (datetime,), {})(2026, 1, 1),
         {SafeString("a"): 1},
         {1},
     ):
         with pytest.raises(InvalidArgumentError, match=r'value\[0\].*"SERIALIZER": "pickle"'):
             cache.set("k", [value])
     assert not cache.has_key("k")
+
+
+@pytest.mark.usefixtures("store")
+def test_the_cache_takes_the_time_of_a_frozen_clock() -> None:
+    frozen = pytest.importorskip("freezegun.api").FakeDatetime(2026, 1, 1, tzinfo=UTC)
+    assert RaftCache("", {}).get_or_set("k", frozen) == frozen
 
 
 @pytest.mark.usefixtures("store")
