@@ -96,7 +96,7 @@ class Program:
         is_saved = await session.save()
         if twin is not None and (twin not in self.living or twin.id != request.came_with):
             if request.writes:
-                assert is_saved == (request.logs_in and (request.was_anonymous or twin in self.living))
+                assert is_saved == (request.logs_in and request.was_anonymous)
             if is_saved and request.logs_in:
                 self.keep(Twin(session.id, copy.deepcopy(session), session.owner))
             return
