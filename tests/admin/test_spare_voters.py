@@ -69,6 +69,13 @@ def test_ordinary_delays_and_lasting_learners_do_not_count(nodes: list[NodeStatu
     assert (spare.count, spare.down, spare.may_stop(), spare.may_stop("n1")) == (1, {}, True, True)
 
 
+def test_a_member_that_was_added_and_not_started_is_no_failure() -> None:
+    nodes = cluster(
+        4, member={"learner": True, "promote": True}, node={"error": "refused"}, peer={"heard": False}
+    )
+    assert [each.verdict for each in judge(Look(nodes, 0, 0)) if each.check == "members"] == ["warning"]
+
+
 def test_nobody_may_stop_without_the_leaders_figures() -> None:
     leader, *followers = cluster()
     for nodes in (followers, [replace(leader, restricted=True), *followers]):

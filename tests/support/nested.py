@@ -48,6 +48,8 @@ def fill(store: raftstate.Client, level: str, core: object) -> None:
 
     store.memory("m").add("likes tea", metadata=value)
     read.append(store.memory("m").add("likes tea", metadata=value).metadata)
+    if level != "numbered dict":  # a filter's names are texts
+        assert store.memory("m").search("tea", metadata=value)
 
     with store.session() as session:
         session["deep"] = other

@@ -292,7 +292,7 @@ def _judge_members(nodes: Sequence[NodeStatus], nodes_up: Sequence[NodeStatus]) 
         yield failed("members", found, f"{advice}repair the disk of {_names(hung)}")
     elif missing:
         advice = f"start {names}, or have it replaced (raftstate member replace)"
-        make_finding = warning if spare.count or (spare.obstacle and without_missing) else failed
+        make_finding = warning if spare.count or without_missing > len(hung) else failed
         yield make_finding("members", more, advice)
     elif spare.down:
         yield warning("members", f"{more}: {spare.reasons}", _WAIT_TO_STOP)

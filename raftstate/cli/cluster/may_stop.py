@@ -85,11 +85,11 @@ def _judge(nodes: list[NodeStatus], name: str | None) -> Spare:
         if node.restricted:
             raise PermissionDeniedError(f"user {node.user} lacks the right status")
     spare = spare_voters(nodes)
+    names = sorted({member.name for node in nodes for member in node.members})
+    if name is not None and names and name not in names:
+        raise InvalidArgumentError(f"{name!r} is no member; the members are {', '.join(names)}", field="name")
     if spare.obstacle:
         return spare
-    names = sorted({member.name for node in nodes for member in node.members})
-    if name is not None and name not in names:
-        raise InvalidArgumentError(f"{name!r} is no member; the members are {', '.join(names)}", field="name")
     if not spare.tolerated and (name is None or name in spare.voters):
         raise FailedPreconditionError(
             f"the writes stop without any one of the voters ({', '.join(spare.voters)}). Accept that pause,"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -22,6 +23,8 @@ T = TypeVar("T")
 _PAGE_KEYS = 100
 """The keys in one read. The next read skips the rest of the last model, which may have millions of keys."""
 _BATCH_ITEMS = 50
+_PAST_NAME = re.compile(rb"\x00[^\xff]")
+"""Finds the end of a name that more follows. A right with such a prefix covers only a part of a model."""
 
 
 async def names(store: Store, kind: str, *, timeout: Timeout = None) -> AsyncIterator[str]:
@@ -57,7 +60,8 @@ async def where_readable(
     except PermissionDeniedError:
         ask = getattr(store.outside, "_readable_prefixes", None)
         prefixes = [] if has_begun or ask is None else await ask(timeout)
-        spans = [prefix_interval(prefix) for prefix in prefixes if start <= prefix < end]
+        inside = (prefix for prefix in prefixes if start <= prefix < end)
+        spans = [prefix_interval(prefix) for prefix in inside if not _PAST_NAME.search(prefix, len(start))]
         if not spans:
             raise
     else:

@@ -57,11 +57,12 @@ def matches(value: Any, wanted: Any) -> bool:
     if isinstance(wanted, dict):
         if any(str(name).startswith("$") for name in wanted):
             return all(_compare(value, name, other) for name, other in wanted.items())
-        return isinstance(value, dict) and all(
-            matches(value.get(name), each) for name, each in wanted.items()
-        )
+        # Unlike `all`, the operator takes no call of its own for each level; see `codec.nesting`.
+        return isinstance(value, dict) and False not in map(matches, map(value.get, wanted), wanted.values())
     if isinstance(wanted, list | tuple):
-        return isinstance(value, list) and len(value) == len(wanted) and all(map(matches, value, wanted))
+        return (
+            isinstance(value, list) and len(value) == len(wanted) and False not in map(matches, value, wanted)
+        )
     return bool(value == wanted)
 
 

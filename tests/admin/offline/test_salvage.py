@@ -21,6 +21,7 @@ from raftstate.errors import ClosedError, DataLossError, RaftstateError
 from raftstate.models.queue.stored import adding
 from raftstate.server.machine.new_cluster import REVISION_STEP
 from raftstate.server.machine.rows import layout
+from raftstate.server.machine.rows.hot_rows import META_KEY
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.storage.state import start
 from tests.admin.offline import damages
@@ -227,6 +228,25 @@ def test_behind_a_lost_entry_only_erases_and_forgets_hold_and_are_named(folder: 
         assert forgotten.startswith("a forget among those writes is carried out")
         assert erased == "an erase among those writes is carried out: key 'eve' is gone"
         assert values_of(folder) == {b"bob": b"secret"}
+
+
+@pytest.mark.slow
+def test_no_write_is_replayed_under_the_revision_of_another(folder: Path) -> None:
+    with without_log(folder) as store:
+        store.put("kept", b"")
+    with opened(folder) as store:
+        store.put("gone", b"")
+        store.delete("gone")
+    lost = [rows_of(folder, Table.HOT)[META_KEY], max(rows_of(folder, Table.CHANGES).items())[1]]
+    with until_killed(folder) as store:
+        revisions = {value: store.put("b", value).revision for value in (b"old", b"new")}
+    cut_power(folder)
+    for row in lost:
+        wipe(state_file(folder), row)
+    losses = recover(folder).losses
+    with opened(folder) as store:
+        pair = store.get("b")
+    assert losses[0].startswith("the last writes") if pair is None else pair.mod_revision == revisions[b"new"]
 
 
 @pytest.mark.slow

@@ -35,7 +35,7 @@ def test_lists_show_what_the_user_may_read(tmp_path: Path, run: Run, monkeypatch
                 root.memory(name).add("likes tea")
                 threads.store(cluster.url, name)
             rights = [rf"r \x07{kind}\x00\x07{name}" for kind in KINDS for name in (r"ann\x00", "d")]
-            root.set_role("bob", [*rights, r"r \x07log\x00"])
+            root.set_role("bob", [*rights, r"r \x07log\x00", r"r \x07queue\x00\x07cleo\x00\x07record"])
             monkeypatch.setenv("RAFTSTATE_TOKEN", root.add_user("bob", ["bob"]))
             root.add_user("root", ["admin"])
         monkeypatch.setenv("RAFTSTATE_URL", cluster.url)
