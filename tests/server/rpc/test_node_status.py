@@ -22,7 +22,6 @@ def test_the_client_shows_each_field_of_a_status() -> None:
         "can_wait_for_leader",
         "no_room",
         "confirmation_ms",
-        "stopping",
     }
     shown = {*types.NodeStatus.__struct_fields__} - {"endpoint", "error", "via"} - {*OF_THE_HEADER}
     assert shown == {*FIELDS} - not_shown
