@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import sys
 import tempfile
 import threading
 from collections.abc import Generator, Iterator
@@ -131,6 +132,13 @@ def _signals_are_as_at_the_start() -> None:
 @pytest.fixture(autouse=True)
 def _no_warning_was_logged_yet() -> None:
     reset_warnings()
+
+
+@pytest.fixture(autouse=True)
+def _checkpoint_ids_follow_the_clock() -> None:
+    """LangGraph's ids never go back, so after a test with a clock that is ahead they would stand still."""
+    if (ids := sys.modules.get("langgraph.checkpoint.base.id")) is not None:
+        ids._last_v6_timestamp = None
 
 
 @pytest.fixture(autouse=True)

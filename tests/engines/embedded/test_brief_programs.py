@@ -91,13 +91,14 @@ def as_if_killed(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_files_level_off(folder: Folder, monkeypatch: pytest.MonkeyPatch, are_killed: bool) -> None:
     if are_killed:
         as_if_killed(monkeypatch)
-    sizes = []
+    sizes, runs = [], 5 * catch_up.UNFINISHED_RUNS if are_killed else 20
     for _ in range(3):
-        for _ in range(5 * catch_up.UNFINISHED_RUNS if are_killed else 20):
+        for _ in range(runs):
             with folder.connect(after_s=1_000) as store:
                 store.put("report", os.urandom(VALUE_BYTES))
         sizes.append(folder.file_bytes("state-*") + folder.file_bytes("log"))
-    assert sizes[2] - sizes[1] < 5 * VALUE_BYTES
+    # A file keeps its highest size, which depends a little on how the node's threads take turns.
+    assert sizes[2] - sizes[1] < runs * VALUE_BYTES // 4
 
 
 def test_history_is_kept_for_its_time_across_programs_and_no_longer(folder: Folder) -> None:
