@@ -271,7 +271,7 @@ def test_the_rights_in_the_docs_are_enough_and_needed(tmp_path, run, monkeypatch
             monkeypatch.setenv("RAFTSTATE_TOKEN", root.add_user("bob", ["bob"]))
             root.add_user("root", ["admin"])
             for command, rights in (
-                ("put k/1 v", [read, "w k/"]),
+                ("put k/1 v", [read, "r k/", "w k/"]),
                 ("put k/1 v --owner ann", [read, "w k/"]),
                 ("put k/1 v --owner new", [read, make, "w k/"]),
                 ("memory add ann tea", [read, prefix]),
