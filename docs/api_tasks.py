@@ -5,8 +5,8 @@ from __future__ import annotations
 TASKS = {
     "Connecting": "connect connect_async Client Client.close",
     "Reading and writing keys": (
-        "Client.put Client.get Client.delete Client.range Client.scan Client.put_many Client.read_from"
-        " KeyValue PutResult DeleteResult RangeResult Scan Consistency IfStale SortBy"
+        "Client.put Client.get Client.delete Client.range Client.scan Client.get_many Client.put_many"
+        " Client.read_from KeyValue PutResult DeleteResult RangeResult Scan Consistency IfStale SortBy"
     ),
     "Transactions": "Client.txn Txn where Compare Put Get Delete Range TxnResult",
     "Watches and mirrors": "Client.watch Watch WatchEvent EventKind Client.mirror Mirror MirrorSnapshot",

@@ -39,7 +39,7 @@ from raftstate.client.watch.sync import Watch
 from raftstate.errors import ClosedError, FailedPreconditionError, InvalidArgumentError
 from raftstate.protocol import limits
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT, BytesLike, Key
-from raftstate.protocol.types import PutResult, Timeout
+from raftstate.protocol.types import KeyValue, PutResult, Timeout
 
 T = TypeVar("T")
 
@@ -145,6 +145,14 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
         return Txn(self._async._write, self._run)
 
     get = blocking(AsyncClient.get)
+
+    def get_many(
+        self, keys: Iterable[Key], *, revision: int | None = None, timeout: Timeout = None
+    ) -> list[KeyValue | None]:
+        """Return the pairs under many keys, all at one revision; see `AsyncClient.get_many`."""
+        # A generator runs in this thread, because it may use the client itself.
+        return self._run(self._async.get_many(limits.encode_keys(keys), revision=revision, timeout=timeout))
+
     range = blocking(AsyncClient.range)
     scan = opening(AsyncClient.scan, Scan)
     revision_at = blocking(AsyncClient.revision_at)

@@ -23,7 +23,7 @@ import itertools
 import os
 import random
 from collections import ChainMap
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from secrets import token_bytes
@@ -194,6 +194,19 @@ class AsyncTogether(ModelCalls):
                 self._reads[key] = await self._client.get(key, revision=self._revision, timeout=timeout)
         return self._written[key] if key in self._written else self._reads[key]
 
+    async def get_many(
+        self, keys: Iterable[Key], *, revision: int | None = None, timeout: Timeout = None
+    ) -> list[KeyValue | None]:
+        """Return the pairs under many keys; see `AsyncClient.get_many`."""
+        if self._delegates(revision):
+            return await self._client.get_many(keys, revision=_real_revision(revision), timeout=timeout)
+        wanted = limits.encode_keys(keys)
+        unread = [key for key in wanted if key not in self._written and key not in self._reads]
+        with self._reading():
+            rows = await self._client.get_many(unread, revision=self._revision, timeout=timeout)
+        self._reads.update(zip(unread, rows, strict=True))
+        return [self._written[key] if key in self._written else self._reads[key] for key in wanted]
+
     @refusing_lone_start
     async def range(
         self,
@@ -256,8 +269,7 @@ class AsyncTogether(ModelCalls):
 
     async def _count_added(self, buffered: Written, timeout: Timeout) -> int:
         """Return how many more keys there are because of these writes."""
-        reads = (self._client.get(key, revision=self._revision, timeout=timeout) for key in buffered)
-        before = await asyncio.gather(*reads)
+        before = await self._client.get_many(buffered, revision=self._revision, timeout=timeout)
         return sum(row is not None for row in buffered.values()) - sum(row is not None for row in before)
 
     async def put(
@@ -581,6 +593,7 @@ class Together(SyncModelCalls[AsyncTogether]):
     """The store as a function of `Client.together` sees it; see `AsyncTogether`."""
 
     get = blocking(AsyncTogether.get)
+    get_many = blocking(AsyncTogether.get_many)
     range = blocking(AsyncTogether.range)
     put = blocking(AsyncTogether.put)
     delete = blocking(AsyncTogether.delete)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftstate.client.txn import AsyncTxn, TxnCommand
@@ -64,6 +64,17 @@ class MemoryStore:
         row = self._as_of(revision).get(key)
         self.got_bytes += len(row.value) if row else 0
         return row
+
+    async def get_many(
+        self, keys: Sequence[bytes], /, *, revision: int | None = None, timeout: float | None = None
+    ) -> list[KeyValue | None]:
+        if not keys:
+            return []
+        self.gets += 1
+        await self._request()
+        rows = list(map(self._as_of(revision).get, keys))
+        self.got_bytes += sum(len(row.value) for row in rows if row)
+        return rows
 
     async def put(self, key: bytes, value: bytes, /, *, timeout: float | None = None) -> PutResult:
         await self._request()

@@ -6,7 +6,7 @@ A "thing" is one object of a model with all its rows, such as a job; see `models
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NoReturn, cast
 
 from raftstate.admin.backup.layout import BackupRecord
@@ -161,6 +161,10 @@ class SavedStore(MiddlewareStore):
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
         """See `Store.get`."""
         return next(iter(await self._decrypt(self._saved.rows_of([key]))), None)
+
+    async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> list[Row | None]:
+        """See `Store.get_many`."""
+        return [await self.get(key) for key in keys]
 
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
         """See `Store.range`."""

@@ -6,6 +6,7 @@ they can be rebuilt.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, NoReturn
 
 from msgspec.structs import replace
@@ -55,6 +56,12 @@ class WithoutDamage(MiddlewareStore):
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
         """See `Store.get`."""
         return None if self._is_hidden(key) else await self.inner.get(key, **named)
+
+    async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> list[Row | None]:
+        """See `Store.get_many`."""
+        shown = [key for key in keys if not self._is_hidden(key)]
+        rows = dict(zip(shown, await self.inner.get_many(shown, **named), strict=True))
+        return [rows.get(key) for key in keys]
 
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
         """See `Store.range`."""

@@ -76,6 +76,12 @@ class _Snapshot(MiddlewareStore):
         """See `Store.get`."""
         return await self.inner.get(key, **named | {"revision": await self._pin_revision(key)})
 
+    async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> list[Row | None]:
+        """See `Store.get_many`."""
+        if not keys:
+            return []
+        return await self.inner.get_many(keys, **named | {"revision": await self._pin_revision(keys[0])})
+
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
         """See `Store.range`."""
         return await self.inner.range(start, end, **named | {"revision": await self._pin_revision(start)})

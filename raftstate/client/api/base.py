@@ -16,11 +16,12 @@ from raftstate.client.connection.clock_check import is_of_model, may_hold_time, 
 from raftstate.client.connection.connections import Connections, to_nodes
 from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.errors import RpcFailure
+from raftstate.client.connection.many_gets import GetMany, get_each
 from raftstate.client.connection.methods import STATUS
 from raftstate.client.connection.token import NO_TOKEN
 from raftstate.client.connection.transport import Method, Request, Transport
 from raftstate.client.runtime import fork
-from raftstate.client.runtime.borrowing import borrowed_read
+from raftstate.client.runtime.borrowing import Read, borrowed_read
 from raftstate.client.runtime.event_loops import require_fitting_loop
 from raftstate.client.runtime.greenlets import require_threads
 from raftstate.client.runtime.pickling import HoldsClient
@@ -171,10 +172,10 @@ class BaseClient(HoldsClient):
         """Return the reply to a read."""
         timeout_s = self._timeout_s(timeout)
         connections = self._connected()
-        if isinstance(request, kv_pb2.GetRequest | kv_pb2.RangeRequest):
+        if isinstance(request, kv_pb2.GetRequest | kv_pb2.RangeRequest | GetMany):
             if (borrowed := borrowed_read(self)) is not None:
-                return borrowed(request, timeout_s)
-            if self._has_two_clocks and is_of_model(request.key):
+                return _read_borrowed(borrowed, request, timeout_s)
+            if self._has_two_clocks and _reads_model(request):
                 if not self._clocks.is_compared:  # the model must know both clocks when it judges the answer
                     return self._compare_and_read(method, request, timeout, if_stale)
                 connections.clock_check.refresh()
@@ -333,6 +334,16 @@ class BaseClient(HoldsClient):
         fork.kept += [self._connections, self._closing]
         self._connections = {}
         self._closing = set()
+
+
+def _read_borrowed(read: Read, request: object, timeout_s: float) -> Awaitable[Any]:
+    if isinstance(request, GetMany):
+        return get_each(lambda get: read(get, timeout_s), request)
+    return read(request, timeout_s)
+
+
+def _reads_model(request: kv_pb2.GetRequest | kv_pb2.RangeRequest | GetMany) -> bool:
+    return any(map(is_of_model, request.keys)) if isinstance(request, GetMany) else is_of_model(request.key)
 
 
 def _has_written(operation: object, result: object) -> bool:

@@ -15,6 +15,7 @@ from raftstate.client.api.expiring import ExpiringPuts
 from raftstate.client.api.values import ValueCalls
 from raftstate.client.batching.ledger import Write
 from raftstate.client.connection.methods import GET
+from raftstate.client.many import ManyReader
 from raftstate.client.scan import AsyncScan, read_whole
 from raftstate.client.txn import AsyncTxn
 from raftstate.errors import IndefiniteError, InvalidArgumentError, RaftstateError
@@ -363,6 +364,29 @@ class KvCalls(ValueCalls):
         requests.set_freshness(request, consistency, max_lag_ms, if_stale)
         reply = await self._read(GET, self._in_session(request, consistency), timeout, if_stale)
         return await self._opened(request.key, pair_read(reply), timeout)
+
+    async def get_many(
+        self, keys: Iterable[Key], *, revision: int | None = None, timeout: Timeout = None
+    ) -> list[KeyValue | None]:
+        """Return the pairs under many keys, all at one revision. The read is linearizable.
+
+        Args:
+            keys: any number of keys, as `get` takes them. A key may occur more than once.
+            revision: read as of this revision; None: the latest.
+            timeout: seconds for the whole call; None: the client's, for each request.
+
+        Returns:
+            For each key in its order, the pair, or None if the key does not exist.
+
+        Raises:
+            InvalidArgumentError: an argument is out of its limits; nothing was sent.
+            RaftstateError: otherwise as `get`. If one key can't be read, no pair is returned.
+        """
+        wanted = limits.encode_keys(keys)
+        number = requests.revision_number(revision)
+        replies = await ManyReader(self, timeout).read([*dict.fromkeys(wanted)], number)
+        pairs = {key: await self._opened(key, pair_read(reply), timeout) for key, reply in replies.items()}
+        return [pairs[key] for key in wanted]
 
     @requests.refusing_lone_start
     async def range(

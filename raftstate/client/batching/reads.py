@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Protocol, TypeVar
+from typing import Protocol, TypeVar, cast
 
 from raftstate.client.connection.backoff import backoff_s
 from raftstate.client.connection.choice import News
 from raftstate.client.connection.errors import RpcFailure, StatusCode, is_retryable
 from raftstate.client.connection.leader import LATE_S, LeaderTracker
+from raftstate.client.connection.many_gets import GetMany, get_many
 from raftstate.client.connection.status_calls import ANSWER_S_MAX
 from raftstate.client.connection.transport import Method, Transport
 from raftstate.errors import DeadlineError, NoLeaderError
@@ -159,7 +160,6 @@ class Reads:
         if_stale: IfStale,
     ) -> ReadReply:
         loop = self._loop
-        transport = self._transport
         tracker = self._tracker
         # Requests without this field, such as the list of members, are always linearizable.
         consistency = getattr(request, "consistency", common_pb2.CONSISTENCY_LINEARIZABLE)
@@ -188,7 +188,7 @@ class Reads:
             left_s = deadline - asked_at
             seen_index = tracker.applied_index if linearizable else 0
             try:
-                reply = await transport.unary(address, method, request, left_s, min(left_s, silent_s))
+                reply = await self._send(address, method, request, left_s, min(left_s, silent_s))
                 tracker.observe(address, reply.header, seen_index=seen_index)
             except RpcFailure as failure:
                 if not _is_retryable(failure) and not (_is_damage(failure) and attempt < _DAMAGE_ATTEMPTS):
@@ -227,6 +227,19 @@ class Reads:
             attempt += 1
             if not tracker.balancers.are_possible or loop.time() > asked_at + silent_s / 2:
                 silent_s *= 2
+
+    def _send(
+        self,
+        address: str,
+        method: Method[ReadRequest, ReadReply],
+        request: ReadRequest,
+        timeout_s: float,
+        silent_s: float,
+    ) -> Awaitable[ReadReply]:
+        if isinstance(request, GetMany):
+            answer = get_many(self._transport, address, request, timeout_s, silent_s)
+            return cast(Awaitable[ReadReply], answer)
+        return self._transport.unary(address, method, request, timeout_s, silent_s)
 
 
 async def _find_node(

@@ -42,6 +42,7 @@ _REFUSALS = {
 }
 """These statuses mean that the etcd has not done what was requested."""
 
+TOO_MANY_OPERATIONS = "too many operations"
 REPLY_TOO_LARGE = "CLIENT: Received message larger than max"
 """Part of gRPC's message for an answer that is too large for this client."""
 _TOO_LARGE = (
@@ -53,7 +54,7 @@ FULL = "space exceeded"
 _HINTS = {
     "request is too large": _TOO_LARGE,
     "received message larger than max": _TOO_LARGE,
-    "too many operations": "an etcd takes 126 operations in one list, unless it was started with a higher"
+    TOO_MANY_OPERATIONS: "an etcd takes 126 operations in one list, unless it was started with a higher"
     " --max-txn-ops; split the transaction",
     FULL: "compact and defragment the etcd, disarm its alarm, or raise --quota-backend-bytes",
     "permission denied": "the etcd's user must be allowed to read and write these keys, and all keys with the"

@@ -9,13 +9,22 @@ from typing import Any, cast
 from raftstate._util.tls import Certificates
 from raftstate.client.connection import methods
 from raftstate.client.connection.errors import RpcFailure, StatusCode, not_applied
+from raftstate.client.connection.many_gets import GetMany, GotMany
 from raftstate.client.connection.transport import Method, Request, Response, Stream
-from raftstate.engines.etcd.calls import LEASES, RANGE, TIME_TO_LIVE
+from raftstate.engines.etcd.calls import LEASES, RANGE, TIME_TO_LIVE, TXN
 from raftstate.engines.etcd.clocks import MemberClocks
 from raftstate.engines.etcd.commands import no_lease
 from raftstate.engines.etcd.credentials import credentials_from_environment
 from raftstate.engines.etcd.members import Members
-from raftstate.engines.etcd.messages import KEYS_END, REPLY_TOO_LARGE, header, number, pair, range_request
+from raftstate.engines.etcd.messages import (
+    KEYS_END,
+    REPLY_TOO_LARGE,
+    TOO_MANY_OPERATIONS,
+    header,
+    number,
+    pair,
+    range_request,
+)
 from raftstate.engines.etcd.restores import History
 from raftstate.engines.etcd.sessions import Sessions
 from raftstate.engines.etcd.watches import WatchStream
@@ -27,6 +36,8 @@ from raftstate.protocol.limits import PAGE_PAIRS_MAX
 
 PAIRS_PER_PAGE = 1_000
 """The maximum for a page with values. An etcd puts everything into one answer, whatever its size."""
+GETS_PER_TXN = 128
+"""An etcd's default for `--max-txn-ops`."""
 LEASES_PER_PAGE = CALLS_MAX
 """An etcd reports each lease in a separate call."""
 CLOCK_WAIT_S = 1.0
@@ -142,10 +153,24 @@ class EtcdTransport:
             key=request.key, revision=number(request.revision), serializable=_is_local(request)
         )
         found = await self._members.unary(address, RANGE, query, timeout_s)
-        reply = kv_pb2.GetResponse(header=header(found.header))
-        for kv in found.kvs:
-            reply.kv.CopyFrom(pair(kv))
-        return reply
+        return _got(found.header, found)
+
+    async def get_many(self, address: str, request: GetMany, timeout_s: float, silent_s: float) -> GotMany:
+        """See `connection.many_gets.GettingMany.get_many`. An etcd logs no transaction that only reads."""
+        keys = request.keys[:GETS_PER_TXN]
+        while True:
+            gets = (etcd.RangeRequest(key=key, revision=number(request.revision)) for key in keys)
+            txn = etcd.TxnRequest(success=[etcd.RequestOp(request_range=get) for get in gets])
+            try:
+                found = await self._members.unary(address, TXN, txn, silent_s)
+                break
+            except RpcFailure as failure:
+                is_too_much = REPLY_TOO_LARGE in failure.text or TOO_MANY_OPERATIONS in failure.text
+                if not is_too_much or len(keys) == 1:
+                    raise
+                keys = keys[: len(keys) // 2]
+        replies = (_got(found.header, each.response_range) for each in found.responses)
+        return GotMany(dict(zip(keys, replies, strict=True)))
 
     async def _range(
         self, address: str, request: kv_pb2.RangeRequest, timeout_s: float
@@ -222,6 +247,10 @@ class EtcdTransport:
     async def _lease(self, address: str, lease_id: int, timeout_s: float) -> etcd.LeaseResponse:
         query = etcd.LeaseRequest(ID=number(lease_id), keys=True)
         return await self._members.unary(address, TIME_TO_LIVE, query, timeout_s)
+
+
+def _got(head: etcd.Header, found: etcd.RangeResponse) -> kv_pb2.GetResponse:
+    return kv_pb2.GetResponse(header=header(head), kv=pair(found.kvs[0]) if found.kvs else None)
 
 
 def _is_local(request: kv_pb2.GetRequest | kv_pb2.RangeRequest) -> bool:

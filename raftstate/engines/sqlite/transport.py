@@ -13,6 +13,7 @@ from typing import Any, cast
 
 from raftstate.client.connection import methods
 from raftstate.client.connection.engine import SQLITE
+from raftstate.client.connection.many_gets import GET_MANY, GetMany, GotMany
 from raftstate.client.connection.transport import Method, Request, Response, Stream
 from raftstate.engines.sql.changes import POSITION_BITS, signed, unsigned
 from raftstate.engines.sql.refusals import too_early_error
@@ -52,6 +53,7 @@ class SqliteTransport:
         self._handlers: dict[str, Callable[[Any, Snapshot], Any]] = {
             methods.STATUS.name: self._status,
             methods.GET.name: _get,
+            GET_MANY.name: _get_many,
             methods.RANGE.name: _range,
             methods.REVISION_AT.name: _revision_at,
             methods.TIME_TO_LIVE.name: _time_to_live,
@@ -75,6 +77,10 @@ class SqliteTransport:
             raise UnimplementedError(f"this store is {SQLITE.name}, which does not support {method.name}")
         work: Callable[[Snapshot], Response] = partial(handler, request)
         return await self._database.read(work, timeout_s, ends_leases=method.name not in _WITHOUT_LEASES)
+
+    async def get_many(self, address: str, request: GetMany, timeout_s: float, silent_s: float) -> GotMany:
+        """See `connection.many_gets.GettingMany.get_many`."""
+        return await self.unary(address, GET_MANY, request, timeout_s)
 
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
         """See `connection.transport.Transport.stream`."""
@@ -142,6 +148,18 @@ def _get(request: kv_pb2.GetRequest, state: Snapshot) -> kv_pb2.GetResponse:
     if row is not None:
         row.fill(response.kv)
     return response
+
+
+def _get_many(request: GetMany, state: Snapshot) -> GotMany:
+    replies = {}
+    size_bytes = 0
+    for get in request.gets():
+        reply = _get(get, state)
+        replies[get.key] = reply
+        size_bytes += reply.ByteSize()
+        if size_bytes >= _PAGE_BYTES_MAX:
+            break
+    return GotMany(replies)
 
 
 def _range(request: kv_pb2.RangeRequest, state: Snapshot) -> kv_pb2.RangeResponse:

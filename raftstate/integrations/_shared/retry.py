@@ -42,6 +42,10 @@ class RetryingStore(MiddlewareStore):
         """See `Store.get`."""
         return await self.read(self.inner.get, key, **named)
 
+    async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> list[Row | None]:
+        """See `Store.get_many`."""
+        return await self.read(self.inner.get_many, keys, **named)
+
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
         """See `Store.range`."""
         return await self.read(self.inner.range, start, end, **named)

@@ -65,6 +65,10 @@ class OutageProofStore(MiddlewareStore):
         """See `Store.get`."""
         return await through_outages(partial(self.inner.get, key, **named), self._on_outage)
 
+    async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> list[Row | None]:
+        """See `Store.get_many`."""
+        return await through_outages(partial(self.inner.get_many, keys, **named), self._on_outage)
+
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
         """See `Store.range`."""
         return await through_outages(partial(self.inner.range, start, end, **named), self._on_outage)

@@ -143,6 +143,13 @@ class _RefusingStore(MiddlewareStore):
             refuse_another(self._what, row.owner, self._given)
         return row
 
+    async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> list[Row | None]:
+        """See `Store.get_many`."""
+        rows = await self.inner.get_many(keys, **named)
+        for row in filter(None, rows):
+            refuse_another(self._what, row.owner, self._given)
+        return rows
+
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
         """See `Store.range`."""
         page = await self.inner.range(start, end, **named)
@@ -187,12 +194,22 @@ class OwnedStore(MiddlewareStore):
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
         """See `Store.get`."""
         row = await self.inner.get(key, **named)
+        await self._note_get(key, row, named)
+        return row
+
+    async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> list[Row | None]:
+        """See `Store.get_many`."""
+        rows = await self.inner.get_many(keys, **named)
+        for key, row in zip(keys, rows, strict=True):
+            await self._note_get(key, row, named)
+        return rows
+
+    async def _note_get(self, key: bytes, row: Row | None, named: dict[str, Any]) -> None:
         if named.get("revision") is None and self._covers(key):
             if row is not None or not self._end:
                 await self._note_read(row, named.get("timeout"))
             elif self._anchor is not None and self._anchor[0] == key:
                 self._is_loaded = False
-        return row
 
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
         """See `Store.range`."""

@@ -139,6 +139,14 @@ class Store(Protocol):
     async def get(self, key: bytes, /, *, revision: int | None = None, timeout: Timeout = None) -> Row | None:
         """Return the pair of `key` at a revision (None: the latest), or None."""
 
+    async def get_many(
+        self, keys: Sequence[bytes], /, *, revision: int | None = None, timeout: Timeout = None
+    ) -> list[Row | None]:
+        """Return the pair or None for each key, in their order, all at one revision (None: the latest).
+
+        There may be any number of keys. Without any, nothing is sent.
+        """
+
     async def put(self, key: bytes, value: bytes, /, *, timeout: Timeout = None) -> PutResult:
         """Write `value` under `key`."""
 

@@ -23,6 +23,9 @@ class Counting(MiddlewareStore):
     async def get(self, *arguments, **named):
         return await self._count(self.inner.get(*arguments, **named))
 
+    async def get_many(self, keys, **named):
+        return await self._count(self.inner.get_many(keys, **named)) if keys else []
+
     async def range(self, *arguments, **named):
         return await self._count(self.inner.range(*arguments, **named))
 

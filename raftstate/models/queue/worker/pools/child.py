@@ -129,6 +129,9 @@ class _ParentStore(MiddlewareStore):
     async def get(self, key: bytes, /, **named: Any) -> Any:
         return await self._ask("get", key, **named)
 
+    async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> Any:
+        return await self._ask("get_many", keys, **named)
+
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> Any:
         return await self._ask("range", start, end, **named)
 

@@ -80,7 +80,7 @@ class Order(NamedTuple):
 
 
 class Request(NamedTuple):
-    """A child's call to the store: "get", "range" or "send". Or for "has_stopped" or "label_hashes"."""
+    """A child's call to the store: a read, or "send". Or for "has_stopped" or "label_hashes"."""
 
     number: int
     method: str
