@@ -182,14 +182,15 @@ async def test_a_worker_off_duty_puts_back_a_claim_that_nothing_has_announced(st
 async def test_a_worker_off_duty_tries_again_to_put_back_a_job_that_has_changed(store, crowd, monkeypatch):
     await crowd.start(ttl=1)
     queue, last = store.queue("q"), list(crowd.runners)[-1]
-    move = last._move_while_alive
+    commit = last._commit_while_alive
 
-    async def move_after_a_change(job, *arguments):
-        monkeypatch.setattr(last, "_move_while_alive", move)
+    async def commit_after_a_change(change):
+        monkeypatch.setattr(last, "_commit_while_alive", commit)
+        job = await queue._rows.stored("a")
         assert await queue._rows.move(job, job)
-        return await move(job, *arguments)
+        return await commit(change)
 
-    monkeypatch.setattr(last, "_move_while_alive", move_after_a_change)
+    monkeypatch.setattr(last, "_commit_while_alive", commit_after_a_change)
     left = JobRecord("a", status="running", data=b"\x01", worker=last._id, tries=1)
     await queue._rows.commit(queue._rows.change(None, left))
     last._requeues_left = 1  # as after a try that was stopped

@@ -54,7 +54,7 @@ async def test_two_claims_can_t_take_the_last_slot(store: raftstate.AsyncClient)
     for id in "ab":
         await queue.add(id=id)
         job = await rows.stored(id)
-        mine, beside = await admit(rows, rows.limits, replace(job, status="running", worker=1))
+        [mine], beside = await admit(rows, rows.limits, [replace(job, status="running", worker=1)])
         claims.append(rows.change(job, mine) + beside)
     assert [bool(await rows.commit(claim)) for claim in claims] == [True, False]
 

@@ -29,8 +29,8 @@ from raftstate.protocol.operations import Put
 
 END = "the end of the function"
 """Stands for the open call of a function that runs again although it has returned."""
-_BLOCKING_S = 0.05
-"""For how long a replay may keep the event loop to itself."""
+BLOCKING_S = 0.05
+"""For how long a run may keep the event loop to itself."""
 _TURNS = 20
 """How often the loop then turns. Another task needs several turns to send a request or read a reply."""
 
@@ -45,7 +45,7 @@ class Replay:
         """For each task, the rows since its last call."""
         self._before_call: dict[object, dict[bytes, Put]] = {}
         """For each task, the rows between its last two calls."""
-        self._turn_due_s = time.monotonic() + _BLOCKING_S
+        self._turn_due_s = time.monotonic() + BLOCKING_S
 
     def is_turn_due(self) -> bool:
         """Return whether `let_loop_turn` would wait."""
@@ -56,7 +56,7 @@ class Replay:
         if self.is_turn_due():
             for _ in range(_TURNS):
                 await asyncio.sleep(0)
-            self._turn_due_s = time.monotonic() + _BLOCKING_S
+            self._turn_due_s = time.monotonic() + BLOCKING_S
 
     def was_open(self, name: str) -> bool:
         """Return whether the last run was left in this call."""

@@ -3,16 +3,16 @@
 A job that runs under a `limit` holds a numbered slot. The slot is one of the job's list rows, so every end of
 a try frees it in the same transaction, and no clock is involved.
 
-A `rate` has one row with the recent starts, which each claim compares and writes.
+A `rate` has one row with the recent starts, which each commit with claims compares and writes.
 """
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections import Counter
-from collections.abc import Iterator
-from itertools import count, islice
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -150,16 +150,18 @@ class Usage:
         self._key_hash = key_hash
         self._limit = limits.limit if key_hash == WHOLE_QUEUE else limits.limit_per_key
         self._rate = rate_of(limits, key_hash)
-        self._held: set[object] = set()
+        self._held: set[int] = set()
         self._rate_row: Row | None = None
         self._starts: Starts = []
+        self._taken = 0
+        """The starts that `take` has counted, and that are not stored yet."""
 
     async def read(self) -> Usage:
         """Read it from the store, and return this object."""
         rows = self._rows
         if self._limit:
             slots = scan(rows.store, *rows.span("slot", self._key_hash), keys_only=True)
-            self._held = {rows.elements(row.key)[2] async for row in slots}
+            self._held = {cast(int, rows.elements(row.key)[2]) async for row in slots}
         if self._rate:
             self._rate_row = await rows.store.get(rows.key("starts", self._key_hash))
             self._starts = starts_in(self._rate_row)
@@ -176,7 +178,9 @@ class Usage:
 
     @property
     def _starts_left(self) -> float:
-        return self._rate[0] - sum(number for _, number in self._starts) if self._rate else math.inf
+        if not self._rate:
+            return math.inf
+        return self._rate[0] - self._taken - sum(number for _, number in self._starts)
 
     @property
     def wait_s(self) -> float:
@@ -184,21 +188,27 @@ class Usage:
         return math.inf if self._starts_left > 0 else (min(self._starts)[0] - now_ms()) / 1_000
 
     def take(self, pick: int) -> tuple[int, Change]:
-        """Return a free slot, or 0, and the change that counts a start. `pick` chooses among the slots."""
-        rows = self._rows
-        slot = 0
-        change = Change()
-        if self._limit:
-            # After a limit was lowered, higher slots are still held. So not every free slot may be taken.
-            free: Iterator[int] = (each for each in count(1) if each not in self._held)
-            slot = next(islice(free, pick % (self._limit - len(self._held)), None))
-            start, end = rows.span("slot", self._key_hash, slot)
-            change += Change((where(start, range_end=end).missing(),))
-        if self._rate:
-            key = rows.key("starts", self._key_hash)
-            put = Put(key, msgspec.msgpack.encode(_with_start(self._starts, self._rate[1])))
-            change += Change((unmoved(key, self._rate_row),), (put,))
-        return slot, change
+        """Count a start. Return a free slot, or 0, and its compare. `pick` chooses among the slots."""
+        self._taken += 1
+        if not self._limit:
+            return 0, Change()
+        # After a limit was lowered, higher slots are still held. So not every free slot may be taken.
+        slot = 1 + pick % (self._limit - len(self._held))
+        for held in sorted(self._held):
+            slot += held <= slot
+        self._held.add(slot)
+        start, end = self._rows.span("slot", self._key_hash, slot)
+        return slot, Change((where(start, range_end=end).missing(),))
+
+    def store_starts(self) -> Change:
+        """Return the change that stores the starts that `take` has counted."""
+        if not (self._rate and self._taken):
+            return Change()
+        counts = Counter(dict(self._starts))
+        counts[latest_until_ms(self._rate[1])] += self._taken
+        key = self._rows.key("starts", self._key_hash)
+        put = Put(key, msgspec.msgpack.encode(list(counts.items())))
+        return Change((unmoved(key, self._rate_row),), (put,))
 
 
 def latest_until_ms(period_s: float) -> int:
@@ -210,13 +220,6 @@ def latest_until_ms(period_s: float) -> int:
 def rate_of(limits: QueueLimits, key_hash: object) -> tuple[int, float] | None:
     """Return the rate of a key, or of `WHOLE_QUEUE`."""
     return limits.rate if key_hash == WHOLE_QUEUE else limits.rate_per_key
-
-
-def _with_start(starts: Starts, period_s: float) -> Starts:
-    until_ms = latest_until_ms(period_s)
-    counts = dict(starts)
-    counts[until_ms] = counts.get(until_ms, 0) + 1
-    return list(counts.items())
 
 
 async def age_starts(rows: JobRows, by_ms: int) -> None:
@@ -249,13 +252,25 @@ async def _move_starts(rows: JobRows, listed: Row, by_ms: int = 0, latest_ms: in
         row = await rows.store.get(listed.key)
 
 
-async def admit(rows: JobRows, limits: QueueLimits, job: JobRecord) -> tuple[JobRecord, Change] | None:
-    """Return a job with its slots, and what its claim must compare and write. None: there is no room."""
-    hashes = [WHOLE_QUEUE, job.key_hash] if job.key_hash else [WHOLE_QUEUE]
-    usages = [await Usage(rows, limits, each).read() for each in hashes]
-    if any(usage.room <= 0 for usage in usages):
-        return None
-    slots, changes = zip(*(usage.take(job.queued_us) for usage in usages), strict=True)
-    key_slot = slots[1] if job.key_hash else 0
-    job = replace(job, slot=slots[0], key_slot=key_slot, started_ms=now_ms())
-    return job, sum(changes, Change())
+async def admit(
+    rows: JobRows, limits: QueueLimits, jobs: Sequence[JobRecord]
+) -> tuple[list[JobRecord], Change]:
+    """Return those of some jobs that have room, with their slots, and what their commit compares and writes.
+
+    Earlier jobs get the room first.
+    """
+    if not is_counted(limits):
+        return list(jobs), Change()
+    hashes = {WHOLE_QUEUE, *(job.key_hash for job in jobs)}
+    usages = {each: Usage(rows, limits, each) for each in hashes}
+    await asyncio.gather(*(usage.read() for usage in usages.values()))
+    admitted = []
+    change = Change()
+    for job in jobs:
+        needed = [usages[WHOLE_QUEUE], usages[job.key_hash]] if job.key_hash else [usages[WHOLE_QUEUE]]
+        if all(usage.room > 0 for usage in needed):
+            slots, compares = zip(*(usage.take(job.queued_us) for usage in needed), strict=True)
+            key_slot = slots[1] if job.key_hash else 0
+            admitted.append(replace(job, slot=slots[0], key_slot=key_slot, started_ms=now_ms()))
+            change = sum(compares, change)
+    return admitted, sum((usage.store_starts() for usage in usages.values()), change)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 import json
-from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import cached_property, partial
@@ -291,8 +291,8 @@ class BaseContext:
         at_once: int | None,
         priority: int,
         key: str | None,
-    ) -> list[Child]:
-        """Return the children of `map`. With `at_once`, they are spread over that many groups."""
+    ) -> Iterator[Child]:
+        """Yield the children of `map`. With `at_once`, they are spread over that many groups."""
         self._require_definition(child)
         if not isinstance(data, Iterable) or isinstance(data, str | bytes | Mapping | set | frozenset):
             raise InvalidArgumentError(
@@ -305,12 +305,11 @@ class BaseContext:
         rules = self._job._rules_of(child)
         identity = pack((*job._run.calls.steps.identity, plain_name(name)))
         group_prefix = f"map {blake2b(identity, digest_size=12).hexdigest()}"
-        children = []
-        for index, item in enumerate(data):
+        # Another task may change a list while its items are encoded.
+        for index, item in enumerate(tuple(data) if isinstance(data, Sequence) else data):
             group = None if at_once is None else f"{group_prefix} {index % at_once}"
             child_name = f"{plain_name(name)}[{index}]"
-            children.append(job._new_child(child_name, rules, item, 0, priority, group, key))
-        return children
+            yield job._new_child(child_name, rules, item, 0, priority, group, key)
 
     def _child(
         self, name: str, child: Definition, data: object, priority: int, group: str | None, key: str | None
@@ -329,7 +328,7 @@ class BaseContext:
         ended = await self._job._call(name, children, timeout)
         return [
             child._result_shape.decode(raw, f"the result of child {it.name!r:.80}")
-            for it, raw in zip(children, ended, strict=True)
+            async for it, raw in self._job._run.in_turns(zip(children, ended, strict=True))
         ]
 
     # ---- messages and events

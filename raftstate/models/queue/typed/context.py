@@ -255,7 +255,8 @@ class AsyncJobContext(BaseContext):
             Exception: once all have ended, the error of the first item that has no result.
             WaitTimeoutError: they have not ended in time, and go on.
         """
-        children = self._children(name, child, data, at_once, priority, key)
+        encoding = self._children(name, child, data, at_once, priority, key)
+        children = [each async for each in self._job._run.in_turns(encoding)]
         return await self._call(name, child, children, timeout)
 
     @_call

@@ -127,7 +127,7 @@ class JobContext(BaseContext):
         key: str | None = None,
     ) -> list[Out]:
         """See `AsyncJobContext.map`."""
-        children = self._children(name, child, data, at_once, priority, key)
+        children = list(self._children(name, child, data, at_once, priority, key))
         return self._run(self._call(name, child, children, timeout))
 
     @_call
