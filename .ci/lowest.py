@@ -49,7 +49,7 @@ TESTS = (
     # grpclib
     "tests/client/test_sync_client.py::"
     "test_a_child_forked_in_a_coroutine_shares_no_connections_and_does_without_grpcio",
-    # typer, rich
+    # click, rich
     "tests/cli/test_commands.py",
     "tests/cli/test_dashes.py",
     # prometheus-client
@@ -93,8 +93,6 @@ for module in pkgutil.walk_packages(raftstate.__path__, "raftstate."):
     if not module.name.endswith("__main__") and not module.name.startswith("raftstate.integrations."):
         importlib.import_module(module.name)
 """
-OLD_TYPER_WARNING = "ignore:'click.:DeprecationWarning"
-"""Before 0.26, Typer imports names that Click has deprecated. Python hides this warning from users."""
 
 
 def constraints() -> str:
@@ -135,5 +133,5 @@ with tempfile.TemporaryDirectory() as name:
     run(*pip, "install", "--no-compile", "-c", "constraints.txt", *packages, folder=folder)
     run(python, "-c", IMPORT_ALL, folder=folder)
     run(python.with_name("raftstate"), "demo", folder=folder)
-    options = ("-q", "-p", "no:cacheprovider", "-W", OLD_TYPER_WARNING, "-m", "not slow and not prove")
+    options = ("-q", "-p", "no:cacheprovider", "-m", "not slow and not prove")
     run(python, "-m", "pytest", *options, *sys.argv[1:], *TESTS, folder=ROOT)

@@ -6,10 +6,9 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
-import typer
 from text_blocks import GENERATED, escaped, prose, table
 
-from raftstate.cli.app import app
+from raftstate.cli.app import TASKS, app
 
 SHARED_MIN = 20
 """An option that so many commands have in the same form is explained once, at the top."""
@@ -31,16 +30,12 @@ that ends with a line break is written as `$'...'`, which needs bash or zsh.
 
 def cli_page() -> str:
     """Return the page of all commands."""
-    commands = dict(_below("raftstate", typer.main.get_command(app)))
+    commands = dict(_below("raftstate", app))
     counts = Counter(row for command in commands.values() for row in _rows(command))
     shared = [row for row, count in counts.items() if count >= SHARED_MIN and row[0].startswith("`--")]
-    tasks: dict[str, list[tuple[str, str]]] = {}
-    for path, command in commands.items():
-        if path.count(" ") == 1:
-            link = f"[`{path.split()[1]}`](#{path.replace(' ', '-')})"
-            tasks.setdefault(command.rich_help_panel, []).append((link, _paragraphs(command.help)[0]))
     parts = ["# Commands", GENERATED, prose(ABOUT)]
-    for task, summaries in tasks.items():
+    for task, entries in TASKS.items():
+        summaries = [(f"[`{name}`](#raftstate-{name})", entry.summary) for name, entry in entries.items()]
         parts += [f"**{task}**", table(("command", "what it does"), summaries)]
     parts += ["## Common options", table(("option", "meaning"), shared), *map(prose, NOTES)]
     for path, command in commands.items():
@@ -71,8 +66,7 @@ def _section(path: str, command: Any, shared: list[tuple[str, str]]) -> Iterator
 
 
 def _paragraphs(text: str | None) -> list[str]:
-    # The help has brackets escaped for the terminal's markup.
-    return [escaped(prose(each.replace("\\[", "["))) for each in (text or "").split("\n\n") if each.strip()]
+    return [escaped(prose(each)) for each in (text or "").split("\n\n") if each.strip()]
 
 
 def _usage(argument: Any) -> str:
@@ -85,7 +79,7 @@ def _rows(command: Any) -> list[tuple[str, str]]:
     return [
         (_name(each), _meaning(each).replace("|", r"\|"))
         for each in command.params
-        if not each.hidden and "completion" not in each.name
+        if not getattr(each, "hidden", False)
     ]
 
 
@@ -99,12 +93,14 @@ def _name(parameter: Any) -> str:
 
 def _meaning(parameter: Any) -> str:
     parts = _paragraphs(parameter.help)
-    default = getattr(parameter.default, "value", parameter.default)
+    if parameter.param_type_name == "argument":
+        return " ".join(parts)
+    default = parameter.to_info_dict()["default"]
     if isinstance(parameter.show_default, str):
         parts.append(f"Default: {escaped(parameter.show_default)}.")
     elif parameter.show_default and default not in (None, "", (), []) and not isinstance(default, bool):
         parts.append(f"Default: `{default}`.")
-    if parameter.required and parameter.param_type_name == "option":
+    if parameter.required:
         parts.append("Required.")
     if parameter.envvar:
         parts.append(f"Environment: `{parameter.envvar}`.")

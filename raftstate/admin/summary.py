@@ -32,6 +32,12 @@ class Summary(NamedTuple):
     sentence: str
 
 
+def without_guesses(nodes: list[NodeStatus]) -> list[NodeStatus]:
+    """Leave out addresses of the default URL that don't answer, unless they belong to a member."""
+    members = {member.client_address for node in nodes for member in node.members}
+    return [node for node in nodes if not node.error or node.endpoint in members]
+
+
 def summary(nodes: Sequence[NodeStatus]) -> Summary:
     """Return the verdict on a cluster, given the statuses of its nodes."""
     # A URL may name one node by two addresses.

@@ -61,11 +61,7 @@ def _run() -> int:
             if isinstance(stream, io.TextIOWrapper):
                 stream.reconfigure(encoding="utf-8", errors="backslashreplace")
     try:
-        # Import inside the block, so that interrupts and errors during loading are handled, too.
-        from raftstate.cli.app import app
-
-        # On Windows, Typer would replace a key or a value such as * or ~ by the names of files.
-        app(prog_name="raftstate", windows_expand_args=False)
+        return _run_command()
     except SystemExit as ended:
         if isinstance(ended.code, int):
             return ended.code
@@ -73,6 +69,30 @@ def _run() -> int:
     except RaftstateError as error:
         _print(error.message)
         return exit_code(error)
+
+
+def _run_command() -> int:
+    """Parse the command line, and run it. Click's own `main` would report Ctrl-C as a failure, and on Windows
+    replace a key or a value such as * or ~ by the names of files.
+    """
+    import click
+
+    from raftstate.cli.app import app
+
+    try:
+        with app.make_context("raftstate", sys.argv[1:]) as context:
+            app.invoke(context)
+    except click.exceptions.Exit as ended:
+        return ended.exit_code
+    except click.Abort:  # Ctrl-C or the end of the input, at a question
+        _print("aborted")
+        return EXIT_FAILED
+    except click.exceptions.NoArgsIsHelpError as error:
+        error.show()
+        return error.exit_code
+    except click.UsageError as error:  # it may quote a URL that lacks its --url
+        click.UsageError(as_entry(hide_secrets(error.format_message())), error.ctx).show()
+        return error.exit_code
     return 0
 
 

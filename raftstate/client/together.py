@@ -47,7 +47,6 @@ from raftstate.errors import (
     RaftstateError,
     ResourceExhaustedError,
 )
-from raftstate.models.base import records
 from raftstate.models.base.scan import delete_in_batches
 from raftstate.pb.v1 import txn_pb2
 from raftstate.protocol import limits, wrapped_keys
@@ -523,6 +522,8 @@ class AsyncTogether(ModelCalls):
         return not has_shrunk and await self._commit_with()
 
     async def _commit_with(self, *guards: Compare) -> bool:
+        from raftstate.models.base import records  # it loads the codec, which keys don't need
+
         # Deleting a mark that is in use could make its commit run twice, so both clocks must agree to that.
         today, oldest = (ms(self._client) // _DAY_MS for ms in (records.later_ms, records.earlier_ms))
         free = _free_marks.setdefault(self._client, [])

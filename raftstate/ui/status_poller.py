@@ -12,8 +12,9 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from raftstate.admin.doctor.cluster import Look, without_guesses
+from raftstate.admin.doctor.cluster import Look
 from raftstate.admin.follower_lag import highest_lag_ms
+from raftstate.admin.summary import without_guesses
 from raftstate.client import AsyncClient, NodeStatus
 from raftstate.errors import InvalidArgumentError, RaftstateError
 from raftstate.models.base.records import now_ms

@@ -74,9 +74,11 @@ def test_the_error_about_an_unknown_option_explains_two_dashes(
     run: Run, client: FakeClient, line: str, unknown: str, way: str
 ) -> None:
     code, out, err = run(*line.split())
-    told = " ".join(err.replace("│", " ").split())
+    told = " ".join(err.split())
     assert (code, out) == (2, b"")
-    assert re.search(rf"No such option:? '?{unknown}'?\. If it is an argument, put -- before", told)
+    assert re.search(
+        rf"No such option '{unknown}'\.( Did you mean .*)? If it is an argument, put -- before", told
+    )
     assert way in told
 
 

@@ -69,7 +69,7 @@ def test_a_public_file_of_another_user_is_refused(tmp_path: Path, monkeypatch: p
 
 
 def test_an_access_token_lasts_in_a_private_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("typer.get_app_dir", lambda name: str(tmp_path / name))
+    monkeypatch.setattr("click.get_app_dir", lambda name: str(tmp_path / name))
     token = access_token("ui")
     assert (access_token("ui"), mode(token.file), mode(token.file.parent)) == (token, 0o600, 0o700)
     token.file.write_text("")  # as after a crash
@@ -81,6 +81,6 @@ def test_an_access_token_lasts_in_a_private_file(tmp_path: Path, monkeypatch: py
     token.file.write_text("short\n")
     with pytest.raises(FailedPreconditionError, match="holds no token"):
         access_token("ui")
-    monkeypatch.setattr("typer.get_app_dir", lambda name: str(token.file / name))
+    monkeypatch.setattr("click.get_app_dir", lambda name: str(token.file / name))
     with pytest.raises(FailedPreconditionError, match="can't keep the access token"):
         access_token("ui")

@@ -7,7 +7,6 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-import typer
 
 import raftstate
 from raftstate.cli.app import app
@@ -123,11 +122,9 @@ def check(shown: str, what: str) -> None:
 
 
 def test_every_command_of_the_models_is_tried() -> None:
-    root = typer.main.get_command(app)
-    context = typer.Context(root)
     for model in ("workflow", "thread", "conversation", "agent", "queue", "session", "memory"):
         tried = {words[1] for words in map(str.split, SHOWING) if words[0] == model}
-        assert tried == set(root.get_command(context, model).list_commands(context)), model
+        assert tried == set(app.get_command(None, model).commands), model
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@ longer."""
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Callable
 from typing import NamedTuple
@@ -26,6 +27,8 @@ Run = Callable[..., Result]
 @pytest.fixture
 def run(monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[bytes]) -> Run:
     """Return a function that runs the `raftstate` command with the given arguments."""
+
+    monkeypatch.setattr(gc, "freeze", lambda: None)  # the garbage of other tests must still be collected
 
     def run_command(*arguments: object) -> Result:
         monkeypatch.setattr(sys, "argv", ["raftstate", *map(str, arguments)])

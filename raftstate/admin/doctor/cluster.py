@@ -229,12 +229,6 @@ def ask(client: Client, now_ms: Callable[[], int]) -> Look:
     return Look(nodes, asked, now_ms())
 
 
-def without_guesses(nodes: list[NodeStatus]) -> list[NodeStatus]:
-    """Leave out addresses of the default URL that don't answer, unless they belong to a member."""
-    members = {member.client_address for node in nodes for member in node.members}
-    return [node for node in nodes if not node.error or node.endpoint in members]
-
-
 def judge(answers: Look) -> Iterator[Finding]:
     """Evaluate the nodes' answers."""
     nodes_up = [node for node in answers.nodes if not node.error]

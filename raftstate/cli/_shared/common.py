@@ -19,11 +19,12 @@ from datetime import datetime
 from types import FrameType
 from typing import TYPE_CHECKING, Annotated, Any
 
+import click
 import msgspec
-import typer
 
 from raftstate._util.text import as_entry, as_line, without_controls
 from raftstate.cli._shared.dashes import START
+from raftstate.cli._shared.parameters import Option
 from raftstate.errors import InvalidArgumentError
 
 if TYPE_CHECKING:
@@ -33,18 +34,11 @@ if TYPE_CHECKING:
 
     from raftstate.client import KeyValue
 
-JsonOption = Annotated[bool, typer.Option("--json", help="Print only JSON to stdout.")]
+JsonOption = Annotated[bool, Option("--json", help="Print only JSON to stdout.")]
 
 
 PROGRESS_S = 2.0
 _TABLE_WIDTH_MAX = 1_000
-
-
-def group(name: str, help: str) -> typer.Typer:
-    """Return the app of a command with subcommands."""
-    return typer.Typer(
-        name=name, help=help, no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False
-    )
 
 
 def program() -> str:
@@ -137,7 +131,7 @@ class ProgressPrinter:
     def __call__(self, text: str) -> None:
         if time.monotonic() >= self._next_s:
             self._next_s = time.monotonic() + PROGRESS_S
-            typer.echo(as_line(text), err=True)
+            click.echo(as_line(text), err=True)
 
 
 def reader_has_gone() -> bool:
@@ -168,7 +162,7 @@ def print_traceback(traceback: str | None) -> None:
 
 def tell(text: str) -> None:
     """Print a note or a warning to stderr, after the program's name."""
-    typer.echo(f"raftstate: {as_entry(text)}", err=True)
+    click.echo(f"raftstate: {as_entry(text)}", err=True)
 
 
 def print_json(value: object) -> None:

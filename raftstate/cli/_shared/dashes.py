@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from typer.core import TyperCommand
+import click
 
 _NUMBER = re.compile(r"-\.?\d")
 """The beginning of a negative number. No option begins like this."""
@@ -19,12 +19,10 @@ START = "\0"
 """The value of --prefix if none was given: START is the prefix. No argument can contain this character."""
 
 
-class Command(TyperCommand):
+class Command(click.Command):
     """A command that accepts negative numbers as keys, values and other arguments."""
 
-    # Contexts, parameters and errors have types of Typer's own parser, which others can't import.
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the command line."""
         if any(param.name == "start" for param in self._parameters(ctx, "argument")):
             args = list(self._with_prefix(ctx, args))
@@ -34,17 +32,18 @@ class Command(TyperCommand):
             return super().parse_args(ctx, args)
         try:
             return super().parse_args(ctx, unknown[:1])
-        except Exception as error:
+        except click.UsageError as error:
             params = self._parameters(ctx, "argument")
             arguments = [each.name.upper() for each in [one for one in params if one.required] or params]
-            if arguments and hasattr(error, "message"):
-                error.message = error.message.removesuffix(".") + (
-                    ". If it is an argument, put -- before the first argument and after all options:"
-                    f" {ctx.command_path} -- {' '.join(arguments)}"
-                )
-            raise
+            if not arguments:
+                raise
+            raise click.UsageError(
+                f"{error.format_message()} If it is an argument, put -- before the first argument and after"
+                f" all options: {ctx.command_path} -- {' '.join(arguments)}",
+                ctx,
+            ) from None
 
-    def _unknown_options(self, ctx: Any, args: list[str]) -> Iterator[str]:
+    def _unknown_options(self, ctx: click.Context, args: list[str]) -> Iterator[str]:
         """Yield arguments that look like options but are unknown to this command."""
         takes_value = self._takes_value(ctx)
         rest = iter(args)
@@ -58,7 +57,7 @@ class Command(TyperCommand):
             elif word.startswith("-") and word != "-":
                 yield word
 
-    def _with_prefix(self, ctx: Any, args: list[str]) -> Iterator[str]:
+    def _with_prefix(self, ctx: click.Context, args: list[str]) -> Iterator[str]:
         """Yield the arguments, with a value for a --prefix that has none."""
         options = {"--", *self._takes_value(ctx)}
         arguments_at = args.index("--") if "--" in args else len(args)
@@ -67,7 +66,7 @@ class Command(TyperCommand):
             is_bare = word == "--prefix" and at < arguments_at and after.partition("=")[0] in options
             yield f"--prefix={START}" if is_bare else word
 
-    def _takes_value(self, ctx: Any) -> dict[str, bool]:
+    def _takes_value(self, ctx: click.Context) -> dict[str, bool]:
         """Return whether each option takes a value, by its names."""
         return {
             name: not option.is_flag
@@ -75,5 +74,5 @@ class Command(TyperCommand):
             for name in (*option.opts, *option.secondary_opts)
         }
 
-    def _parameters(self, ctx: Any, kind: str) -> list[Any]:
+    def _parameters(self, ctx: click.Context, kind: str) -> list[Any]:
         return [param for param in self.get_params(ctx) if param.param_type_name == kind]

@@ -10,18 +10,18 @@ import time
 from collections.abc import Iterator
 from typing import Annotated
 
-import typer
 from prometheus_client import CollectorRegistry, generate_latest, start_http_server
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from raftstate._util.address import split_address
 from raftstate.cli._shared.common import interrupted_once, printable, tell, write_out
+from raftstate.cli._shared.parameters import Option
 from raftstate.errors import ListenError
 
 ListenOption = Annotated[
     str | None,
-    typer.Option(
+    Option(
         metavar="HOST:PORT",
         help="Serve them here over HTTP, to everybody who reaches the port, until interrupted.",
         show_default="print them once",

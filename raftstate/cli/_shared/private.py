@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-import typer
+import click
 
 from raftstate._util.permissions import make_folder, opener
 from raftstate.errors import FailedPreconditionError
@@ -51,7 +51,7 @@ def access_token(server: str) -> AccessToken:
 
     Raises `FailedPreconditionError` if its file can't be made, is damaged, or is open to others.
     """
-    file = Path(typer.get_app_dir("raftstate")) / f"{server}-token"
+    file = Path(click.get_app_dir("raftstate")) / f"{server}-token"
     try:
         if not (file.exists() and file.stat().st_size):
             make_folder(file.parent)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Annotated
 
-import typer
+import click
 
 from raftstate._connect import connect
 from raftstate._util.address import hide_secrets
@@ -25,6 +25,7 @@ from raftstate.cli._shared.common import (
     print_lines,
     print_table,
 )
+from raftstate.cli._shared.parameters import Option
 from raftstate.client import Client
 from raftstate.client.connection.engine import EMBEDDED, SQLITE, engine_of
 from raftstate.client.connection.url import endpoints_of
@@ -39,9 +40,8 @@ _POLL_S = 1.0
 
 UrlOption = Annotated[
     str | None,
-    typer.Option(
+    Option(
         envvar="RAFTSTATE_URL",
-        # Typer cuts off a word that is wider than its narrow column.
         help="The store: embedded:DIR, sqlite:///FILE, postgresql://..., etcd://NODES, or raftstate://NODES"
         " for a cluster. NODES is host:port, or several with commas. A cluster needs only NODES. Add"
         " ?cluster=ID to ignore other clusters' nodes (`raftstate status` shows the id). Add ?tls=DIR or set"
@@ -50,10 +50,10 @@ UrlOption = Annotated[
     ),
 ]
 TimeoutOption = Annotated[
-    float, typer.Option(min=0.001, max=TIMEOUT_S_MAX, help="Seconds to wait for each request.")
+    float, Option(min=0.001, max=TIMEOUT_S_MAX, help="Seconds to wait for each request.")
 ]
 RevisionOption = Annotated[
-    int | None, typer.Option(min=1, help="Read as of this revision.", show_default="the latest")
+    int | None, Option(min=1, help="Read as of this revision.", show_default="the latest")
 ]
 
 
@@ -77,7 +77,7 @@ class ClusterOptions:
         client = connect(self.url, timeout=self.timeout)
         if place:
             # Say it on stderr: otherwise a mistyped directory looks like a store without the requested key.
-            typer.echo(f"{place} was empty, so a new store begins there", err=True)
+            click.echo(f"{place} was empty, so a new store begins there", err=True)
         return client
 
     @contextmanager
@@ -90,7 +90,7 @@ class ClusterOptions:
         if waits:
             self.wait_for_store()
         elif place := missing_store(self.url):
-            typer.echo(f"{place} has no store yet, so this shows an empty one", err=True)
+            click.echo(f"{place} has no store yet, so this shows an empty one", err=True)
             with self._empty_store() as client:
                 allow_making(client._async, False)
                 yield client
@@ -116,7 +116,7 @@ class ClusterOptions:
         """Wait until a program has made the store. Return whether that was necessary."""
         place = missing_store(self.url)
         if place:
-            typer.echo(f"{place} has no store yet; waiting for a program to make it", err=True)
+            click.echo(f"{place} has no store yet; waiting for a program to make it", err=True)
             while missing_store(self.url):
                 time.sleep(_POLL_S)
         return bool(place)
@@ -140,7 +140,7 @@ class ClusterOptions:
         if table.rows:
             print_table(table)
         elif not self.json and sys.stdout.isatty():
-            typer.echo("nothing to list")
+            click.echo("nothing to list")
 
     def report(self, fields: object, readable: str | list[str] | Table) -> None:
         """Print a result: `fields` with --json, else a line, several lines or a table."""

@@ -11,7 +11,8 @@ from functools import partial
 from math import inf
 from typing import Annotated, Any
 
-import typer
+import click
+from click.exceptions import Exit
 
 from raftstate._connect import connect_async
 from raftstate._util.shell import quoted
@@ -34,6 +35,7 @@ from raftstate.cli._shared.common import (
     program,
     tell,
 )
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client.runtime.event_loops import runner_for
 from raftstate.errors import DataLossError, InvalidArgumentError, OutOfRangeError, RaftstateError
@@ -48,7 +50,7 @@ _STOP_SIGNALS = () if sys.platform == "win32" else (signal.SIGINT, signal.SIGTER
 
 MachineIdentityOption = Annotated[
     bool,
-    typer.Option(
+    Option(
         "--machine-identity",
         help="For a bucket: if the environment has no credentials, use those that the cloud gives this"
         " machine, from its metadata service.",
@@ -58,14 +60,14 @@ MachineIdentityOption = Annotated[
 
 def backup(
     options: ClusterOptions,
-    to: Annotated[str, typer.Argument(metavar="TO|list|verify")],
-    place: Annotated[str | None, typer.Argument(metavar="FROM")] = None,
-    every: Annotated[str | None, typer.Option(metavar="TIME", show_default="once")] = None,
+    to: Annotated[str, Argument(metavar="TO|list|verify")],
+    place: Annotated[str | None, Argument(metavar="FROM")] = None,
+    every: Annotated[str | None, Option(metavar="TIME", show_default="once")] = None,
     follow: bool = False,
-    keep: Annotated[int | None, typer.Option(min=1, show_default="all")] = None,
+    keep: Annotated[int | None, Option(min=1, show_default="all")] = None,
     full: bool = False,
-    full_every: Annotated[str | None, typer.Option(metavar="TIME", show_default="when needed")] = None,
-    with_users: Annotated[bool, typer.Option("--with-users/--open")] = True,
+    full_every: Annotated[str | None, Option(metavar="TIME", show_default="when needed")] = None,
+    with_users: Annotated[bool, Option("--with-users/--open")] = True,
     machine_identity: MachineIdentityOption = False,
 ) -> None:
     """Back up a store's data while it runs.
@@ -188,7 +190,7 @@ def _recording_failure(to: str, options: ClusterOptions, runner: asyncio.Runner)
     """If the backup in this context fails, note that in the cluster. Its nodes export it for an alert."""
     try:
         yield
-    except (typer.Exit, PlaceInUseError):  # interrupted, or left to the backup that is running
+    except (Exit, PlaceInUseError):  # interrupted, or left to the backup that is running
         raise
     except Exception as error:
         with suppress(RaftstateError):  # if the cluster can't be told, the first error still matters more
@@ -270,7 +272,7 @@ def _run_backups(
                 f" {program()} backup list {quoted(files.name)}"
             )
         if every_s is None:
-            raise typer.Exit(EXIT_INTERRUPTED) from None
+            raise Exit(EXIT_INTERRUPTED) from None
 
 
 def _report(files: Files, chain: Chain, removed: int, *, json: bool) -> None:
@@ -279,7 +281,7 @@ def _report(files: Files, chain: Chain, removed: int, *, json: bool) -> None:
         print_json({"place": files.name, **_fields(chain), "removed": removed})
         return
     stored = sum(part.bytes for part in chain.parts)
-    typer.echo(
+    click.echo(
         f"stored revision {point.revision:,} in {files.name}, with all changes since"
         f" {chain.base_revision:,}: {size_text(stored)}"
     )
@@ -321,7 +323,7 @@ def _list(catalog: Catalog, *, json: bool) -> None:
         print_json({"cluster_id": f"{cluster_id:016x}", "chains": listed})
         return
     if not chains:
-        typer.echo(f"no backup in {catalog.files.name} is finished yet")
+        click.echo(f"no backup in {catalog.files.name} is finished yet")
         return
     numbers = ("revision", "restores from", "size so far")
     table = new_table("backup", *numbers, right=numbers)
@@ -342,15 +344,15 @@ def _verify(catalog: Catalog, *, json: bool) -> None:
         print_json({"ok": not problems, "problems": problems, "chains": [_fields(chain) for chain in chains]})
     else:
         for chain in chains:
-            typer.echo(f"read     revisions {chain.base_revision:,} to {chain.last:,}")
+            click.echo(f"read     revisions {chain.base_revision:,} to {chain.last:,}")
         for problem in problems:
-            typer.echo(f"DAMAGE   {problem}")
+            click.echo(f"DAMAGE   {problem}")
         if not problems:
-            typer.echo("no damage found")
+            click.echo("no damage found")
         elif not any(PLACE_LOST in problem for problem in problems):
-            typer.echo(_remedy(catalog, chains, damaged))
+            click.echo(_remedy(catalog, chains, damaged))
     if problems:
-        raise typer.Exit(1)
+        raise Exit(1)
 
 
 def _remedy(catalog: Catalog, chains: list[Chain], damaged: list[Chain]) -> str:

@@ -7,28 +7,29 @@ import re
 from pathlib import Path
 from typing import Annotated
 
-import typer
+import click
 
 from raftstate._util.address import NAME_FORM, NAME_PATTERN
 from raftstate._util.tls import CA_FILE
-from raftstate.cli._shared.common import group
+from raftstate.cli._shared.group import Group
+from raftstate.cli._shared.parameters import Option
 from raftstate.errors import ConfigError, FailedPreconditionError
 
 CA_KEY_FILE = "ca.key"
 CA_DAYS = 3_650
 DAYS = 365
 
-app = group("certs", "Make certificates for TLS.")
+app = Group("certs", "Make certificates for TLS.")
 
 FolderOption = Annotated[
-    Path, typer.Option("--dir", help="The directory of the CA, with a folder for each certificate.")
+    Path, Option("--dir", help="The directory of the CA, with a folder for each certificate.")
 ]
 
 
-@app.command()
+@app.add()
 def init(
     folder: FolderOption = Path("certs"),
-    days: Annotated[int, typer.Option(min=1)] = CA_DAYS,
+    days: Annotated[int, Option(min=1)] = CA_DAYS,
 ) -> None:
     """Make a certificate authority (CA): DIR/ca.crt, and DIR/ca.key, which stays here.
 
@@ -46,17 +47,17 @@ def init(
     from raftstate.cli.cluster.make_certificates import make_authority
 
     end = make_authority(folder, days)
-    typer.echo(
+    click.echo(
         f"a new CA, valid until {end:%Y-%m-%d}: {folder / CA_FILE}; keep {folder / CA_KEY_FILE} to yourself"
     )
 
 
-@app.command()
+@app.add()
 def issue(
     name: str,
     host: list[str] | None = None,
     folder: FolderOption = Path("certs"),
-    days: Annotated[int, typer.Option(min=1)] = DAYS,
+    days: Annotated[int, Option(min=1)] = DAYS,
     web: bool = False,
 ) -> None:
     """Make a certificate: the folder DIR/NAME with ca.crt, tls.crt and tls.key. Copy it as a whole.
@@ -80,4 +81,4 @@ def issue(
 
     end = make_certificate(folder, name, host or (), days, is_for_web=web)
     what = f"for {', '.join(host)}" if host else "of a client"
-    typer.echo(f"a certificate {what}, valid until {end:%Y-%m-%d}: {folder / name}")
+    click.echo(f"a certificate {what}, valid until {end:%Y-%m-%d}: {folder / name}")

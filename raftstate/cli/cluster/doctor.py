@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Annotated
 
-import typer
+from click.exceptions import Exit
 from rich.markup import escape
 from rich.table import Table
 
@@ -16,6 +16,7 @@ from raftstate._util.text import as_line
 from raftstate.admin.doctor import cluster, disk, master_keys
 from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed, note
 from raftstate.cli._shared.common import JsonOption, console, print_json, print_text
+from raftstate.cli._shared.parameters import Option
 from raftstate.cli._shared.remote import TimeoutOption
 from raftstate.client.connection.postgres_url import SCHEME
 from raftstate.client.connection.url import SQLITE_SCHEME
@@ -38,7 +39,7 @@ def doctor(
     config: Path | None = None,
     url: Annotated[
         str | None,
-        typer.Option(envvar="RAFTSTATE_URL", show_default="the members in the settings, if any answers"),
+        Option(envvar="RAFTSTATE_URL", show_default="the members in the settings, if any answers"),
     ] = None,
     timeout: TimeoutOption = TIMEOUT_S_DEFAULT,
     json: JsonOption = False,
@@ -70,7 +71,7 @@ def doctor(
     else:
         _show(findings)
     if failures:
-        raise typer.Exit(1)
+        raise Exit(1)
 
 
 def _diagnose(data: Path | None, config: Path | None, url: str | None, timeout_s: float) -> Iterator[Finding]:

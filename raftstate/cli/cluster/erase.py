@@ -7,10 +7,11 @@ import time
 from typing import Annotated
 
 import msgspec
-import typer
+from click.exceptions import Exit
 
 from raftstate.admin.units import size_text
 from raftstate.cli._shared.common import print_json, print_text, raw_argument
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client, MemberErase, NodeStatus
 from raftstate.client.connection.engine import POSTGRES, engine_of, require_history
@@ -24,10 +25,10 @@ _UNUSED_PREFIX = "raftstate/erase/"
 
 def erase(
     options: ClusterOptions,
-    key: Annotated[str | None, typer.Argument(show_default=False)] = None,
+    key: Annotated[str | None, Argument()] = None,
     wait: bool = False,
     keep_other_history: bool = False,
-    progress: Annotated[int | None, typer.Option(min=1, metavar="INDEX", show_default=False)] = None,
+    progress: Annotated[int | None, Option(min=1, metavar="INDEX")] = None,
     history: bool = False,
 ) -> None:
     """Delete KEY and its history for good, from every file of every member.
@@ -86,7 +87,7 @@ def erase(
     if options.json:
         print_json({**fields, "members": msgspec.to_builtins(members)})
     if any(member.state != "done" for member in members):
-        raise typer.Exit(1)
+        raise Exit(1)
 
 
 def members_after_erase(client: Client, index: int, *, wait: bool, json: bool) -> list[MemberErase]:
@@ -107,7 +108,7 @@ def members_after_erase(client: Client, index: int, *, wait: bool, json: bool) -
 
 def defragment(
     options: ClusterOptions,
-    node: Annotated[str | None, typer.Argument(show_default="all members in turn, the leader last")] = None,
+    node: Annotated[str | None, Argument(show_default="all members in turn, the leader last")] = None,
 ) -> None:
     """Rewrite a node's state files without their unused space. The node keeps serving.
 

@@ -8,8 +8,9 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Annotated
 
+import click
 import msgspec
-import typer
+from click.exceptions import Exit
 from rich.text import Text
 
 from raftstate._util.sync_wrapper import SyncIterator
@@ -18,13 +19,14 @@ from raftstate.cli._shared.common import (
     JsonOption,
     ProgressPrinter,
     cell,
-    group,
     new_table,
     print_json,
     print_lines,
     print_table,
     printable,
 )
+from raftstate.cli._shared.group import Group
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.private import make_stdout_private
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.cluster.erase import members_after_erase
@@ -40,7 +42,7 @@ from raftstate.models.memory.rows import KIND as MEMORY
 from raftstate.protocol.escapes import escaped
 from raftstate.protocol.sealed import checked_owner
 
-app = group(
+app = Group(
     "keys",
     "Encrypt a store, rotate its keys, and forget owners. The master keys come from RAFTSTATE_KEYS, or from"
     " the file that RAFTSTATE_KEYS_FILE names.",
@@ -68,9 +70,9 @@ def _with_keys(options: ClusterOptions, *, reads: bool = False) -> Iterator[tupl
         yield client, client._async
 
 
-@app.command()
+@app.add()
 def new(
-    name: Annotated[str | None, typer.Argument(show_default="today's date")] = None, json: JsonOption = False
+    name: Annotated[str | None, Argument(show_default="today's date")] = None, json: JsonOption = False
 ) -> None:
     """Print a new master key, as NAME:TEXT. This needs no store.
 
@@ -85,7 +87,7 @@ def new(
         print_lines(key)
 
 
-@app.command()
+@app.add()
 def init(options: ClusterOptions, move: bool = False, wait: bool = False) -> None:
     """Give a store its keys. An empty store is then encrypted.
 
@@ -129,8 +131,8 @@ def init(options: ClusterOptions, move: bool = False, wait: bool = False) -> Non
         _print_rewrite(options, client, fields, text, index, wait)
 
 
-@app.command()
-def add(options: ClusterOptions, owner: Annotated[str, typer.Argument(show_default=False)]) -> None:
+@app.add()
+def add(options: ClusterOptions, owner: str) -> None:
     """Give OWNER a key now, and print the right that covers the owner's memories.
 
     Normally a program makes the key at the owner's first write. Use this command if the program's role
@@ -148,10 +150,10 @@ def add(options: ClusterOptions, owner: Annotated[str, typer.Argument(show_defau
     )
 
 
-@app.command()
+@app.add()
 def rotate(
     options: ClusterOptions,
-    to: Annotated[str, typer.Option(metavar="NAME", show_default=False)],
+    to: Annotated[str, Option(metavar="NAME", show_default=False)],
 ) -> None:
     """Encrypt all keys with another master key, and give each owner a new secret for new values.
 
@@ -174,7 +176,7 @@ def rotate(
     )
 
 
-@app.command()
+@app.add()
 def rewrite(options: ClusterOptions, wait: bool = False) -> None:
     """After a rotation, write all values again under the new secrets, and erase the store's history.
 
@@ -194,10 +196,8 @@ def rewrite(options: ClusterOptions, wait: bool = False) -> None:
         _print_rewrite(options, client, fields, text, index, wait)
 
 
-@app.command("list")
-def list_keys(
-    options: ClusterOptions, owner: Annotated[str | None, typer.Option(show_default=False)] = None
-) -> None:
+@app.add("list")
+def list_keys(options: ClusterOptions, owner: str | None = None) -> None:
     """List the keys of the store and its owners, and the forgotten ones. With --json, one object per line.
 
     Args:
@@ -219,13 +219,13 @@ def list_keys(
     if table.rows:
         print_table(table)
     if phase != "encrypted":
-        typer.echo(_NEXT_STEP[phase], err=True)
+        click.echo(_NEXT_STEP[phase], err=True)
 
 
-@app.command()
+@app.add()
 def forget(
     options: ClusterOptions,
-    owner: Annotated[str, typer.Argument(show_default=False)],
+    owner: str,
     no_sweep: bool = False,
     wait: bool = False,
     plain: bool = False,
@@ -261,7 +261,7 @@ def forget(
             return
         if not done.index:
             options.report(fields, f"{owner!r} never had a key; `raftstate keys list` shows all owners")
-            raise typer.Exit(1)
+            raise Exit(1)
         text = f"{owner!r} is forgotten{'' if done.had_key else ' already'}; deleted {done.rows:,} rows"
         if engine_of(client.endpoints) is POSTGRES:
             options.report(fields, f"{text}. The key stays with {_REMAINING_COPIES[POSTGRES]}")

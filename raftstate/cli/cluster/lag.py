@@ -5,11 +5,12 @@ from __future__ import annotations
 from functools import partial
 from typing import Annotated, Any
 
-import typer
+import click
 
 from raftstate.admin.follower_lag import lag_text
 from raftstate.admin.measured_lag import PREFIX, measure_lag
 from raftstate.cli._shared.common import ProgressPrinter, cell, interrupted_once, new_table, print_text
+from raftstate.cli._shared.parameters import Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client.connection.engine import CLUSTER, engine_of
 from raftstate.client.connection.url import endpoints_of
@@ -23,10 +24,10 @@ _TOO_FAST = "This machine or the cluster can't keep up, so the times include a b
 
 def lag(
     options: ClusterOptions,
-    rate: Annotated[int, typer.Option(min=0, max=100_000)] = 200,
-    seconds: Annotated[int, typer.Option(min=1, max=600)] = 10,
+    rate: Annotated[int, Option(min=0, max=100_000)] = 200,
+    seconds: Annotated[int, Option(min=1, max=600)] = 10,
     prefix: str = PREFIX,
-    max_lag_ms: Annotated[int, typer.Option(min=1, max=LAG_MS_MAX)] = MAX_LAG_MS_DEFAULT,
+    max_lag_ms: Annotated[int, Option(min=1, max=LAG_MS_MAX)] = MAX_LAG_MS_DEFAULT,
 ) -> None:
     """Measure how soon each node shows a write, under a load that you choose.
 
@@ -65,7 +66,7 @@ def lag(
             seconds=seconds,
             prefix=prefix,
             max_lag_ms=max_lag_ms,
-            announce=partial(typer.echo, err=True),
+            announce=partial(click.echo, err=True),
             progress=ProgressPrinter(),
         )
     problems = [f"{node['name']} was not measured: {node['error']}" for node in nodes if node["error"]]

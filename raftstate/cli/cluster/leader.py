@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import typer
-
 from raftstate.cli._shared.common import is_number
+from raftstate.cli._shared.parameters import Argument
 from raftstate.cli._shared.remote import ClusterOptions
 
 
 def transfer_leader(
     options: ClusterOptions,
-    target: Annotated[str | None, typer.Argument(show_default="the nearest up-to-date one")] = None,
+    target: Annotated[str | None, Argument(show_default="the nearest up-to-date one")] = None,
 ) -> None:
     """Hand leadership to another voter.
 

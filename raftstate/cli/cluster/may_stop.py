@@ -5,10 +5,11 @@ from __future__ import annotations
 import time
 from typing import Annotated
 
-import typer
+from click.exceptions import Exit
 
 from raftstate.admin.spare_voters import BEHIND_MS, Spare, spare_voters
 from raftstate.cli._shared.common import tell
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client, NodeStatus
 from raftstate.client.connection.engine import engine_of
@@ -24,8 +25,8 @@ _POLL_S = 0.25
 
 def may_stop(
     options: ClusterOptions,
-    name: Annotated[str | None, typer.Argument(show_default="any one member")] = None,
-    wait: Annotated[float, typer.Option(min=0)] = 3_600,
+    name: Annotated[str | None, Argument(show_default="any one member")] = None,
+    wait: Annotated[float, Option(min=0)] = 3_600,
 ) -> None:
     """Wait until a node may stop without stopping the writes. Run it before each restart of an upgrade.
 
@@ -44,7 +45,7 @@ def may_stop(
     who = name or "one node"
     sentence = f"{who} may stop" if is_allowed else f"{name or 'a voter'} may not stop: {spare.reasons}"
     options.report({"may_stop": is_allowed, "summary": sentence, "down": spare.down}, sentence)
-    raise typer.Exit(0 if is_allowed else 1)
+    raise Exit(0 if is_allowed else 1)
 
 
 def _wait(client: Client, name: str | None, wait_s: float) -> tuple[bool, Spare]:

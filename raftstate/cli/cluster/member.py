@@ -10,15 +10,17 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
+import click
 import msgspec
-import typer
 
 from raftstate._connect import certificates_for
 from raftstate._util.address import is_loopback, is_wildcard, join_address, split_address
 from raftstate._util.permissions import make_folder, require_access
 from raftstate._util.port_check import is_elsewhere
 from raftstate.admin.joiner_folder import write_joiner
-from raftstate.cli._shared.common import group, new_table, print_json, program
+from raftstate.cli._shared.common import new_table, print_json, program
+from raftstate.cli._shared.group import Group
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import MemberAdded, MemberList, MemberStatus
 from raftstate.client.connection.url import parse_url
@@ -33,17 +35,17 @@ _NODE_SPECIFIC = ("name", "join", "advertise", "advertise_peer")
 """Settings that a new node doesn't share with others."""
 _STATES: dict[object, str] = {"replicate": "ok", "probe": "catching up", "snapshot": "gets a snapshot"}
 
-app = group(
+app = Group(
     "member",
     "Show and change the cluster's members.\n\n"
     "Only one change runs at a time, and each command returns when its change is committed. Exit code 1 means"
     " that the change was refused. Exit code 3 means that its outcome is unknown; `member list` shows it.",
 )
 
-NameArgument = Annotated[str, typer.Argument(help="The member's name.", show_default=False)]
+NameArgument = Annotated[str, Argument(help="The member's name.")]
 OutOption = Annotated[
     Path | None,
-    typer.Option(
+    Option(
         "--out",
         help="Write DIR/node.toml. Copy DIR to the node's machine and start the node there with `raftstate"
         " serve --data DIR`.",
@@ -53,7 +55,7 @@ OutOption = Annotated[
 ]
 ConfigOption = Annotated[
     Path | None,
-    typer.Option(
+    Option(
         "--config",
         help="A member's settings file, for nodes that are started with `serve --config`. With --out, the new"
         " node gets a file for the same place: with the same settings, but its own name and addresses.",
@@ -64,7 +66,7 @@ ConfigOption = Annotated[
 _PEER_PORT_HELP = f"the host of --address, and its port + {PEER_PORT_OFFSET}"
 
 
-@app.command("list")
+@app.add("list")
 def list_members(options: ClusterOptions) -> None:
     """Show the members: id, name, role, addresses, and how many log entries each is behind.
 
@@ -99,12 +101,12 @@ def list_members(options: ClusterOptions) -> None:
     options.report(fields, table)
 
 
-@app.command()
+@app.add()
 def add(
     options: ClusterOptions,
-    name: Annotated[str, typer.Argument(show_default=False)],
-    address: Annotated[str, typer.Option(show_default=False)],
-    peer_address: Annotated[str | None, typer.Option(show_default=_PEER_PORT_HELP)] = None,
+    name: str,
+    address: Annotated[str, Option(show_default=False)],
+    peer_address: Annotated[str | None, Option(show_default=_PEER_PORT_HELP)] = None,
     learner: bool = False,
     out: OutOption = None,
     config: ConfigOption = None,
@@ -135,7 +137,7 @@ def add(
     _print_how_to_start(added, what, start, json=options.json)
 
 
-@app.command()
+@app.add()
 def promote(options: ClusterOptions, name: NameArgument) -> None:
     """Give a learner a vote. This is refused while it is too far behind; the message says how far."""
     with options.client() as client:
@@ -143,10 +145,10 @@ def promote(options: ClusterOptions, name: NameArgument) -> None:
     _report_members(options, members, f"{name} votes")
 
 
-@app.command()
+@app.add()
 def remove(
     options: ClusterOptions,
-    names: Annotated[list[str], typer.Argument(metavar="NAME...", show_default=False)],
+    names: Annotated[list[str], Argument(metavar="NAME...")],
 ) -> None:
     """Remove members for good, several in one step if you like. Their nodes stop by themselves.
 
@@ -166,12 +168,12 @@ def remove(
     _report_members(options, members, f"{', '.join(names)} {are} any more")
 
 
-@app.command()
+@app.add()
 def replace(
     options: ClusterOptions,
     name: NameArgument,
-    address: Annotated[str | None, typer.Option(show_default="as before")] = None,
-    peer_address: Annotated[str | None, typer.Option(show_default="as before")] = None,
+    address: Annotated[str | None, Option(show_default="as before")] = None,
+    peer_address: Annotated[str | None, Option(show_default="as before")] = None,
     out: OutOption = None,
     config: ConfigOption = None,
 ) -> None:
@@ -194,7 +196,7 @@ def replace(
     start = None if out is None else _prepare(replaced, out, options.url, config, shared)
     _print_how_to_start(replaced, what, start, json=options.json)
     if address and not peer_address and split_address(address)[0] != split_address(member.peer_address)[0]:
-        typer.echo(
+        click.echo(
             f"the other nodes still look for {name} at {member.peer_address}. If it moves to another machine,"
             " run this again with --peer-address, too",
             err=True,
@@ -300,13 +302,13 @@ def _print_how_to_start(added: MemberAdded, what: str, start: _Start | None, *, 
             }
         )
     elif start is not None:
-        typer.echo(f"{what}. {start.how}: {start.command}")
+        click.echo(f"{what}. {start.how}: {start.command}")
         if start.certificates:
-            typer.echo(f"First issue its certificates: {start.certificates}")
-            typer.echo("If clients use a load balancer, add a --host for it.")
+            click.echo(f"First issue its certificates: {start.certificates}")
+            click.echo("If clients use a load balancer, add a --host for it.")
     else:
         again = shlex.join([*sys.argv[1:], "--out", f"./{added.member.name}"])
-        typer.echo(f"{what}. Its settings are not written yet. Write them with: {program()} {again}")
+        click.echo(f"{what}. Its settings are not written yet. Write them with: {program()} {again}")
 
 
 def _certificate_of(member: MemberStatus) -> str:
@@ -320,7 +322,7 @@ def _warn_of_local(added: MemberAdded, options: str) -> None:
     local = [each for each in added.members if each.id != added.member.id and _is_local(each.peer_address)]
     if local:
         names = ", ".join(f"{member.name} ({member.peer_address})" for member in local)
-        typer.echo(
+        click.echo(
             f"other machines can't reach {names}. Restart it with {options};"
             f" otherwise {added.member.name} can only join on this machine",
             err=True,

@@ -10,11 +10,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-import typer
+import click
+from click.exceptions import Exit
 
 from raftstate._util.permissions import as_owner
 from raftstate._util.shell import quoted
 from raftstate.cli._shared.common import JsonOption, print_json, print_lines, program, tell
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.config.platforms import ON_ITS_MACHINE, require_node_platform
 from raftstate.config.sources import environment
 from raftstate.config.tomlfile import dump_toml
@@ -27,7 +29,7 @@ _QUIET_S = 1.0
 """How long a check runs before it shows its progress."""
 
 FolderArgument = Annotated[
-    Path, typer.Argument(help="The node's directory, or its data directory.", metavar="DIR", readable=False)
+    Path, Argument(help="The node's directory, or its data directory.", metavar="DIR", readable=False)
 ]
 
 
@@ -54,7 +56,7 @@ def trust(folder: FolderArgument, json: JsonOption = False) -> None:
     report, is_lifted = trust_node(folder, _Progress())
     _show(report, json=json, trusted=is_lifted)
     if not json:
-        typer.echo("the node serves its data again" if is_lifted else "the node had no doubts about its data")
+        click.echo("the node serves its data again" if is_lifted else "the node had no doubts about its data")
 
 
 def _show(report: Report, *, json: bool, **more: bool) -> None:
@@ -71,15 +73,15 @@ def _show(report: Report, *, json: bool, **more: bool) -> None:
             print_lines(f"DAMAGE   {finding.part}: {finding.problem}")
             print_lines(f"         {finding.meaning}")
         if not report.findings:
-            typer.echo("no damage found")
+            click.echo("no damage found")
     if report.findings:
-        raise typer.Exit(1)
+        raise Exit(1)
 
 
 def recover(
     folder: FolderArgument,
     accept_loss: bool = False,
-    backup: Annotated[str | None, typer.Option(metavar="PLACE")] = None,
+    backup: Annotated[str | None, Option(metavar="PLACE")] = None,
     json: JsonOption = False,
 ) -> None:
     """Salvage a damaged folder or SQLite file, or continue with one node after losing the majority.
@@ -117,7 +119,7 @@ def recover(
     catalog = None if backup is None else Catalog(open_place(backup))
     if os.path.isfile(folder):
         _recover_file(folder, catalog, accept_loss=accept_loss, json=json)
-        raise typer.Exit(0 if accept_loss else 1)
+        raise Exit(0 if accept_loss else 1)
     found = recover_node(folder, catalog) if accept_loss else look(folder, catalog)
     cluster_id = found.identity.cluster_id
     name = found.identity.name
@@ -129,14 +131,14 @@ def recover(
     else:
         _show_losses(found.losses, accept_loss)
         if accept_loss:
-            typer.echo(f"{name} is now the only voter of a new cluster, {cluster_id:016x}.")
+            click.echo(f"{name} is now the only voter of a new cluster, {cluster_id:016x}.")
             if found.member is not None and (found.settings is None or _environment_has_cluster()):
                 member = found.member.model_dump()
-                typer.echo("In its settings file, replace the old cluster id and members by this:\n")
-                typer.echo(dump_toml({"cluster": {"cluster_id": cluster_id, "members": [member]}}))
-                typer.echo("If its settings come from the environment, set these:")
-                typer.echo(f"  RAFTSTATE_CLUSTER__CLUSTER_ID=0x{cluster_id:016x}")
-                typer.echo(f"  RAFTSTATE_CLUSTER__MEMBERS='[{jsonlib.dumps(member)}]'")
+                click.echo("In its settings file, replace the old cluster id and members by this:\n")
+                click.echo(dump_toml({"cluster": {"cluster_id": cluster_id, "members": [member]}}))
+                click.echo("If its settings come from the environment, set these:")
+                click.echo(f"  RAFTSTATE_CLUSTER__CLUSTER_ID=0x{cluster_id:016x}")
+                click.echo(f"  RAFTSTATE_CLUSTER__MEMBERS='[{jsonlib.dumps(member)}]'")
             home = found.data.absolute().parent
             start = as_owner(found.data) + (
                 f"raftstate serve --data {quoted(home)}"
@@ -144,13 +146,13 @@ def recover(
                 else f"RAFTSTATE_DATA_DIR={quoted(found.data.absolute())} raftstate serve --config FILE"
             )
             if found.salvage is None:
-                typer.echo(f"Next: start its service, or `{start}`. Then add nodes (`raftstate member add`).")
+                click.echo(f"Next: start its service, or `{start}`. Then add nodes (`raftstate member add`).")
             else:
-                typer.echo(f"Next: start your programs, or `{start}`. Back it up into a new place.")
+                click.echo(f"Next: start your programs, or `{start}`. Back it up into a new place.")
         else:
-            typer.echo("Nothing was changed. If no other node can be brought back, add --accept-loss.")
+            click.echo("Nothing was changed. If no other node can be brought back, add --accept-loss.")
     if not accept_loss:
-        raise typer.Exit(1)
+        raise Exit(1)
 
 
 def _recover_file(file: Path, backup: Catalog | None, *, accept_loss: bool, json: bool) -> None:
@@ -170,17 +172,17 @@ def _recover_file(file: Path, backup: Catalog | None, *, accept_loss: bool, json
         return
     _show_losses(losses, accept_loss)
     if not accept_loss:
-        typer.echo("Nothing was changed. To go ahead, add --accept-loss.")
+        click.echo("Nothing was changed. To go ahead, add --accept-loss.")
     if warnings:
-        typer.echo("Next: restore the backup instead, as shown above. It has commits that this file lacks.")
+        click.echo("Next: restore the backup instead, as shown above. It has commits that this file lacks.")
     elif accept_loss:
-        typer.echo("Next: start your programs. Back the store up into a new place.")
+        click.echo("Next: start your programs. Back the store up into a new place.")
     elif backup is None:
-        typer.echo("If you have a backup, also add --backup PLACE: it may have the lost values, or be newer.")
+        click.echo("If you have a backup, also add --backup PLACE: it may have the lost values, or be newer.")
 
 
 def _show_losses(losses: Sequence[str], is_recovered: bool) -> None:
-    typer.echo("Recovered. What may be missing:" if is_recovered else "What may be missing:")
+    click.echo("Recovered. What may be missing:" if is_recovered else "What may be missing:")
     for loss in losses:
         print_lines(f"  - {loss}")
 
@@ -198,4 +200,4 @@ class _Progress:
 
     def __call__(self, what: str) -> None:
         if sys.stderr.isatty() and time.monotonic() - self._began_s > _QUIET_S:
-            typer.echo(f"checking {what}", err=True)
+            click.echo(f"checking {what}", err=True)

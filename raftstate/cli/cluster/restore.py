@@ -12,7 +12,8 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
-import typer
+import click
+from click.exceptions import Exit
 from pydantic import ValidationError
 
 from raftstate._connect import connect, connect_async
@@ -28,6 +29,7 @@ from raftstate.admin.backup.users import NOBODY
 from raftstate.admin.looking import missing_store
 from raftstate.admin.plural import counted
 from raftstate.cli._shared.common import JsonOption, interrupted_once, print_json, program, raw_argument, tell
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.remote import TimeoutOption
 from raftstate.cli.cluster.backup import MachineIdentityOption, warn_of_skipped
 from raftstate.client.connection.url import endpoints_of
@@ -66,19 +68,19 @@ class _Target(NamedTuple):
 
 
 def restore(
-    source: Annotated[str, typer.Argument(metavar="FROM")],
-    folder: Annotated[Path | None, typer.Argument(metavar="DIR")] = None,
-    revision: Annotated[int | None, typer.Option(min=1, show_default="the last one")] = None,
-    time: Annotated[str | None, typer.Option(metavar="TIME", show_default="the last one")] = None,
+    source: Annotated[str, Argument(metavar="FROM")],
+    folder: Annotated[Path | None, Argument(metavar="DIR")] = None,
+    revision: Annotated[int | None, Option(min=1, show_default="the last one")] = None,
+    time: Annotated[str | None, Option(metavar="TIME", show_default="the last one")] = None,
     port: Annotated[
-        int | None, typer.Option(min=0, max=65_000, show_default=f"{CLIENT_PORT_DEFAULT}, or a free one")
+        int | None, Option(min=0, max=65_000, show_default=f"{CLIENT_PORT_DEFAULT}, or a free one")
     ] = None,
     node: Annotated[
-        list[str] | None, typer.Option(metavar="NAME=HOST:PORT", show_default="one node on this machine")
+        list[str] | None, Option(metavar="NAME=HOST:PORT", show_default="one node on this machine")
     ] = None,
-    into: Annotated[str | None, typer.Option(metavar="URL")] = None,
+    into: Annotated[str | None, Option(metavar="URL")] = None,
     prefix: str | None = None,
-    only: Annotated[list[str] | None, typer.Option(metavar="KIND:NAME")] = None,
+    only: Annotated[list[str] | None, Option(metavar="KIND:NAME")] = None,
     owner: str | None = None,
     overwrite: bool = False,
     keep_revisions_low: bool = False,
@@ -256,9 +258,9 @@ def _restore_if_new(
     if json:
         print_json({"revision": revision, "users": user_count})
     elif reason:
-        typer.echo(f"restored nothing: {reason}")
+        click.echo(f"restored nothing: {reason}")
     else:
-        typer.echo(f"{folder} holds revision {revision:,}, as {settings.name} of a new cluster")
+        click.echo(f"{folder} holds revision {revision:,}, as {settings.name} of a new cluster")
         _report_access(selection)
 
 
@@ -334,13 +336,13 @@ def _report_copy(done: RestoredKeys, revision: int, *, json: bool) -> None:
     for reason in done.failed:
         tell(f"left out {reason}")
     if done.failed:
-        raise typer.Exit(1)
+        raise Exit(1)
 
 
 def _print_counts(done: RestoredKeys, revision: int) -> None:
-    typer.echo(f"wrote {counted(done.written, 'key')} as of revision {revision:,}")
+    click.echo(f"wrote {counted(done.written, 'key')} as of revision {revision:,}")
     if done.things_written or done.things_present:
-        typer.echo(
+        click.echo(
             f"jobs, conversations and other things: {done.things_written:,} came back,"
             f" {done.things_present:,} stayed as they are"
         )
@@ -353,14 +355,14 @@ def _print_counts(done: RestoredKeys, revision: int) -> None:
     )
     for count, reason in left_out:
         if count:
-            typer.echo(f"left out {counted(count, 'key')} {reason}")
+            click.echo(f"left out {counted(count, 'key')} {reason}")
     if done.in_clear:
-        typer.echo(
+        click.echo(
             f"{done.in_clear:,} of the values are in clear, so this encrypted cluster's clients refuse them"
             " until you run `raftstate keys init --move`"
         )
     if done.encryption_keys_left_out:
-        typer.echo(
+        click.echo(
             f"left out {done.encryption_keys_left_out:,} encryption keys, which the cluster needs to read"
             ' encrypted values. They are copied only with --prefix "", into another cluster that has none'
             " of its own"
@@ -429,16 +431,16 @@ def _user_count(selection: Selection) -> int:
 def _report_access(selection: Selection) -> None:
     """Say who may use the new cluster."""
     if selection.users == NOBODY:
-        typer.echo(
+        click.echo(
             "It is closed, and the backup lacks its users. Start it, and add them on its machine: "
             f" {program()} user add NAME --role admin --data DIR"
         )
     elif selection.users is not None:
         users = counted(_user_count(selection), "user")
-        typer.echo(f"It is closed, and has {users}, with the tokens of the last backup")
+        click.echo(f"It is closed, and has {users}, with the tokens of the last backup")
     else:
-        typer.echo("It has no users, so anybody who can reach it may do everything")
-    typer.echo(
+        click.echo("It has no users, so anybody who can reach it may do everything")
+    click.echo(
         "For web sessions, logouts since the last backup are undone. To log everybody out:"
         f"  {program()} session end --all"
     )
@@ -468,25 +470,25 @@ def _report(folder: Path, selection: Selection, config: ClusterConfig, *, json: 
         )
         return
     first, *others = config.members
-    typer.echo(
+    click.echo(
         f"{folders[0]} holds revision {selection.revision:,}, as {first.name} of a new cluster, at"
         f" {first.client_address}"
     )
     for member, each in zip(others, folders[1:], strict=True):
-        typer.echo(f"{each} is for {member.name} at {member.client_address}, which gets the data from there")
+        click.echo(f"{each} is for {member.name} at {member.client_address}, which gets the data from there")
     _report_access(selection)
     is_here = is_loopback(split_address(first.client_address)[0])
     # `dev` finds several nodes by these names alone.
     names = [member.name for member in config.members]
     if is_here and (not others or names == [f"n{number}" for number in range(1, len(names) + 1)]):
-        typer.echo(f"To look at it:  {program()} dev --data {quoted(folder)}")
+        click.echo(f"To look at it:  {program()} dev --data {quoted(folder)}")
     serve = f"{program()} serve --data {'FOLDER' if others else quoted(folder)}"
     safely = "" if is_here else ", with --tls DIR or --insecure"
     then = "copy each folder to its machine first" if others else f"then add nodes ({program()} member add)"
-    typer.echo(f"To serve it:    {serve}{safely}; {then}")
-    typer.echo(
+    click.echo(f"To serve it:    {serve}{safely}; {then}")
+    click.echo(
         "If there are settings files already, replace [cluster] in each by this, but keep its timeouts and"
         " retention, and move"
         f" {folders[0] / 'data'} to the data_dir of {first.name}:"
     )
-    typer.echo(settings, nl=False)
+    click.echo(settings, nl=False)

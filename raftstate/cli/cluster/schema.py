@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import typer
+import click
 
 from raftstate.client.connection.postgres_url import SCHEMA_DEFAULT, check_schema
 from raftstate.engines.postgres.schema import script
@@ -17,4 +17,4 @@ def schema(name: str = SCHEMA_DEFAULT) -> None:
         name: The schema's name, as in ?schema=NAME.
     """
     check_schema(name, "--name")
-    typer.echo(script(name), nl=False)
+    click.echo(script(name), nl=False)

@@ -9,7 +9,6 @@ from contextlib import suppress
 from typing import Annotated
 
 import msgspec
-import typer
 from rich.console import Group
 from rich.constrain import Constrain
 from rich.live import Live
@@ -17,12 +16,11 @@ from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
-from raftstate.admin.doctor.cluster import without_guesses
 from raftstate.admin.doctor.progress import disk_text
 from raftstate.admin.follower_lag import follower_lags_ms, lag_text
 from raftstate.admin.looking import missing_store
 from raftstate.admin.spare_voters import spare_voters
-from raftstate.admin.summary import Summary, summary
+from raftstate.admin.summary import Summary, summary, without_guesses
 from raftstate.admin.survivors import recovery_advice
 from raftstate.admin.units import size_text
 from raftstate.cli._shared.common import (
@@ -33,6 +31,7 @@ from raftstate.cli._shared.common import (
     print_table,
     reader_has_gone,
 )
+from raftstate.cli._shared.parameters import Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client, NodeStatus
 from raftstate.client.connection.engine import POSTGRES, engine_of
@@ -50,8 +49,8 @@ _HEX_FIELDS = ("cluster_id", "birth", "digest")
 def status(
     options: ClusterOptions,
     watch: bool = False,
-    interval: Annotated[float, typer.Option(min=0.1, max=3_600)] = 1.0,
-    everything: Annotated[bool, typer.Option("--all")] = False,
+    interval: Annotated[float, Option(min=0.1, max=3_600)] = 1.0,
+    everything: Annotated[bool, Option("--all")] = False,
 ) -> None:
     """Say whether the cluster serves, and show every node.
 

@@ -9,11 +9,13 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated
 
-import typer
+import click
 
 from raftstate._connect import connect
 from raftstate._util.address import is_wildcard, join_address, split_address
-from raftstate.cli._shared.common import group, new_table, plain_cell, print_json, print_text
+from raftstate.cli._shared.common import new_table, plain_cell, print_json, print_text
+from raftstate.cli._shared.group import Group
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.private import make_stdout_private
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client
@@ -21,11 +23,11 @@ from raftstate.config.owner_token import read_owner_token
 from raftstate.config.platforms import ON_ITS_MACHINE, require_node_platform
 from raftstate.errors import ConfigError, PermissionDeniedError, RaftstateError, UnauthenticatedError
 
-app = group("user", "Manage users: who may call the cluster.")
-roles = group("role", "Manage roles: what their users may do.")
+app = Group("user", "Manage users: who may call the cluster.")
+roles = Group("role", "Manage roles: what their users may do.")
 
-NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The user's name.")]
-RoleArgument = Annotated[str, typer.Argument(metavar="NAME", help="The role's name.")]
+NameArgument = Annotated[str, Argument(metavar="NAME", help="The user's name.")]
+RoleArgument = Annotated[str, Argument(metavar="NAME", help="The role's name.")]
 
 
 @dataclass(frozen=True)
@@ -34,7 +36,7 @@ class UserOptions(ClusterOptions):
 
     data: Annotated[
         Path | None,
-        typer.Option(
+        Option(
             help="Act as the owner of the node with this directory, which must run on this machine. You"
             " need no token then. Add the first user this way. The directory of `raftstate dev --data` works,"
             " too.",
@@ -86,7 +88,7 @@ class UserOptions(ClusterOptions):
         return connect_as_owner(join_address("127.0.0.1" if is_wildcard(host) else host, port))
 
 
-@app.command("add")
+@app.add("add")
 def add(
     options: UserOptions,
     name: NameArgument,
@@ -104,13 +106,13 @@ def add(
         _print_token(name, client.add_user(name, role or []), options.json)
         with suppress(RaftstateError):  # the user was added, and the token can't be shown again
             if client.users().is_open:
-                typer.echo(
+                click.echo(
                     "the cluster is still open to everybody: add a user with the role admin to close it",
                     err=True,
                 )
 
 
-@app.command("rotate")
+@app.add("rotate")
 def rotate(
     options: UserOptions,
     name: NameArgument,
@@ -127,7 +129,7 @@ def rotate(
     _print_token(name, token, options.json)
 
 
-@app.command("remove")
+@app.add("remove")
 def remove(
     options: UserOptions,
     name: NameArgument,
@@ -143,11 +145,11 @@ def remove(
     options.report({"removed": name}, f"removed {name}")
 
 
-@app.command("roles")
+@app.add("roles")
 def set_roles(
     options: UserOptions,
     name: NameArgument,
-    role: Annotated[list[str] | None, typer.Argument(metavar="ROLE")] = None,
+    role: Annotated[list[str] | None, Argument(metavar="ROLE")] = None,
 ) -> None:
     """Replace the roles of a user.
 
@@ -159,7 +161,7 @@ def set_roles(
     options.report({"name": name, "roles": role or []}, f"{name}: {', '.join(role or []) or 'no role'}")
 
 
-@app.command("list")
+@app.add("list")
 def list_users(options: UserOptions) -> None:
     """List the users and their roles."""
     with options.managing() if options.data else options.reader() as client:
@@ -170,11 +172,11 @@ def list_users(options: UserOptions) -> None:
     options.report([{"name": user.name, "roles": user.roles, "tokens": user.tokens} for user in users], table)
 
 
-@roles.command("set")
+@roles.add("set")
 def set_role(
     options: UserOptions,
     name: RoleArgument,
-    rights: Annotated[list[str], typer.Argument(metavar="RIGHT...")],
+    rights: Annotated[list[str], Argument(metavar="RIGHT...")],
 ) -> None:
     """Create a role, or replace its rights.
 
@@ -188,7 +190,7 @@ def set_role(
     options.report({"name": name, "rights": rights}, f"{name}: {', '.join(rights)}")
 
 
-@roles.command("remove")
+@roles.add("remove")
 def remove_role(options: UserOptions, name: RoleArgument) -> None:
     """Remove a role that no user has."""
     with options.managing() as client:
@@ -196,7 +198,7 @@ def remove_role(options: UserOptions, name: RoleArgument) -> None:
     options.report({"removed": name}, f"removed {name}")
 
 
-@roles.command("list")
+@roles.add("list")
 def list_roles(options: UserOptions) -> None:
     """List the roles and their rights, without `admin`, which always exists and has every right."""
     with options.managing() if options.data else options.reader() as client:
@@ -213,5 +215,5 @@ def _print_token(name: str, token: str, json: bool) -> None:
     if json:
         print_json({"name": name, "token": token})
         return
-    typer.echo(f"the token of {name}, shown this once:", err=True)
+    click.echo(f"the token of {name}, shown this once:", err=True)
     print_text(token)

@@ -8,7 +8,8 @@ from contextlib import suppress
 from itertools import chain
 from typing import Annotated, Literal
 
-import typer
+import click
+from click.exceptions import Exit
 
 from raftstate.admin.follower_lag import lag_text
 from raftstate.cli._shared.common import (
@@ -23,6 +24,7 @@ from raftstate.cli._shared.common import (
     write_lines,
     write_out,
 )
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.remote import ClusterOptions, RevisionOption
 from raftstate.client import Client, KeyValue, RangeResult, SortBy
 from raftstate.client.connection.engine import CLUSTER, engine_of
@@ -35,14 +37,14 @@ ConsistencyOption = Annotated[
     # "session" is left out: it only helps several calls of one process, and each command is a process of its
     # own.
     Literal["linearizable", "bounded", "local"],
-    typer.Option(
+    Option(
         help='How fresh the answer must be: "linearizable" (the latest), "bounded" (at most --max-lag-ms'
         ' old), or "local" (whatever the node has).'
     ),
 ]
 LagOption = Annotated[
     int | None,
-    typer.Option(
+    Option(
         "--max-lag-ms",
         min=1,
         show_default=str(MAX_LAG_MS_DEFAULT),
@@ -51,16 +53,14 @@ LagOption = Annotated[
 ]
 IfStaleOption = Annotated[
     IfStale,
-    typer.Option(
+    Option(
         help="What to do if a node's data may be older than --max-lag-ms:"
         ' "forward" the read to another node, "wait" for this one, or "fail" and say how old it may be.'
     ),
 ]
 VerboseOption = Annotated[
     bool,
-    typer.Option(
-        "--verbose", help="Also print to stderr which node has answered, and how old its data may be."
-    ),
+    Option("--verbose", help="Also print to stderr which node has answered, and how old its data may be."),
 ]
 
 
@@ -68,9 +68,9 @@ def put(
     options: ClusterOptions,
     key: str,
     value: str,
-    lease: Annotated[int, typer.Option(min=0, show_default="none")] = 0,
-    ttl: Annotated[float | None, typer.Option(show_default="none")] = None,
-    owner: Annotated[str | None, typer.Option(show_default="none")] = None,
+    lease: Annotated[int, Option(min=0, show_default="none")] = 0,
+    ttl: Annotated[float | None, Option(show_default="none")] = None,
+    owner: Annotated[str | None, Option(show_default="none")] = None,
 ) -> None:
     """Store VALUE under KEY. Without --lease or --ttl, KEY does not expire, even if it did before.
 
@@ -120,15 +120,15 @@ def get(
         write_out(pair.value)
     if pair is None:
         tell(f"there is no key {printable(raw_argument(key))}")
-        raise typer.Exit(1)
+        raise Exit(1)
 
 
 def delete(
     options: ClusterOptions,
     key: str,
-    end: Annotated[str | None, typer.Argument()] = None,
+    end: Annotated[str | None, Argument()] = None,
     prefix: bool = False,
-    every_key: Annotated[bool, typer.Option("--all")] = False,
+    every_key: Annotated[bool, Option("--all")] = False,
     in_portions: bool = False,
 ) -> None:
     """Delete KEY, the range [KEY, END), or all keys with the prefix KEY.
@@ -161,13 +161,13 @@ def delete(
 
 def range_(
     options: ClusterOptions,
-    start: Annotated[str | None, typer.Argument(show_default="the lowest key")] = None,
-    end: Annotated[str | None, typer.Argument(show_default="none")] = None,
+    start: Annotated[str | None, Argument(show_default="the lowest key")] = None,
+    end: Annotated[str | None, Argument(show_default="none")] = None,
     prefix: str | None = None,
-    open_start: Annotated[str | None, typer.Option("--start")] = None,
-    limit: Annotated[int | None, typer.Option(min=1, show_default="all")] = None,
+    open_start: Annotated[str | None, Option("--start")] = None,
+    limit: Annotated[int | None, Option(min=1, show_default="all")] = None,
     revision: RevisionOption = None,
-    sort: Annotated[SortBy | None, typer.Option(show_default="key")] = None,
+    sort: Annotated[SortBy | None, Option(show_default="key")] = None,
     descending: bool = False,
     keys_only: bool = False,
     count_only: bool = False,
@@ -282,7 +282,7 @@ def _source_fields(result: KeyValue | RangeResult) -> dict[str, float | None]:
 def _tell_source(client: Client, result: KeyValue | RangeResult) -> None:
     age_ms = result.staleness_ms
     age = "unknown" if age_ms is None else f"at most {lag_text(age_ms)}"
-    typer.echo(f"answered by {_describe_node(client, result.node_id)}; age {age}", err=True)
+    click.echo(f"answered by {_describe_node(client, result.node_id)}; age {age}", err=True)
 
 
 def _describe_node(client: Client, node_id: int | None) -> str:

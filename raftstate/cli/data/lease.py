@@ -6,11 +6,8 @@ import time
 from contextlib import suppress
 from typing import Annotated
 
-import typer
-
 from raftstate.cli._shared.common import (
     bytes_field,
-    group,
     hide_warnings_of_losses,
     interrupted_once,
     new_table,
@@ -18,22 +15,24 @@ from raftstate.cli._shared.common import (
     print_text,
     printable,
 )
+from raftstate.cli._shared.group import Group
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Lease, LeaseStatus
 
 _POLL_S = 0.2
 """How often keep-alive checks that the lease still exists."""
 
-IdArgument = Annotated[int, typer.Argument(min=1, help="The id of the lease.", metavar="ID")]
+IdArgument = Annotated[int, Argument(min=1, help="The id of the lease.", metavar="ID")]
 
-app = group("lease", "Manage leases. The keys attached to a lease are deleted when it ends.")
+app = Group("lease", "Manage leases. The keys attached to a lease are deleted when it ends.")
 
 
-@app.command()
+@app.add()
 def grant(
     options: ClusterOptions,
-    ttl: Annotated[float, typer.Argument(metavar="TTL")],
-    id: Annotated[int | None, typer.Option(min=1, show_default="the cluster chooses one")] = None,
+    ttl: Annotated[float, Argument(metavar="TTL")],
+    id: Annotated[int | None, Option(min=1, show_default="the cluster chooses one")] = None,
 ) -> None:
     """Create a lease and print its id.
 
@@ -46,7 +45,7 @@ def grant(
     options.report(_ttl_fields(lease), str(lease.id))
 
 
-@app.command()
+@app.add()
 def renew(options: ClusterOptions, id: IdArgument) -> None:
     """Restart a lease's time to live."""
     with options.client() as client:
@@ -55,7 +54,7 @@ def renew(options: ClusterOptions, id: IdArgument) -> None:
     options.report(_ttl_fields(lease), f"lease {id} lives for {lease.ttl_s:g} s from now on")
 
 
-@app.command()
+@app.add()
 def revoke(options: ClusterOptions, id: IdArgument) -> None:
     """End a lease and delete its keys."""
     with options.client() as client:
@@ -63,7 +62,7 @@ def revoke(options: ClusterOptions, id: IdArgument) -> None:
     options.report({"id": str(id), "deleted": deleted}, f"revoked lease {id}, deleted {deleted}")
 
 
-@app.command()
+@app.add()
 def ttl(
     options: ClusterOptions,
     id: IdArgument,
@@ -85,7 +84,7 @@ def ttl(
         print_text(printable(key))
 
 
-@app.command("list")
+@app.add("list")
 def list_(options: ClusterOptions) -> None:
     """List the leases. In a cluster with users, you may see only your own."""
     with options.reader() as client:
@@ -97,7 +96,7 @@ def list_(options: ClusterOptions) -> None:
     options.report([_fields(each) for each in leases], table)
 
 
-@app.command("keep-alive")
+@app.add("keep-alive")
 def keep_alive(options: ClusterOptions, id: IdArgument) -> None:
     """Keep a lease alive until SIGINT or SIGTERM, then let it expire. Exit code 1: the lease has ended."""
     hide_warnings_of_losses()

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Annotated
 
-import typer
+from click.exceptions import Exit
 
 from raftstate.cli._shared.common import (
     bytes_field,
@@ -22,6 +22,7 @@ from raftstate.cli._shared.common import (
     raw_argument,
     tell,
 )
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Lock
 from raftstate.client.coordination.lock_queue import TTL_S_DEFAULT
@@ -45,11 +46,9 @@ _NOT_EXECUTABLE = 126
 def lock(
     options: ClusterOptions,
     name: str,
-    command: Annotated[
-        list[str] | None, typer.Argument(show_default="hold the lock until interrupted")
-    ] = None,
+    command: Annotated[list[str] | None, Argument(show_default="hold the lock until interrupted")] = None,
     ttl: float = TTL_S_DEFAULT,
-    wait: Annotated[float | None, typer.Option(min=0, max=TIMEOUT_S_MAX, show_default="for ever")] = None,
+    wait: Annotated[float | None, Option(min=0, max=TIMEOUT_S_MAX, show_default="for ever")] = None,
 ) -> None:
     """Hold the lock NAME while COMMAND runs, and return its exit code: raftstate lock backup -- tar c /srv.
 
@@ -91,7 +90,7 @@ def lock(
                 # Not held: it was never acquired. Lost: that error is already on its way.
                 with suppress(FailedPreconditionError, LockLostError):
                     held.release()
-    raise typer.Exit(code)
+    raise Exit(code)
 
 
 def _readable(name: bytes) -> str | bytes:
@@ -166,7 +165,7 @@ def _supervise(held: Lock, command: list[str], signals: list[int]) -> int:
         if survivors:
             pids = ", ".join(map(str, survivors))
             tell(f"these processes still run without the lock; end them: {pids}")
-        raise typer.Exit(1) from error
+        raise Exit(1) from error
     except BaseException:
         process.wait()  # the caller releases the lock
         raise

@@ -8,7 +8,8 @@ import shlex
 from itertools import islice
 from typing import Annotated
 
-import typer
+import click
+from click.exceptions import Exit
 
 from raftstate.cli._shared.common import (
     interval_arguments,
@@ -21,6 +22,7 @@ from raftstate.cli._shared.common import (
     raw_argument,
     write_lines,
 )
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.remote import ClusterOptions, RevisionOption
 from raftstate.client import Delete, DeleteResult, Get, KeyValue, Put, PutResult, Range, RangeResult, where
 from raftstate.client.txn import TxnOperation
@@ -53,15 +55,13 @@ _LINES_SHOWN = 1_000
 def txn(
     options: ClusterOptions,
     when: Annotated[
-        list[str] | None, typer.Option(metavar="COMPARE", help=f"A condition: {_COMPARE_FORM}.")
+        list[str] | None, Option(metavar="COMPARE", help=f"A condition: {_COMPARE_FORM}.")
     ] = None,
     then: Annotated[
         list[str] | None,
-        typer.Option(
-            metavar="OPERATION", help=f"An operation to run if all conditions hold: {_OPERATION_FORM}."
-        ),
+        Option(metavar="OPERATION", help=f"An operation to run if all conditions hold: {_OPERATION_FORM}."),
     ] = None,
-    otherwise: Annotated[list[str] | None, typer.Option("--else", metavar="OPERATION")] = None,
+    otherwise: Annotated[list[str] | None, Option("--else", metavar="OPERATION")] = None,
 ) -> None:
     """Check conditions, then run one of two lists of operations, all in one step. Exit code 1: a condition
     was false.
@@ -100,7 +100,7 @@ def txn(
         ):
             _print_response(operation, response)
     if not result.succeeded:
-        raise typer.Exit(1)
+        raise Exit(1)
 
 
 def compact(
@@ -119,10 +119,10 @@ def compact(
 
 def scan(
     options: ClusterOptions,
-    start: Annotated[str | None, typer.Argument(show_default="the lowest key")] = None,
-    end: Annotated[str | None, typer.Argument(show_default="none")] = None,
+    start: Annotated[str | None, Argument(show_default="the lowest key")] = None,
+    end: Annotated[str | None, Argument(show_default="none")] = None,
     prefix: str | None = None,
-    open_start: Annotated[str | None, typer.Option("--start")] = None,
+    open_start: Annotated[str | None, Option("--start")] = None,
     revision: RevisionOption = None,
     keys_only: bool = False,
 ) -> None:
@@ -164,7 +164,7 @@ def _words(text: str, form: str) -> list[str]:
                 f"raftstate: {typed:.80} is read as {shlex.split(typed)[0]:.80}, as a shell would read it. To"
                 " keep its quotes and backslashes, put the whole word in single quotes"
             )
-            typer.echo(one_line(warning), err=True)
+            click.echo(one_line(warning), err=True)
     return words
 
 

@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Annotated
 
-import typer
-
 from raftstate.cli._shared.common import (
     interrupted_once,
     pair_fields,
@@ -16,6 +14,7 @@ from raftstate.cli._shared.common import (
     reader_has_gone,
     tell,
 )
+from raftstate.cli._shared.parameters import Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Watch, WatchEvent
 from raftstate.errors import DeadlineError
@@ -27,10 +26,10 @@ _POLL_S = 1.0
 def watch(
     options: ClusterOptions,
     prefix: str,
-    exact: Annotated[bool, typer.Option("--exact/--prefix")] = False,
-    revision: Annotated[int | None, typer.Option(min=1, show_default="new changes only")] = None,
+    exact: Annotated[bool, Option("--exact/--prefix")] = False,
+    revision: Annotated[int | None, Option(min=1, show_default="new changes only")] = None,
     prev: bool = False,
-    count: Annotated[int | None, typer.Option(min=1, show_default="never")] = None,
+    count: Annotated[int | None, Option(min=1, show_default="never")] = None,
 ) -> None:
     """Print each change to the keys with this PREFIX, once and in order, until SIGINT or SIGTERM.
 

@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 from itertools import islice
 from typing import Annotated, Any
 
+import click
 import msgspec
-import typer
 from prometheus_client.metrics_core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 from rich.text import Text
@@ -19,7 +19,6 @@ from raftstate.admin.units import duration_text
 from raftstate.cli._shared.common import (
     cell,
     format_time,
-    group,
     is_number,
     json_text,
     new_table,
@@ -32,6 +31,8 @@ from raftstate.cli._shared.common import (
     short_cell,
 )
 from raftstate.cli._shared.exporter import ListenOption, export
+from raftstate.cli._shared.group import Group
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, NotFoundError
@@ -39,18 +40,16 @@ from raftstate.models import AgentStatus, Transition
 from raftstate.models.agent import drawing as agent_drawing
 from raftstate.models.base.filters import seconds_of
 
-app = group("agent", "Look at agents, send them events, and draw their tables.")
+app = Group("agent", "Look at agents, send them events, and draw their tables.")
 
-NameArgument = Annotated[str, typer.Argument(help="The agent's name.", show_default=False)]
-OwnerOption = Annotated[str | None, typer.Option(help="Only this owner's agents.", show_default=False)]
-IdOption = Annotated[
-    str | None, typer.Option(help="Makes it safe to repeat the command.", show_default=False)
-]
-ByOption = Annotated[str | None, typer.Option(help="Who does this, for the history.", show_default=False)]
-WhyOption = Annotated[str | None, typer.Option(help="The reason, for the history.", show_default=False)]
+NameArgument = Annotated[str, Argument(help="The agent's name.")]
+OwnerOption = Annotated[str | None, Option(help="Only this owner's agents.")]
+IdOption = Annotated[str | None, Option(help="Makes it safe to repeat the command.")]
+ByOption = Annotated[str | None, Option(help="Who does this, for the history.")]
+WhyOption = Annotated[str | None, Option(help="The reason, for the history.")]
 DataOption = Annotated[
     str | None,
-    typer.Option(metavar="JSON", help="An object to merge into the agent's data.", show_default=False),
+    Option(metavar="JSON", help="An object to merge into the agent's data.", show_default=False),
 ]
 
 _STATE_GAUGES = {
@@ -60,13 +59,13 @@ _STATE_GAUGES = {
 }
 
 
-@app.command("list")
+@app.add("list")
 def list_agents(
     options: ClusterOptions,
-    state: Annotated[str | None, typer.Option(show_default=False)] = None,
-    idle: Annotated[str | None, typer.Option(metavar="AGE", show_default=False)] = None,
+    state: str | None = None,
+    idle: Annotated[str | None, Option(metavar="AGE")] = None,
     owner: OwnerOption = None,
-    limit: Annotated[int | None, typer.Option(min=1, show_default="all")] = None,
+    limit: Annotated[int | None, Option(min=1, show_default="all")] = None,
 ) -> None:
     """List agents, the longest idle first. With --json, one object per line.
 
@@ -91,7 +90,7 @@ def list_agents(
             add_row(_fields(status), *map(cell, cells), _data_cell(status.data))
 
 
-@app.command()
+@app.add()
 def show(options: ClusterOptions, name: NameArgument) -> None:
     """Show an agent's state, its data, and the events that it allows now. --json also has its table."""
     with options.reader() as client:
@@ -105,12 +104,12 @@ def show(options: ClusterOptions, name: NameArgument) -> None:
             print_lines(f"{field:<11} {printable(text.encode())}")
 
 
-@app.command()
+@app.add()
 def history(
     options: ClusterOptions,
     name: NameArgument,
-    limit: Annotated[int, typer.Option(min=1)] = 20,
-    before: Annotated[int | None, typer.Option(min=1, show_default="the end")] = None,
+    limit: Annotated[int, Option(min=1)] = 20,
+    before: Annotated[int | None, Option(min=1, show_default="the end")] = None,
 ) -> None:
     """List the last events of an agent, refused ones included. With --json, one object per line.
 
@@ -132,11 +131,11 @@ def history(
             add_row(plain(each), *map(cell, cells), _data_cell(each.sent), cell(why))
 
 
-@app.command()
+@app.add()
 def send(
     options: ClusterOptions,
     name: NameArgument,
-    event: Annotated[str, typer.Argument(help="The event's name in the table.", show_default=False)],
+    event: Annotated[str, Argument(help="The event's name in the table.")],
     data: DataOption = None,
     id: IdOption = None,
     by: ByOption = None,
@@ -149,11 +148,11 @@ def send(
         _print_transition(options, client.agent(name).send(event, sent, id=id, by=by, why=why))
 
 
-@app.command()
+@app.add()
 def back(
     options: ClusterOptions,
     name: NameArgument,
-    to: Annotated[str | None, typer.Argument(show_default="undo the last event")] = None,
+    to: Annotated[str | None, Argument(show_default="undo the last event")] = None,
     id: IdOption = None,
     by: ByOption = None,
     why: WhyOption = None,
@@ -169,13 +168,13 @@ def back(
         _print_transition(options, client.agent(name).back(place, id=id, by=by, why=why))
 
 
-@app.command("hand-over")
+@app.add("hand-over")
 def hand_over(
     options: ClusterOptions,
     name: NameArgument,
-    to: Annotated[str, typer.Argument(help="The other agent's name.", show_default=False)],
-    context: Annotated[str | None, typer.Option(metavar="CONVERSATION", show_default=False)] = None,
-    event: Annotated[str | None, typer.Option(show_default="take over")] = None,
+    to: Annotated[str, Argument(help="The other agent's name.")],
+    context: Annotated[str | None, Option(metavar="CONVERSATION")] = None,
+    event: Annotated[str | None, Option(show_default="take over")] = None,
     data: DataOption = None,
     id: IdOption = None,
     by: ByOption = None,
@@ -198,7 +197,7 @@ def hand_over(
     _print_transition(options, done)
 
 
-@app.command()
+@app.add()
 def draw(options: ClusterOptions, name: NameArgument, svg: bool = False) -> None:
     """Print a drawing of an agent's table, in Mermaid. Its state is highlighted.
 
@@ -213,10 +212,10 @@ def draw(options: ClusterOptions, name: NameArgument, svg: bool = False) -> None
     options.report({"svg" if svg else "mermaid": drawing}, drawing.rstrip().split("\n"))
 
 
-@app.command()
+@app.add()
 def stats(
     options: ClusterOptions,
-    name: Annotated[str | None, typer.Argument(help="An agent's name.", show_default="all agents")] = None,
+    name: Annotated[str | None, Argument(help="An agent's name.", show_default="all agents")] = None,
     owner: OwnerOption = None,
 ) -> None:
     """Show how long agents were in each state, how often they made each transition, and what they refused."""
@@ -247,7 +246,7 @@ def stats(
     print_lines(f"refused: {found.refused:,} by a state, {found.invalid:,} by a type")
 
 
-@app.command()
+@app.add()
 def delete(options: ClusterOptions, name: NameArgument) -> None:
     """Delete an agent and its history. If this is interrupted, repeat it."""
     with options.client() as client:
@@ -327,7 +326,7 @@ class _Agents(Collector):
         yield family
 
 
-@app.command()
+@app.add()
 def metrics(options: ClusterOptions, listen: ListenOption = None) -> None:
     """Print the figures of all agents for Prometheus, or serve them.
 
@@ -339,6 +338,6 @@ def metrics(options: ClusterOptions, listen: ListenOption = None) -> None:
     `raftstate_agent_refusals` counts refused ones; its label `by` is "state" or "type".
     """
     if options.json:
-        raise typer.BadParameter("`raftstate agent stats --json` has these figures as JSON")
+        raise click.BadParameter("`raftstate agent stats --json` has these figures as JSON")
     with options.reader(waits=listen is not None) as client:
         export(_Agents(client), listen)

@@ -7,25 +7,26 @@ from collections.abc import Iterable
 from typing import Annotated
 
 import msgspec
-import typer
 
-from raftstate.cli._shared.common import cell, format_time, group, print_json, print_lines, printable, tell
+from raftstate.cli._shared.common import cell, format_time, print_json, print_lines, printable, tell
+from raftstate.cli._shared.group import Group
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.periods import SinceOption, UntilOption, period_of
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import InvalidArgumentError, NotFoundError
 from raftstate.models.base.filters import Period
 
-app = group("conversation", "Read and erase conversations.")
+app = Group("conversation", "Read and erase conversations.")
 
-NameArgument = Annotated[str, typer.Argument(help="The conversation's name.", show_default=False)]
+NameArgument = Annotated[str, Argument(help="The conversation's name.")]
 
 
-@app.command("list")
+@app.add("list")
 def list_conversations(
     options: ClusterOptions,
-    owner: Annotated[str | None, typer.Option(show_default=False)] = None,
+    owner: str | None = None,
     pending: bool = False,
-    newest: Annotated[int | None, typer.Option(min=1, metavar="COUNT", show_default=False)] = None,
+    newest: Annotated[int | None, Option(min=1, metavar="COUNT")] = None,
     since: SinceOption = None,
     until: UntilOption = None,
 ) -> None:
@@ -63,12 +64,12 @@ def list_conversations(
             add_row(fields, *map(cell, cells))
 
 
-@app.command()
+@app.add()
 def show(
     options: ClusterOptions,
     name: NameArgument,
-    limit: Annotated[int, typer.Option(min=1)] = 20,
-    before: Annotated[int | None, typer.Option(min=1, show_default="the end")] = None,
+    limit: Annotated[int, Option(min=1)] = 20,
+    before: Annotated[int | None, Option(min=1, show_default="the end")] = None,
 ) -> None:
     """Print the last messages, one per line. --json also has the contents from before an edit.
 
@@ -91,7 +92,7 @@ def show(
         options.report(fields, f"{message.position:>5}  {format_time(message.created_at)}  {text}")
 
 
-@app.command()
+@app.add()
 def erase(
     options: ClusterOptions,
     name: NameArgument,

@@ -13,7 +13,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
 
-import typer
+import click
 
 from raftstate._util.fsync import sync_file, sync_folder
 from raftstate._util.text import as_line, without_controls
@@ -39,6 +39,7 @@ from raftstate.cli._shared.common import (
     print_json,
     write_out,
 )
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.periods import SinceOption, period_of
 from raftstate.cli._shared.private import make_stdout_private
 from raftstate.cli._shared.remote import ClusterOptions
@@ -77,16 +78,16 @@ _OUTCOMES = "imported", "replaced", "present", "expired"
 
 def export(
     options: ClusterOptions,
-    file: Annotated[str, typer.Argument(metavar="FILE")],
+    file: Annotated[str, Argument(metavar="FILE")],
     owner: str | None = None,
     model: list[Model] | None = None,
     name: str | None = None,
-    job: Annotated[str | None, typer.Option(metavar="ID")] = None,
+    job: Annotated[str | None, Option(metavar="ID")] = None,
     ended: bool = False,
     since: SinceOption = None,
     overwrite: bool = False,
     skip_damaged: bool = False,
-    chats: Annotated[bool | None, typer.Option("--chats/--no-chats")] = None,
+    chats: Annotated[bool | None, Option("--chats/--no-chats")] = None,
 ) -> None:
     """Write jobs, workflows, conversations and other data as JSON Lines that people can read and edit.
 
@@ -178,16 +179,16 @@ def export(
         client._run(run(write))
     summary = ", ".join(f"{kind}: {count:,}" for kind, count in counts.items()) or "nothing"
     if file == "-":
-        typer.echo(f"exported {summary}", err=True)
+        click.echo(f"exported {summary}", err=True)
     else:
         fields = {"file": file, "exported": counts, "left_out": sorted(omitted)}
         if skip_damaged:
             fields["damaged"] = damaged
         options.report(fields, f"exported to {file}: {summary}")
     if omitted:
-        typer.echo(as_line(f"Left out: {'; '.join(sorted(omitted))}."), err=True)
+        click.echo(as_line(f"Left out: {'; '.join(sorted(omitted))}."), err=True)
     for each in damaged:
-        typer.echo(f"Damaged, and left out: {as_line(each)}", err=True)
+        click.echo(f"Damaged, and left out: {as_line(each)}", err=True)
 
 
 def _kinds_of(models: list[str], wanted: Wanted, chats: bool | None) -> list[type[ThingLine]]:
@@ -233,12 +234,12 @@ def _output(file: str, overwrite: bool) -> Iterator[Callable[[bytes], object]]:
 
 def import_(
     options: ClusterOptions,
-    file: Annotated[str, typer.Argument(metavar="FILE")],
+    file: Annotated[str, Argument(metavar="FILE")],
     replace: bool = False,
     renew: bool = False,
     check: bool = False,
     log: bool = False,
-    max_levels: Annotated[int, typer.Option(min=LEVELS_MAX)] = LEVELS_MAX,
+    max_levels: Annotated[int, Option(min=LEVELS_MAX)] = LEVELS_MAX,
 ) -> None:
     """Load a file that `export` has written into the store. You may edit the file first.
 
@@ -293,9 +294,9 @@ def import_(
         fields = {kind: {each: count[each] for each in outcomes} for kind, count in counts.items()}
         options.report(fields, table if counts else f"{file} has nothing to import")
     if any(count["present"] for count in counts.values()) and not replace:
-        typer.echo("What is present was not changed; --replace replaces it.", err=True)
+        click.echo("What is present was not changed; --replace replaces it.", err=True)
     if any(count["expired"] for count in counts.values()) and not renew:
-        typer.echo(
+        click.echo(
             "What has expired was left out; --renew brings it back, except sessions and keys.", err=True
         )
 

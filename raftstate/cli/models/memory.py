@@ -8,25 +8,26 @@ from contextlib import contextmanager, redirect_stdout
 from typing import Annotated, Any, cast
 
 import msgspec
-import typer
 
-from raftstate.cli._shared.common import cell, format_time, group
+from raftstate.cli._shared.common import cell, format_time
 from raftstate.cli._shared.functions import imported
+from raftstate.cli._shared.group import Group
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.periods import SinceOption, UntilOption, period_of
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.models import Memory, Remembered
 from raftstate.models.memory.item import FACT
 from raftstate.models.memory.writes import unknown
 
-app = group("memory", "Read, search and change what is remembered about an owner.")
+app = Group("memory", "Read, search and change what is remembered about an owner.")
 
-OwnerArgument = Annotated[str, typer.Argument(help="The owner of the memories.", show_default=False)]
-IdArgument = Annotated[str, typer.Argument(help="The memory's id, as lists show it.", show_default=False)]
-KindOption = Annotated[str | None, typer.Option(help="Only memories of this kind.", show_default=False)]
-LimitOption = Annotated[int, typer.Option(min=1, help="Maximum number of memories.")]
+OwnerArgument = Annotated[str, Argument(help="The owner of the memories.")]
+IdArgument = Annotated[str, Argument(help="The memory's id, as lists show it.")]
+KindOption = Annotated[str | None, Option(help="Only memories of this kind.")]
+LimitOption = Annotated[int, Option(min=1, help="Maximum number of memories.")]
 EmbedOption = Annotated[
     str | None,
-    typer.Option(
+    Option(
         metavar="MODULE:FUNCTION",
         help="A function that takes a list of texts, and returns a list of numbers for each.",
         show_default="search by words",
@@ -34,20 +35,20 @@ EmbedOption = Annotated[
 ]
 EmbedQueryOption = Annotated[
     str | None,
-    typer.Option(metavar="MODULE:FUNCTION", help="The same for questions.", show_default="that of --embed"),
+    Option(metavar="MODULE:FUNCTION", help="The same for questions.", show_default="that of --embed"),
 ]
 FusionOption = Annotated[
     str,
-    typer.Option(
+    Option(
         metavar="NAME", help="How --hybrid combines words and meaning: fixed, or adaptive, which finds more."
     ),
 ]
 HybridOption = Annotated[
-    bool, typer.Option("--hybrid", help="Search by words and by meaning together. This needs --embed.")
+    bool, Option("--hybrid", help="Search by words and by meaning together. This needs --embed.")
 ]
 NeighborsOption = Annotated[
     bool,
-    typer.Option(
+    Option(
         "--neighbors",
         help="Also rank higher the memories added just before or after a match. With --embed, this needs"
         " --hybrid.",
@@ -55,13 +56,11 @@ NeighborsOption = Annotated[
 ]
 KeepOption = Annotated[
     float | None,
-    typer.Option(
-        metavar="SECONDS", help="Forget a memory that is not used for so long.", show_default="never"
-    ),
+    Option(metavar="SECONDS", help="Forget a memory that is not used for so long.", show_default="never"),
 ]
 
 
-@app.command("list")
+@app.add("list")
 def list_owners(options: ClusterOptions) -> None:
     """List the owners that have memories. With --json, one object per line."""
     with options.listing("owner", "memories", right=["memories"]) as add_row, options.reader() as client:
@@ -70,7 +69,7 @@ def list_owners(options: ClusterOptions) -> None:
             add_row({"owner": owner, "memories": count}, cell(owner), f"{count:,}")
 
 
-@app.command()
+@app.add()
 def show(
     options: ClusterOptions,
     owner: OwnerArgument,
@@ -85,7 +84,7 @@ def show(
         _print(options, client.memory(owner).recent(limit, kind=kind, since=period.since, until=period.until))
 
 
-@app.command()
+@app.add()
 def search(
     options: ClusterOptions,
     owner: OwnerArgument,
@@ -117,7 +116,7 @@ def search(
     _print(options, found)
 
 
-@app.command()
+@app.add()
 def history(options: ClusterOptions, owner: OwnerArgument, id: IdArgument) -> None:
     """Print all versions of a memory, the oldest first. With --json, one object per line."""
     with options.reader() as client:
@@ -129,13 +128,13 @@ def history(options: ClusterOptions, owner: OwnerArgument, id: IdArgument) -> No
             add_row(msgspec.to_builtins(each), format_time(each.at), *map(cell, texts))
 
 
-@app.command()
+@app.add()
 def add(
     options: ClusterOptions,
     owner: OwnerArgument,
     text: str,
     kind: str = FACT,
-    because: Annotated[str | None, typer.Option(show_default=False)] = None,
+    because: str | None = None,
     keep: KeepOption = None,
     embed: EmbedOption = None,
 ) -> None:
@@ -151,11 +150,11 @@ def add(
     options.report({**added.to_dict(), "new": added.new}, added.id)
 
 
-@app.command()
+@app.add()
 def reembed(
     options: ClusterOptions,
     owner: OwnerArgument,
-    embed: Annotated[str, typer.Option(metavar="MODULE:FUNCTION", show_default=False)],
+    embed: Annotated[str, Option(metavar="MODULE:FUNCTION", show_default=False)],
 ) -> None:
     """Give all memories of an owner new embeddings, after a change of the model.
 
@@ -167,7 +166,7 @@ def reembed(
     options.report({"owner": owner, "embedded": count}, f"embedded {count:,}")
 
 
-@app.command()
+@app.add()
 def update(
     options: ClusterOptions, owner: OwnerArgument, id: IdArgument, text: str, embed: EmbedOption = None
 ) -> None:
@@ -182,7 +181,7 @@ def update(
     options.report(found.to_dict(), f"updated {id}")
 
 
-@app.command()
+@app.add()
 def forget(options: ClusterOptions, owner: OwnerArgument, id: IdArgument) -> None:
     """Delete a memory with its history."""
     with options.client() as client:
@@ -191,7 +190,7 @@ def forget(options: ClusterOptions, owner: OwnerArgument, id: IdArgument) -> Non
     options.report({"forgotten": id}, f"forgot {id}")
 
 
-@app.command()
+@app.add()
 def erase(options: ClusterOptions, owner: OwnerArgument) -> None:
     """Delete all memories of an owner, and erase the history of all keys, as `raftstate erase` does.
 

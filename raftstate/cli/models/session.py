@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import typer
-
 from raftstate._util.sync_wrapper import SyncIterator
 from raftstate.admin.plural import counted
-from raftstate.cli._shared.common import cell, format_time, group
+from raftstate.cli._shared.common import cell, format_time
+from raftstate.cli._shared.group import Group
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import InvalidArgumentError, NotFoundError
 from raftstate.models.base.filters import time_of
 from raftstate.models.web_session.rows import HANDLE_LENGTH, SessionRows, is_token
 
-app = group("session", "List and end web sessions.")
+app = Group("session", "List and end web sessions.")
 
-OwnerOption = Annotated[str | None, typer.Option(show_default=False)]
+OwnerOption = Annotated[str | None, Option()]
 
 
-@app.command("list")
+@app.add("list")
 def list_sessions(options: ClusterOptions, owner: OwnerOption = None) -> None:
     """List web sessions by their handles. A handle can't log in. With --json, one object per line.
 
@@ -40,12 +40,12 @@ def list_sessions(options: ClusterOptions, owner: OwnerOption = None) -> None:
             add_row(fields, record.id, cell(record.owner), *map(format_time, times.values()))
 
 
-@app.command()
+@app.add()
 def end(
     options: ClusterOptions,
-    handle: Annotated[str | None, typer.Argument(show_default=False)] = None,
+    handle: Annotated[str | None, Argument()] = None,
     owner: OwnerOption = None,
-    every: Annotated[bool, typer.Option("--all")] = False,
+    every: Annotated[bool, Option("--all")] = False,
 ) -> None:
     """End a web session, those of an owner, or all. No request that is under way can bring them back.
 

@@ -5,13 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Annotated
 
-import typer
-
 from raftstate._util.sync_wrapper import SyncIterator
 from raftstate.cli._shared.common import (
     cell,
     format_time,
-    group,
     json_text,
     new_table,
     plain,
@@ -19,20 +16,22 @@ from raftstate.cli._shared.common import (
     print_lines,
     print_table,
 )
+from raftstate.cli._shared.group import Group
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.integrations.langgraph.inspection import NodeRun, checkpoints_of, messages_of, state_of
 from raftstate.integrations.langgraph.reading import Reader
 
-app = group("thread", "Inspect the threads of LangGraph.")
+app = Group("thread", "Inspect the threads of LangGraph.")
 
-IdArgument = Annotated[str, typer.Argument(help="The thread_id.", show_default=False)]
+IdArgument = Annotated[str, Argument(help="The thread_id.")]
 NamespaceOption = Annotated[
-    str, typer.Option(help="A subgraph's namespace, as `show` lists it.", show_default=False)
+    str, Option(help="A subgraph's namespace, as `show` lists it.", show_default=False)
 ]
 _CHANGE_LENGTH_MAX = 120
 
 
-@app.command("list")
+@app.add("list")
 def list_threads(options: ClusterOptions) -> None:
     """Show the threads, each with the time of its newest checkpoint. With --json, one object per line."""
 
@@ -41,11 +40,11 @@ def list_threads(options: ClusterOptions) -> None:
             add_row(plain(each._asdict()), cell(each.thread_id), format_time(each.updated_at))
 
 
-@app.command()
+@app.add()
 def show(
     options: ClusterOptions,
     id: IdArgument,
-    checkpoint: Annotated[str, typer.Option(show_default="the newest")] = "",
+    checkpoint: Annotated[str, Option(show_default="the newest")] = "",
     namespace: NamespaceOption = "",
 ) -> None:
     """Show a thread's messages, the rest of its state, and the interrupts that wait for an answer.
@@ -72,11 +71,11 @@ def show(
         print_lines(f"subgraph: {name}")
 
 
-@app.command()
+@app.add()
 def history(
     options: ClusterOptions,
     id: IdArgument,
-    limit: Annotated[int, typer.Option(min=1)] = 20,
+    limit: Annotated[int, Option(min=1)] = 20,
     namespace: NamespaceOption = "",
 ) -> None:
     """Show a thread's last checkpoints, and what each node changed after them.

@@ -6,13 +6,12 @@ from itertools import islice
 from typing import Annotated, Any
 
 import msgspec
-import typer
+from click.exceptions import Exit
 
 from raftstate.admin.indenting import indented_lines
 from raftstate.cli._shared.common import (
     cell,
     format_time,
-    group,
     json_text,
     new_table,
     parse_json,
@@ -24,6 +23,8 @@ from raftstate.cli._shared.common import (
     printable,
     tell,
 )
+from raftstate.cli._shared.group import Group
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.periods import SinceOption, UntilOption, period_of
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client
@@ -34,14 +35,14 @@ from raftstate.models.base.log.rows import OPEN
 
 _LINES_AT_ONCE = 1_000
 
-app = group("workflow", "Inspect workflows, restore checkpoints, and delete old data.")
+app = Group("workflow", "Inspect workflows, restore checkpoints, and delete old data.")
 
-NameArgument = Annotated[str, typer.Argument(help="The workflow's name.", show_default=False)]
-IdOption = Annotated[str | None, typer.Option("--id", help="The checkpoint's id.", show_default="the newest")]
-TagOption = Annotated[str | None, typer.Option(help="The checkpoint's tag.", show_default=False)]
+NameArgument = Annotated[str, Argument(help="The workflow's name.")]
+IdOption = Annotated[str | None, Option("--id", help="The checkpoint's id.", show_default="the newest")]
+TagOption = Annotated[str | None, Option(help="The checkpoint's tag.")]
 MetadataOption = Annotated[
     list[str] | None,
-    typer.Option(
+    Option(
         metavar="KEY=VALUE",
         help="Only with this in the metadata. VALUE is JSON, or else text. May be repeated.",
         show_default=False,
@@ -49,20 +50,20 @@ MetadataOption = Annotated[
 ]
 OutcomeOption = Annotated[
     str | None,
-    typer.Option(
+    Option(
         metavar="done|failed|abandoned",
         help="Only those whose last run had this outcome.",
         show_default=False,
     ),
 ]
-OwnerOption = Annotated[str | None, typer.Option(help="Only this owner's.", show_default=False)]
+OwnerOption = Annotated[str | None, Option(help="Only this owner's.")]
 
 
-@app.command("list")
+@app.add("list")
 def list_workflows(
     options: ClusterOptions,
-    status: Annotated[str | None, typer.Option(metavar="running|idle", show_default=False)] = None,
-    tag: Annotated[str | None, typer.Option(show_default=False)] = None,
+    status: Annotated[str | None, Option(metavar="running|idle")] = None,
+    tag: str | None = None,
     metadata: MetadataOption = None,
     since: SinceOption = None,
     until: UntilOption = None,
@@ -87,14 +88,14 @@ def list_workflows(
             options.report(name, printable(name.encode()))
 
 
-@app.command()
+@app.add()
 def recent(
     options: ClusterOptions,
     outcome: OutcomeOption = None,
     owner: OwnerOption = None,
     since: SinceOption = None,
     until: UntilOption = None,
-    limit: Annotated[int, typer.Option(min=1)] = 20,
+    limit: Annotated[int, Option(min=1)] = 20,
 ) -> None:
     """Show the newest workflows, and how each has ended. With --json, one object per line.
 
@@ -111,11 +112,11 @@ def recent(
             add_row(msgspec.to_builtins(each), *cells)
 
 
-@app.command()
+@app.add()
 def show(
     options: ClusterOptions,
     name: NameArgument,
-    limit: Annotated[int, typer.Option(min=1)] = 20,
+    limit: Annotated[int, Option(min=1)] = 20,
     tag: TagOption = None,
     metadata: MetadataOption = None,
     since: SinceOption = None,
@@ -166,13 +167,13 @@ def show(
         print_traceback(runs[0].traceback)
 
 
-@app.command()
+@app.add()
 def events(
     options: ClusterOptions,
     name: NameArgument,
-    limit: Annotated[int, typer.Option(min=1)] = 100,
-    type: Annotated[str | None, typer.Option(show_default=False)] = None,
-    correlation_id: Annotated[str | None, typer.Option(show_default=False)] = None,
+    limit: Annotated[int, Option(min=1)] = 100,
+    type: str | None = None,
+    correlation_id: str | None = None,
     since: SinceOption = None,
     until: UntilOption = None,
 ) -> None:
@@ -199,11 +200,11 @@ def events(
             add_row(plain(event), str(event.position), format_time(event.at), *map(cell, texts))
 
 
-@app.command()
+@app.add()
 def timeline(
     options: ClusterOptions,
     name: NameArgument,
-    limit: Annotated[int, typer.Option(min=1)] = 100,
+    limit: Annotated[int, Option(min=1)] = 100,
 ) -> None:
     """Show a workflow's steps, failed attempts, checkpoints and outcomes, or a LangGraph thread's steps.
 
@@ -250,12 +251,12 @@ def _print_thread(options: ClusterOptions, client: Client, name: str, limit: int
             add_row(fields, format_time(each.at), str(each.step or 0), cell(", ".join(nodes)), each.id)
 
 
-@app.command()
+@app.add()
 def diff(
     options: ClusterOptions,
     name: NameArgument,
-    old: Annotated[str, typer.Argument(show_default=False)],
-    new: Annotated[str | None, typer.Argument(show_default="the newest")] = None,
+    old: str,
+    new: Annotated[str | None, Argument(show_default="the newest")] = None,
 ) -> None:
     """Show the differences between the states of two checkpoints.
 
@@ -269,7 +270,7 @@ def diff(
         options.report(plain(each), str(each))
 
 
-@app.command()
+@app.add()
 def restore(
     options: ClusterOptions,
     name: NameArgument,
@@ -304,11 +305,11 @@ def restore(
         print_lines(*batch)
 
 
-@app.command()
+@app.add()
 def fork(
     options: ClusterOptions,
     name: NameArgument,
-    new_name: Annotated[str, typer.Argument(show_default=False)],
+    new_name: str,
     id: IdOption = None,
     tag: TagOption = None,
 ) -> None:
@@ -325,7 +326,7 @@ def fork(
         print_json({"name": new_name, "checkpoint": checkpoint.id})
 
 
-@app.command()
+@app.add()
 def verify(options: ClusterOptions, name: NameArgument) -> None:
     """Read every checkpoint and show those that can't be restored. If there are any, the exit code is 1."""
     with options.reader() as client:
@@ -333,15 +334,15 @@ def verify(options: ClusterOptions, name: NameArgument) -> None:
     for each in damaged:
         options.report(plain(each), printable(each.reason.encode()))
     if damaged:
-        raise typer.Exit(1)
+        raise Exit(1)
 
 
-@app.command()
+@app.add()
 def prune(
     options: ClusterOptions,
     name: NameArgument,
-    keep: Annotated[int | None, typer.Option(min=1, show_default="1 with --older-than-days")] = None,
-    older_than_days: Annotated[float | None, typer.Option(min=0, show_default=False)] = None,
+    keep: Annotated[int | None, Option(min=1, show_default="1 with --older-than-days")] = None,
+    older_than_days: Annotated[float | None, Option(min=0)] = None,
     with_tagged: bool = False,
 ) -> None:
     """Delete old checkpoints. Workers can keep saving meanwhile.
@@ -360,7 +361,7 @@ def prune(
     options.report({"deleted": deleted}, f"{deleted} checkpoints deleted")
 
 
-@app.command()
+@app.add()
 def delete(options: ClusterOptions, name: NameArgument) -> None:
     """Delete a workflow with its checkpoints, events and step results.
 

@@ -25,7 +25,7 @@ from tempfile import TemporaryDirectory
 from typing import Annotated
 
 import msgspec
-import typer
+from click.exceptions import Exit
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
@@ -34,6 +34,7 @@ from raftstate._connect import connect
 from raftstate._util.lifeline import Lifeline
 from raftstate.admin.units import size_text
 from raftstate.cli._shared.common import console, interrupted_once, print_json
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli.run import demo_worker
 from raftstate.cli.run.demo_store import Replication, show_replication
 from raftstate.cli.run.demo_worker import Manifest, Report
@@ -76,9 +77,9 @@ class Outcome(msgspec.Struct, kw_only=True):
 
 
 def demo(
-    path: Annotated[Path | None, typer.Argument(show_default="the Python standard library")] = None,
-    json: Annotated[str | None, typer.Option(metavar="FILE|-")] = None,
-    url: Annotated[str | None, typer.Option(show_default="three new nodes")] = None,
+    path: Annotated[Path | None, Argument(show_default="the Python standard library")] = None,
+    json: Annotated[str | None, Option(metavar="FILE|-")] = None,
+    url: Annotated[str | None, Option(show_default="three new nodes")] = None,
 ) -> None:
     """Run a workflow on three nodes, kill the leader and the worker, and check that nothing was lost.
 
@@ -114,14 +115,14 @@ def demo(
                 outcome = demo.run_on_store(url)
     except KeyboardInterrupt:
         output.print("interrupted; stopped and removed everything")
-        raise typer.Exit(130) from None
+        raise Exit(130) from None
     _show(output, outcome)
     if json == "-":
         print_json(msgspec.to_builtins(outcome))
     elif json is not None:
         Path(json).write_text(jsonlib.dumps(msgspec.to_builtins(outcome)) + "\n", "utf-8")
     if outcome.faults:
-        raise typer.Exit(1)
+        raise Exit(1)
 
 
 class _Demo:

@@ -11,13 +11,15 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated
 
-import typer
+import click
+from click.exceptions import Exit
 from rich.console import Console
 from rich.table import Table
 
 from raftstate._util.address import split_address
 from raftstate.admin.local_directory import EtcdMode
 from raftstate.cli._shared.common import JsonOption, console, interrupted_once, print_json, program, tell
+from raftstate.cli._shared.parameters import Option
 from raftstate.config.folder import CLIENT_PORT_DEFAULT
 from raftstate.config.settings import ENV_PREFIX, NodeSettings
 from raftstate.protocol.limits import TIMEOUT_S_MAX
@@ -29,12 +31,12 @@ _CLIENT_VARIABLES = {f"{ENV_PREFIX}TLS"}
 
 
 def dev(
-    nodes: Annotated[int | None, typer.Option(show_default=str(NODES_DEFAULT))] = None,
-    data: Annotated[Path | None, typer.Option(show_default="removed at the end")] = None,
-    port: Annotated[int | None, typer.Option(show_default=str(CLIENT_PORT_DEFAULT))] = None,
-    timeout: Annotated[float, typer.Option(min=0.1, max=TIMEOUT_S_MAX)] = START_TIMEOUT_S,
-    etcd: Annotated[bool | None, typer.Option("--etcd/--no-etcd", show_default=False)] = None,
-    etcd_json: Annotated[bool, typer.Option("--etcd-json")] = False,
+    nodes: Annotated[int | None, Option(show_default=str(NODES_DEFAULT))] = None,
+    data: Annotated[Path | None, Option(show_default="removed at the end")] = None,
+    port: Annotated[int | None, Option(show_default=str(CLIENT_PORT_DEFAULT))] = None,
+    timeout: Annotated[float, Option(min=0.1, max=TIMEOUT_S_MAX)] = START_TIMEOUT_S,
+    etcd: Annotated[bool | None, Option("--etcd/--no-etcd")] = None,
+    etcd_json: Annotated[bool, Option("--etcd-json")] = False,
     json: JsonOption = False,
 ) -> None:
     """Run a local cluster in the foreground until SIGINT or SIGTERM.
@@ -74,10 +76,10 @@ def dev(
                 cluster.stop()
     except KeyboardInterrupt:
         if not json:
-            typer.echo("stopped")
+            click.echo("stopped")
         return
     tell("all nodes have ended")
-    raise typer.Exit(1)
+    raise Exit(1)
 
 
 def _warn_of_ignored_variables() -> None:
@@ -96,7 +98,7 @@ def _warn_of_ignored_variables() -> None:
 def _etcd_mode(*, etcd: bool | None, etcd_json: bool) -> EtcdMode | None:
     if etcd_json:
         if etcd is False:
-            raise typer.BadParameter("give --etcd-json or --no-etcd, not both")
+            raise click.BadParameter("give --etcd-json or --no-etcd, not both")
         return "json"
     if etcd is None:
         return None
@@ -138,7 +140,7 @@ def _introduce(output: Console, cluster: LocalCluster, leader: str, *, kept: boo
         output.print("\n[bold]Kill the leader, and write again")
         output.print(f"  kill -9 {cluster.node(leader).pid}", markup=False)
         output.print("\n[bold]Restart it, in another terminal")
-        typer.echo(f"  {_restart_command(cluster, leader)}")  # the console would break a long line
+        click.echo(f"  {_restart_command(cluster, leader)}")  # the console would break a long line
     what = "The same --data resumes it." if kept else "Its data is removed then; --data DIR keeps it."
     output.print(f"\nCtrl-C stops the cluster. {what}")
 
@@ -189,7 +191,7 @@ def _report(cluster: LocalCluster, death: Death, *, json: bool) -> None:
         print_json({"event": "died", "name": death.name, "pid": death.pid, "cause": death.cause})
         return
     log = cluster.node(death.name).log
-    typer.echo(f"{death.name} (pid {death.pid}) ended: {death.cause}. Its log is {log}")
+    click.echo(f"{death.name} (pid {death.pid}) ended: {death.cause}. Its log is {log}")
     if _is_running(cluster):
-        typer.echo("Restart it in another terminal, and stop it there before you stop this cluster:")
-        typer.echo(f"  {_restart_command(cluster, death.name)}")
+        click.echo("Restart it in another terminal, and stop it there before you stop this cluster:")
+        click.echo(f"  {_restart_command(cluster, death.name)}")

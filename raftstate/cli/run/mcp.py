@@ -12,12 +12,11 @@ from functools import partial
 from importlib.util import find_spec
 from typing import Annotated
 
-import typer
-
 from raftstate._connect import connect_async
 from raftstate._util.address import is_loopback, join_address
 from raftstate._util.port_check import listen_error
 from raftstate.cli._shared.common import interrupted_once
+from raftstate.cli._shared.parameters import Option
 from raftstate.cli._shared.private import access_token
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.memory import (
@@ -40,11 +39,11 @@ _PORT = 8765
 def mcp(
     options: ClusterOptions,
     owner: Annotated[
-        str | None, typer.Option(show_default="the name of the token's user; without users: default")
+        str | None, Option(show_default="the name of the token's user; without users: default")
     ] = None,
     http: bool = False,
-    host: Annotated[str | None, typer.Option(show_default=_HOST)] = None,
-    port: Annotated[int | None, typer.Option(min=0, max=65_535, show_default=str(_PORT))] = None,
+    host: Annotated[str | None, Option(show_default=_HOST)] = None,
+    port: Annotated[int | None, Option(min=0, max=65_535, show_default=str(_PORT))] = None,
     insecure: bool = False,
     embed: EmbedOption = None,
     embed_query: EmbedQueryOption = None,

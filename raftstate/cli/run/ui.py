@@ -8,21 +8,20 @@ from pathlib import Path
 from typing import Annotated
 from urllib.parse import urlencode
 
-import typer
-
 from raftstate.admin.looking import require_store_of_others
 from raftstate.cli._shared.common import interrupted_once
+from raftstate.cli._shared.parameters import Option
 from raftstate.cli._shared.private import access_token, make_stdout_private
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import FailedPreconditionError
 
 _PACKAGES = ("jinja2", "starlette", "uvicorn")
-_Folder = Annotated[Path | None, typer.Option(metavar="DIR", show_default=False)]
+_Folder = Annotated[Path | None, Option(metavar="DIR")]
 
 
 def ui(
     options: ClusterOptions,
-    port: Annotated[int, typer.Option(min=0, max=65_535)] = 8080,
+    port: Annotated[int, Option(min=0, max=65_535)] = 8080,
     host: str = "127.0.0.1",
     login: bool = False,
     https: _Folder = None,

@@ -15,7 +15,6 @@ from functools import lru_cache, partial
 from typing import Any
 
 import msgspec
-from pydantic_core import SchemaError, SchemaValidator, core_schema
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models.base.arguments import check_bytes
@@ -233,6 +232,8 @@ def _derive_schema(kind: Any) -> bytes:
 @lru_cache(maxsize=512)
 def matcher(pattern: str) -> Callable[[str], object]:
     """Return a function that says whether a text has a match. Raises `re.error`."""
+    from pydantic_core import SchemaError, SchemaValidator, core_schema  # slow, and few schemas need it
+
     try:
         return SchemaValidator(core_schema.str_schema(pattern=pattern)).isinstance_python
     except SchemaError:

@@ -8,7 +8,6 @@ import sys
 from pathlib import Path
 
 import pytest
-import typer
 
 import raftstate
 from raftstate.cli.app import app
@@ -35,7 +34,7 @@ def test_every_command_that_talks_to_a_cluster_has_a_row() -> None:
     tried += [("keys", each) for each in ("init", "add", "list", "rotate", "rewrite", "forget")]
     tried.append(("demo",))  # it starts workers of a workflow, whose rights the rows of `workflow` test
     tried.append(("ui",))  # it runs without any right; tests/ui/test_login.py tests what it shows
-    for path in commands(typer.main.get_command(app)):
+    for path in commands(app):
         assert [words for words in tried if words[: len(path)] == path], f"no row for {' '.join(path)}"
 
 

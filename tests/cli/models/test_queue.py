@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
+import click
 import pytest
-import typer
 
 import raftstate
 from raftstate.cli.models.queue import changes
@@ -213,7 +213,7 @@ def test_a_retry_from_a_step_shows_its_plan_and_asks(run: Run, monkeypatch: pyte
     assert "did you mean 'price'" in str(run("queue", "retry", "orders", "a", "--from-step", "prize").err)
     terminal = SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True), stdout=sys.stdout)
     monkeypatch.setattr(changes, "sys", terminal)
-    monkeypatch.setattr(typer, "confirm", lambda *_, **__: False)
+    monkeypatch.setattr(click, "confirm", lambda *_, **__: False)
     assert run("queue", *retry).code == 1
     assert run("queue", *retry, "--yes").out == plan + b"retried 1 job\n"
     assert b"step (dropped)" in run("queue", "timeline", "orders", "a").out

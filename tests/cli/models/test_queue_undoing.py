@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
+import click
 import pytest
-import typer
 
 import raftstate
 from raftstate.admin.doctor.jobs import diagnose
@@ -112,7 +112,7 @@ def test_one_command_answers_all_jobs_that_are_held_for_one_reason(shop, run: Ru
 
     terminal = SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True), stdout=sys.stdout)
     monkeypatch.setattr(changes, "sys", terminal)
-    monkeypatch.setattr(typer, "confirm", lambda *_, **__: False)
+    monkeypatch.setattr(click, "confirm", lambda *_, **__: False)
     assert run(*answer).code == 1
     assert shop.store.queue(new).stats().held == 3
     assert sorted(json.loads(run(*answer, "--yes", "--json").out)["answered"]) == ["a", "b"]

@@ -5,7 +5,6 @@ import shlex
 import sys
 
 import pytest
-import typer
 
 import raftstate
 from cluster.balancer import KINDS, balancer, wait_until_hidden
@@ -51,7 +50,7 @@ def add_admin(folder, address, name, **options):
 
 def test_each_command_is_tried():
     tried = [*(row.arguments for row in ROWS), *WITH_KEYS, *OTHERS, "ui", "mcp"]
-    for path in commands(typer.main.get_command(app)):
+    for path in commands(app):
         assert any(tuple(line.split()[: len(path)]) == path for line in tried), path
 
 

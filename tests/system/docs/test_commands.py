@@ -12,7 +12,6 @@ from typing import Any, NoReturn
 from unittest.mock import patch
 
 import pytest
-import typer
 
 from raftstate.cli.app import app
 from tests.system.docs.pages import PAGES, ROOT, commands, words_of
@@ -50,7 +49,7 @@ OTHER_PROGRAMS = {
 
 def parse_by_cli(words: list[str]) -> None:
     """Parse the arguments of a `raftstate` command without running it. Raises the parser's errors."""
-    command: Any = typer.main.get_command(app)
+    command: Any = app
     name = "raftstate"
     while hasattr(command, "get_command"):
         name, *words = words
@@ -111,7 +110,7 @@ def test_the_help_of_make_has_each_described_target_in_a_group() -> None:
 def test_unknown_commands_and_options_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(AssertionError, match="there is no command 'putt'"):
         parse_by_cli(["putt", "a", "b"])
-    with pytest.raises(Exception, match="No such option: --nodez"):
+    with pytest.raises(Exception, match="No such option '--nodez'"):
         parse_by_cli(["dev", "--nodez", "3"])
     with pytest.raises(SystemExit):
         parse_by_module(["-m", "chaos", "sim", "--seedz", "3"], monkeypatch)

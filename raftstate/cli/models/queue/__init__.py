@@ -1,34 +1,25 @@
 """queue: look at jobs, step in, and run workers."""
 
-from raftstate.cli._shared.common import group
-from raftstate.cli.models.queue import (
-    add,
-    cancel,
-    control,
-    held,
-    metrics,
-    overview,
-    retry,
-    send,
-    show,
-    timeline,
-    work,
+from raftstate.cli._shared.group import Group
+
+app = Group(
+    "queue",
+    "Look at jobs, answer, retry or cancel them, set limits, and run workers.",
+    {
+        "list": "models.queue.overview:list_queues",
+        "show": "models.queue.show:show",
+        "timeline": "models.queue.timeline:timeline",
+        "send": "models.queue.send:send",
+        "held": "models.queue.held:held",
+        "retry": "models.queue.retry:retry",
+        "cancel": "models.queue.cancel:cancel",
+        "wake": "models.queue.control:wake",
+        "run-now": "models.queue.control:run_now",
+        "pause": "models.queue.control:pause",
+        "resume": "models.queue.control:resume",
+        "limits": "models.queue.control:limits",
+        "add": "models.queue.add:add",
+        "work": "models.queue.work:work",
+        "metrics": "models.queue.metrics:metrics",
+    },
 )
-
-app = group("queue", "Look at jobs, answer, retry or cancel them, set limits, and run workers.")
-
-app.command("list")(overview.list_queues)
-app.command()(show.show)
-app.command()(timeline.timeline)
-app.command()(send.send)
-app.command()(held.held)
-app.command()(retry.retry)
-app.command()(cancel.cancel)
-app.command()(control.wake)
-app.command("run-now")(control.run_now)
-app.command()(control.pause)
-app.command()(control.resume)
-app.command()(control.limits)
-app.command()(add.add)
-app.command()(work.work)
-app.command()(metrics.metrics)

@@ -5,9 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Annotated
 
-import typer
+import click
 
 from raftstate.cli._shared.common import tell
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.queue.arguments import LabelOption, json_argument, labels_argument
 from raftstate.errors import RaftstateError
@@ -17,16 +18,16 @@ from raftstate.models.queue.stored.record import Overlap
 
 def add(
     options: ClusterOptions,
-    name: Annotated[str, typer.Argument(show_default=False)],
-    data: Annotated[str, typer.Argument()] = "null",
-    id: Annotated[str | None, typer.Option(show_default="a new id")] = None,
+    name: str,
+    data: Annotated[str, Argument()] = "null",
+    id: Annotated[str | None, Option(show_default="a new id")] = None,
     owner: str | None = None,
-    delay: Annotated[float, typer.Option(min=0)] = 0,
+    delay: Annotated[float, Option(min=0)] = 0,
     priority: int = 0,
     group: str | None = None,
-    key: Annotated[str | None, typer.Option(show_default="the owner")] = None,
+    key: Annotated[str | None, Option(show_default="the owner")] = None,
     cron: str | None = None,
-    zone: Annotated[str | None, typer.Option(show_default="UTC")] = None,
+    zone: Annotated[str | None, Option(show_default="UTC")] = None,
     overlap: Overlap = "allow",
     label: LabelOption = None,
 ) -> None:
@@ -49,7 +50,7 @@ def add(
         label: A label by which `show` finds the job. Repeat it for more.
     """
     if zone is not None and cron is None:
-        raise typer.BadParameter("--zone is the time zone of a schedule; give --cron, too")
+        raise click.BadParameter("--zone is the time zone of a schedule; give --cron, too")
     value = json_argument(data)
     with options.client() as client:
         queue = client.queue(name)

@@ -4,20 +4,21 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
+import click
 import msgspec
-import typer
 
 from raftstate.cli._shared.common import (
     parse_json,
 )
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.errors import NotFoundError
 from raftstate.models import Job, Queue, QueueLimits
 from raftstate.models.queue.stored.labels import parse_labels
 
-QueueArgument = Annotated[str, typer.Argument(help="The queue's name.", show_default=False)]
-IdArgument = Annotated[str, typer.Argument(help="The job's id.", show_default=False)]
-OwnerOption = Annotated[str | None, typer.Option(show_default="all")]
-LabelOption = Annotated[list[str] | None, typer.Option(metavar="NAME=VALUE", show_default=False)]
+QueueArgument = Annotated[str, Argument(help="The queue's name.")]
+IdArgument = Annotated[str, Argument(help="The job's id.")]
+OwnerOption = Annotated[str | None, Option(show_default="all")]
+LabelOption = Annotated[list[str] | None, Option(metavar="NAME=VALUE")]
 
 
 def labels_argument(label: list[str] | None) -> dict[str, str] | None:
@@ -30,7 +31,7 @@ def json_argument(data: str) -> Any:
     try:
         return parse_json(data, "DATA")
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise typer.BadParameter(
+        raise click.BadParameter(
             f"""DATA must be JSON, such as true, '"text"' or '{{"to": "ann"}}': {error}"""
         ) from None
 

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-import typer
+import click
+from click.exceptions import Exit
 
 from raftstate._util.shell import command
 from raftstate.admin.plural import counted
 from raftstate.cli._shared.common import (
     tell,
 )
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.queue.arguments import (
     LabelOption,
@@ -36,11 +38,11 @@ from raftstate.models.queue.timeline.history import format_names
 def cancel(
     options: ClusterOptions,
     name: QueueArgument,
-    ids: Annotated[list[str] | None, typer.Argument(show_default=False)] = None,
+    ids: Annotated[list[str] | None, Argument()] = None,
     status: Literal["waiting", "delayed", "running", "scheduled"] | None = None,
     owner: OwnerOption = None,
     label: LabelOption = None,
-    tidy: Annotated[bool, typer.Option("--tidy/--no-tidy")] = True,
+    tidy: Annotated[bool, Option("--tidy/--no-tidy")] = True,
 ) -> None:
     """Cancel schedules, or jobs that wait or run. A job's children are cancelled, too.
 
@@ -55,7 +57,7 @@ def cancel(
         tidy: Let their handlers undo their work. --no-tidy ends all jobs at once, and undoes nothing.
     """
     if bool(status) == bool(ids) or (ids and (owner or label)):
-        raise typer.BadParameter("give the ids of jobs, or --status")
+        raise click.BadParameter("give the ids of jobs, or --status")
     with options.client() as client:
         queue = client.queue(name)
         named = [require_job(queue, id) for id in ids or ()]
@@ -86,7 +88,7 @@ def cancel(
         )
     report_unchanged([job for job in named if job.id not in cancelled and job.id not in held], "cancelled")
     if held:
-        raise typer.Exit(1)
+        raise Exit(1)
 
 
 def _cancel_each(jobs: list[Job], tidy: bool) -> Cancelled:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sys
 
-import typer
+import click
+from click.exceptions import Exit
 
 from raftstate._util.text import as_line
 from raftstate.cli._shared.common import (
@@ -19,14 +20,14 @@ def report_unchanged(jobs: list[Job], done: str) -> None:
     for job in jobs:
         tell(f"job {job.id!r} was not {done}: it is {job.status}")
     if jobs:
-        raise typer.Exit(1)
+        raise Exit(1)
 
 
 def confirm(options: ClusterOptions, plan: list[str], question: str, *, yes: bool) -> None:
     """Show a plan, and ask a person at a terminal. Exits with 1 unless they agree."""
     asks = not yes and sys.stdin.isatty()
     if asks or not options.json:
-        typer.echo("\n".join(map(as_line, plan)), err=options.json or (asks and not sys.stdout.isatty()))
-    if asks and not typer.confirm(question, err=True):
+        click.echo("\n".join(map(as_line, plan)), err=options.json or (asks and not sys.stdout.isatty()))
+    if asks and not click.confirm(question, err=True):
         tell("nothing was done")
-        raise typer.Exit(1)
+        raise Exit(1)

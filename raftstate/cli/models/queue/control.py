@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import Annotated
 
+import click
 import msgspec
-import typer
 
 from raftstate.admin.plural import counted
 from raftstate.cli._shared.common import (
     json_text,
 )
+from raftstate.cli._shared.parameters import Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.queue.arguments import (
     IdArgument,
@@ -26,7 +27,7 @@ from raftstate.models.interface.jobs import repair_rates, stored_limits
 def wake(
     options: ClusterOptions,
     name: QueueArgument,
-    ids: Annotated[list[str], typer.Argument(show_default=False)],
+    ids: list[str],
 ) -> None:
     """Let jobs go on now: end their delay, sleep or pause before a retry, or let their wait time out.
 
@@ -72,10 +73,10 @@ def resume(options: ClusterOptions, name: QueueArgument) -> None:
 def limits(
     options: ClusterOptions,
     name: QueueArgument,
-    limit: Annotated[int | None, typer.Option(min=1)] = None,
-    rate: Annotated[str | None, typer.Option(metavar="COUNT/SECONDS")] = None,
-    limit_per_key: Annotated[int | None, typer.Option(min=1)] = None,
-    rate_per_key: Annotated[str | None, typer.Option(metavar="COUNT/SECONDS")] = None,
+    limit: Annotated[int | None, Option(min=1)] = None,
+    rate: Annotated[str | None, Option(metavar="COUNT/SECONDS")] = None,
+    limit_per_key: Annotated[int | None, Option(min=1)] = None,
+    rate_per_key: Annotated[str | None, Option(metavar="COUNT/SECONDS")] = None,
     fair: bool = False,
     clear: bool = False,
     reset: bool = False,
@@ -98,7 +99,7 @@ def limits(
     """
     changes = limit or rate or limit_per_key or rate_per_key or fair or clear
     if clear and reset:
-        raise typer.BadParameter("give --clear or --reset, not both")
+        raise click.BadParameter("give --clear or --reset, not both")
     with options.client() if changes or reset or repair_rate else options.reader() as client:
         queue = client.queue(name)
         if reset and not changes:
@@ -129,4 +130,4 @@ def _parse_rate(text: str | None) -> tuple[int, float] | None:
     try:
         return int(count), float(seconds)
     except ValueError:
-        raise typer.BadParameter(f"a rate is COUNT/SECONDS, such as 100/60; got {text!r}") from None
+        raise click.BadParameter(f"a rate is COUNT/SECONDS, such as 100/60; got {text!r}") from None

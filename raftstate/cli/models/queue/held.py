@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-import typer
+import click
 
 from raftstate._util.shell import command
 from raftstate.admin.plural import counted
 from raftstate.cli._shared.common import print_json, print_lines
+from raftstate.cli._shared.parameters import Argument
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.queue.arguments import QueueArgument, require_in_use
 from raftstate.cli.models.queue.changes import confirm
@@ -22,7 +23,7 @@ _IDS_SHOWN = 5
 def held(
     options: ClusterOptions,
     name: QueueArgument,
-    reason: Annotated[str | None, typer.Argument(show_default="all reasons")] = None,
+    reason: Annotated[str | None, Argument(show_default="all reasons")] = None,
     answer: Literal["true", "false"] | None = None,
     yes: bool = False,
 ) -> None:
@@ -36,7 +37,7 @@ def held(
         yes: With --answer, don't ask on a terminal.
     """
     if answer is not None and reason is None:
-        raise typer.BadParameter("--answer needs a reason; the command lists them without it")
+        raise click.BadParameter("--answer needs a reason; the command lists them without it")
     with options.reader() if answer is None else options.client() as client:
         queue = client.queue(name)
         groups = [each for each in queue._run(held_by_reason(queue._async)) if reason in (None, each.reason)]
@@ -53,7 +54,7 @@ def held(
         [group] = groups
         value = answer == "true"
         if value not in group.answers:
-            raise typer.BadParameter("only `--answer true` lets these jobs go on; to refuse, roll back")
+            raise click.BadParameter("only `--answer true` lets these jobs go on; to refuse, roll back")
         question = f"Answer {answer} for {counted(len(group.jobs), 'job')}?"
         confirm(options, _describe(group), question, yes=yes)
         answered = queue._run(answer_held(queue._async, group, value))

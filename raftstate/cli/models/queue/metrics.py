@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+import click
 import msgspec
-import typer
 from prometheus_client.metrics_core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
@@ -61,6 +61,6 @@ def metrics(options: ClusterOptions, listen: ListenOption = None) -> None:
     payment that a cancel has left.
     """
     if options.json:
-        raise typer.BadParameter("`raftstate queue list --json` has these figures as JSON")
+        raise click.BadParameter("`raftstate queue list --json` has these figures as JSON")
     with options.reader(waits=listen is not None) as client:
         export(_Queues(client), listen)

@@ -7,10 +7,12 @@ from contextlib import contextmanager
 from itertools import islice
 from typing import Annotated
 
-import typer
+import click
+from click.exceptions import Exit
 
 from raftstate.admin.plural import counted
 from raftstate.cli._shared.common import plain, tell
+from raftstate.cli._shared.parameters import Argument
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.queue.arguments import (
     LabelOption,
@@ -38,7 +40,7 @@ Skipped = dict[str, str]
 def retry(
     options: ClusterOptions,
     name: QueueArgument,
-    ids: Annotated[list[str] | None, typer.Argument(show_default=False)] = None,
+    ids: Annotated[list[str] | None, Argument()] = None,
     dead: bool = False,
     owner: OwnerOption = None,
     label: LabelOption = None,
@@ -65,10 +67,10 @@ def retry(
         yes: With --from-step, don't ask on a terminal.
     """
     if "" in (error, failed_step, from_step):
-        raise typer.BadParameter("--error, --failed-step and --from-step must not be empty")
+        raise click.BadParameter("--error, --failed-step and --from-step must not be empty")
     dead |= bool(error or failed_step)
     if dead == bool(ids) or (ids and (owner or label)):
-        raise typer.BadParameter("give the ids of jobs, or --dead with its filters")
+        raise click.BadParameter("give the ids of jobs, or --dead with its filters")
     with options.client() as client:
         queue = client.queue(name)
         if ids:
@@ -130,7 +132,7 @@ def _report_skipped(skipped: Skipped, *, is_failure: bool) -> None:
     if len(skipped) > _NAMES_SHOWN:
         tell(f"and {len(skipped) - _NAMES_SHOWN:,} more; --json lists them all")
     if skipped and is_failure:
-        raise typer.Exit(1)
+        raise Exit(1)
 
 
 def _failed_with(dead: Iterable[Job], error: str | None, failed_step: str | None) -> list[Job]:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import typer
+import click
 
 from raftstate.admin import answers
 from raftstate.cli._shared.common import (
     tell,
 )
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.queue.arguments import (
     IdArgument,
@@ -25,10 +26,10 @@ def send(
     options: ClusterOptions,
     name: QueueArgument,
     id: IdArgument,
-    topic: Annotated[str, typer.Argument(show_default=False)],
-    data: Annotated[str, typer.Argument()] = "null",
+    topic: str,
+    data: Annotated[str, Argument()] = "null",
     message_id: str | None = None,
-    or_add: Annotated[str | None, typer.Option(metavar="DATA")] = None,
+    or_add: Annotated[str | None, Option(metavar="DATA")] = None,
     owner: str | None = None,
     label: LabelOption = None,
 ) -> None:
@@ -46,7 +47,7 @@ def send(
         label: With --or-add, a label of the job. Repeat it for more.
     """
     if or_add is None and (owner or label):
-        raise typer.BadParameter("--owner and --label describe a new job; give --or-add, too")
+        raise click.BadParameter("--owner and --label describe a new job; give --or-add, too")
     value = json_argument(data)
     with options.client() as client:
         queue = client.queue(name)

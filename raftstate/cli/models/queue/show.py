@@ -6,7 +6,7 @@ import sys
 from itertools import islice
 from typing import Annotated, Any, Literal
 
-import typer
+import click
 
 from raftstate._util.shell import command
 from raftstate.cli._shared.common import (
@@ -22,6 +22,7 @@ from raftstate.cli._shared.common import (
     short_cell,
     tell,
 )
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.queue.arguments import (
     LabelOption,
@@ -45,15 +46,15 @@ _TIMES = ("created_at", "due_at", "started_at", "ended_at")
 
 def show(
     options: ClusterOptions,
-    name: Annotated[str | None, typer.Argument(show_default="all queues")] = None,
-    id: Annotated[str | None, typer.Argument(show_default="all jobs")] = None,
-    status: Annotated[_Status | None, typer.Option(show_default="all")] = None,
+    name: Annotated[str | None, Argument(show_default="all queues")] = None,
+    id: Annotated[str | None, Argument(show_default="all jobs")] = None,
+    status: Annotated[_Status | None, Option(show_default="all")] = None,
     owner: OwnerOption = None,
     label: LabelOption = None,
     waiting_for: Literal["sleep", "message", "children", "question"] | None = None,
     topic: str | None = None,
-    limit: Annotated[int, typer.Option(min=1)] = 50,
-    after: Annotated[str | None, typer.Option(metavar="CURSOR")] = None,
+    limit: Annotated[int, Option(min=1)] = 50,
+    after: Annotated[str | None, Option(metavar="CURSOR")] = None,
 ) -> None:
     """List jobs, or show one with its labels, result, tries and log. With --json, one object per job.
 
@@ -69,7 +70,7 @@ def show(
         after: List the next page. Give the cursor that the previous page has printed.
     """
     if name is None and after is not None:
-        raise typer.BadParameter("--after goes on in one queue; give its name")
+        raise click.BadParameter("--after goes on in one queue; give its name")
     filters: dict[str, Any] = {"status": status, "owner": owner, "waiting_for": waiting_for, "topic": topic}
     filters |= {"labels": labels_argument(label), "limit": limit + 1, "after": after}
     with options.reader() as client:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import typer
-
 from raftstate.admin.agent_steps import AgentSteps, agent_result
 from raftstate.cli._shared.common import (
     cell,
@@ -17,6 +15,7 @@ from raftstate.cli._shared.common import (
     print_table,
     short_cell,
 )
+from raftstate.cli._shared.parameters import Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.queue.arguments import (
     IdArgument,
@@ -25,7 +24,7 @@ from raftstate.cli.models.queue.arguments import (
 )
 from raftstate.models.queue.timeline.dialogue import ModelTurn
 
-_RoundOption = Annotated[int | None, typer.Option(min=1, show_default="the present one")]
+_RoundOption = Annotated[int | None, Option(min=1, show_default="the present one")]
 
 
 def timeline(

@@ -7,11 +7,12 @@ import logging
 from collections.abc import Callable
 from typing import Annotated, Any
 
-import typer
+import click
 
 from raftstate._connect import connect_async
 from raftstate.cli._shared.common import tell
 from raftstate.cli._shared.functions import imported, imported_module
+from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client.runtime.event_loops import run_for
 from raftstate.errors import InvalidArgumentError
@@ -27,21 +28,18 @@ _POOL_SIZE_MAX = 100_000
 
 def work(
     options: ClusterOptions,
-    context: typer.Context,
-    function: Annotated[str, typer.Argument(metavar="MODULE[:FUNCTION]", show_default=False)],
-    queue: Annotated[str | None, typer.Option(show_default="the function's name")] = None,
-    concurrency: Annotated[
-        int, typer.Option(min=1, show_default=f"1, or {_TASKS} for async definitions")
-    ] = 1,
-    processes: Annotated[int | None, typer.Option(min=1, show_default="none")] = None,
-    renew_after: Annotated[int | None, typer.Option(min=1, show_default="never")] = None,
-    retries: Annotated[int | None, typer.Option(min=0, show_default="4")] = None,
-    wait: Annotated[float | None, typer.Option(min=0, show_default="1")] = None,
-    job_timeout: Annotated[float | None, typer.Option(min=0, show_default="no limit")] = None,
-    keep: Annotated[float | None, typer.Option(min=0, show_default="a day")] = None,
-    keep_dead: Annotated[float | None, typer.Option(min=0, show_default="30 days")] = None,
-    ttl: Annotated[float, typer.Option(min=1)] = TTL_S,
-    grace: Annotated[float, typer.Option(min=0)] = GRACE_S,
+    function: Annotated[str, Argument(metavar="MODULE[:FUNCTION]")],
+    queue: Annotated[str | None, Option(show_default="the function's name")] = None,
+    concurrency: Annotated[int, Option(min=1, show_default=f"1, or {_TASKS} for async definitions")] = 1,
+    processes: Annotated[int | None, Option(min=1, show_default="none")] = None,
+    renew_after: Annotated[int | None, Option(min=1, show_default="never")] = None,
+    retries: Annotated[int | None, Option(min=0, show_default="4")] = None,
+    wait: Annotated[float | None, Option(min=0, show_default="1")] = None,
+    job_timeout: Annotated[float | None, Option(min=0, show_default="no limit")] = None,
+    keep: Annotated[float | None, Option(min=0, show_default="a day")] = None,
+    keep_dead: Annotated[float | None, Option(min=0, show_default="30 days")] = None,
+    ttl: Annotated[float, Option(min=1)] = TTL_S,
+    grace: Annotated[float, Option(min=0)] = GRACE_S,
     until_empty: bool = False,
     wait_for_store: bool = False,
 ) -> None:
@@ -72,7 +70,7 @@ def work(
         wait_for_store: If the store is away at the start, wait for it instead of ending with an error.
     """
     if processes and concurrency > 1:
-        raise typer.BadParameter("give --concurrency or --processes, not both")
+        raise click.BadParameter("give --concurrency or --processes, not both")
     _check_pool_size(processes, "--processes", "processes")
     definitions = _definitions_in(function)
     given = {"retries": retries, "wait": wait, "timeout": job_timeout, "keep": keep, "keep_dead": keep_dead}
@@ -82,11 +80,11 @@ def work(
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")  # unless the module has done so
     if definitions:
         if queue_options or queue:
-            raise typer.BadParameter(
+            raise click.BadParameter(
                 "a definition has its own queue and settings; give them to @raftstate.job"
             )
-        source = context.get_parameter_source("concurrency")
-        is_default = source is not None and source.name == "DEFAULT"
+        source = click.get_current_context().get_parameter_source("concurrency")
+        is_default = source is click.ParameterSource.DEFAULT
         _run_definitions(options, definitions, None if is_default else concurrency, run_options)
         return
     job_function = _import_job_function(function)
