@@ -56,6 +56,9 @@ class SyncWrapper(Generic[A_co]):
         self._async = inner
         self._run = run
 
+    def _run_read(self, read: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        return self._run(read())
+
 
 def acquire_or_undo(
     run: Run, acquire: Callable[[], Awaitable[object]], undo: Callable[[], Awaitable[object]]
@@ -101,6 +104,19 @@ def blocking(
     def call(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
         work: Coroutine[Any, Any, T] = forward(self, args, kwargs)
         return self._run(work)
+
+    return _named_like(method, call)
+
+
+def reading(
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[SyncWrapper[A], P], T]:
+    """Return a method like `blocking`, for a call that changes nothing. The wrapper may run it twice."""
+    forward = _forwarding(method)
+
+    def call(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        result: T = self._run_read(lambda: forward(self, args, kwargs))
+        return result
 
     return _named_like(method, call)
 

@@ -15,7 +15,7 @@ from typing import Any, Self, TypeVar
 
 from raftstate._util.exit_cleanup import at_end
 from raftstate._util.loop_calls import Call, cut_off_error
-from raftstate._util.sync_wrapper import blocking, opening, repr_of_async
+from raftstate._util.sync_wrapper import blocking, opening, reading, repr_of_async
 from raftstate._util.threads import on_own_thread
 from raftstate.client.api.models.models import SyncModelCalls
 from raftstate.client.api.models.workers import SyncWorkerCalls
@@ -30,6 +30,7 @@ from raftstate.client.runtime import fork
 from raftstate.client.runtime.borrowing import CallerThread, Loan
 from raftstate.client.runtime.cluster_thread import share_thread
 from raftstate.client.runtime.greenlets import require_threads
+from raftstate.client.runtime.in_place import run_in_place
 from raftstate.client.runtime.loop_thread import LoopThread, SharedLoop
 from raftstate.client.scan import Scan
 from raftstate.client.together import AsyncTogether, Together, joinable
@@ -144,16 +145,17 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
         """Begin a transaction; see `AsyncClient.txn`."""
         return Txn(self._async._write, self._run)
 
-    get = blocking(AsyncClient.get)
+    get = reading(AsyncClient.get)
 
     def get_many(
         self, keys: Iterable[Key], *, revision: int | None = None, timeout: Timeout = None
     ) -> list[KeyValue | None]:
         """Return the pairs under many keys, all at one revision; see `AsyncClient.get_many`."""
         # A generator runs in this thread, because it may use the client itself.
-        return self._run(self._async.get_many(limits.encode_keys(keys), revision=revision, timeout=timeout))
+        wanted = limits.encode_keys(keys)
+        return self._run_read(lambda: self._async.get_many(wanted, revision=revision, timeout=timeout))
 
-    range = blocking(AsyncClient.range)
+    range = reading(AsyncClient.range)
     scan = opening(AsyncClient.scan, Scan)
     revision_at = blocking(AsyncClient.revision_at)
 
@@ -191,7 +193,7 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
     set_role = blocking(AsyncClient.set_role)
     remove_role = blocking(AsyncClient.remove_role)
 
-    forget = blocking(AsyncClient.forget)
+    forget = reading(AsyncClient.forget)
     upkeep = blocking(AsyncClient.upkeep)
 
     def together(
@@ -237,6 +239,12 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
 
     def _run(self, coroutine: Coroutine[Any, Any, T], /) -> T:
         return self._finish(Call(coroutine), None)
+
+    def _run_read(self, read: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        # The cache of encryption keys belongs to the loop's thread.
+        if self._async._in_place is None or self._async.encryption or self._closed or on_own_thread():
+            return self._run(read())
+        return run_in_place(read, self._run)
 
     def _finish(self, call: Call[T], meanwhile: Callable[[], None] | None) -> T:
         try:

@@ -24,6 +24,7 @@ from raftstate.client.runtime import fork
 from raftstate.client.runtime.borrowing import Read, borrowed_read
 from raftstate.client.runtime.event_loops import require_fitting_loop
 from raftstate.client.runtime.greenlets import require_threads
+from raftstate.client.runtime.in_place import ReadsInPlace, has_loop
 from raftstate.client.runtime.pickling import HoldsClient
 from raftstate.client.txn import TxnCommand
 from raftstate.errors import ClosedError, NoLeaderError, RaftstateError, WrongClusterError
@@ -71,6 +72,7 @@ class BaseClient(HoldsClient):
         self.endpoints = endpoints
         self._cluster_id = cluster_id
         self._transport = transport
+        self._in_place = transport if isinstance(transport, ReadsInPlace) else None
         self.timeout_s = limits.check_timeout(timeout)
         self._clocks = Clocks(offset_limit_s())
         self._has_two_clocks = engine_of(endpoints).has("clock")
@@ -171,6 +173,8 @@ class BaseClient(HoldsClient):
     ) -> Awaitable[ReadReply]:
         """Return the reply to a read."""
         timeout_s = self._timeout_s(timeout)
+        if self._in_place is not None and not has_loop():
+            return self._in_place.read_in_place(method, request)
         connections = self._connected()
         if isinstance(request, kv_pb2.GetRequest | kv_pb2.RangeRequest | GetMany):
             if (borrowed := borrowed_read(self)) is not None:

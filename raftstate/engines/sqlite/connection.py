@@ -99,13 +99,16 @@ class Connection:
                     " of this process, and connect again. Outside Linux, a program that uses the store must"
                     " not open or copy these files, because that drops SQLite's locks"
                 )
-            db = self._db or self._open()
-            if self.pin and self.pin.overwrites.is_overwritten():
-                raise WrongClusterError(overwritten(self.path))
-            return db
+            return self._checked()
         except BaseException as error:
             self.__exit__(None, error, None)
             raise
+
+    def _checked(self) -> sqlite3.Connection:
+        db = self._db or self._open()
+        if self.pin and self.pin.overwrites.is_overwritten():
+            raise WrongClusterError(overwritten(self.path))
+        return db
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:

@@ -1,23 +1,31 @@
 """One client's use of a file, on one event loop.
 
-Reads run on that loop. In WAL mode they wait for no writer, and most are quicker than a thread's hand-over.
+Reads run on that loop, or on the calling thread of a sync client. In WAL mode they wait for no writer, and
+most are quicker than a thread's hand-over.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import TypeVar
 
 from raftstate.client.connection.engine import SQLITE
 from raftstate.client.connection.errors import RpcFailure, StatusCode, as_error
+from raftstate.client.runtime.in_place import NeedsLoopError
 from raftstate.engines.sqlite import cleanup, hidden_keys, rewrite
 from raftstate.engines.sqlite.connection import Connection
 from raftstate.engines.sqlite.pins import Pin
 from raftstate.engines.sqlite.snapshot import RefusedError, Snapshot
+from raftstate.engines.sqlite.spare import SpareConnection
 from raftstate.engines.sqlite.writer import Job, share_writer
-from raftstate.errors import ClosedError, FailedPreconditionError, NoLeaderError, WrongClusterError
+from raftstate.errors import (
+    ClosedError,
+    FailedPreconditionError,
+    NoLeaderError,
+    RaftstateError,
+    WrongClusterError,
+)
 
 T = TypeVar("T")
 
@@ -27,13 +35,49 @@ _LEASES_S_MAX = 2.0
 """How long a read waits for the end of leases that are due. Then they end late, which is safe."""
 
 
-@dataclass
 class File:
     """What a client knows on all its event loops, and in its forked children. `store_id`: 0 if not known."""
 
-    path: str
-    store_id: int = 0
-    may_make_store: bool = True
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self.store_id = 0
+        self.may_make_store = True
+        self.spare = SpareConnection(path, _BUSY_S)
+
+    def read_now(self, connection: Connection, work: Callable[[Snapshot], T], ends_leases: bool) -> T:
+        """Call a function on the newest state. Raises `_LeasesDueError` if `ends_leases` and some are due."""
+        with connection as db, _ReadCheck(connection.pin):
+            db.execute("begin")
+            state = Snapshot(db)
+            if not self.store_id:
+                hidden_keys.check_quickly(state)
+            self.check(state)
+            if ends_leases and cleanup.are_leases_due(state) and not rewrite.is_running(self.path):
+                raise _LeasesDueError
+            return work(state)
+
+    def read_here(self, work: Callable[[Snapshot], T]) -> T:
+        """Do so on any thread. Raises `NeedsLoopError`: only the loop waits, retries and explains errors."""
+        connection = self.spare.take()
+        try:
+            return self.read_now(connection, work, ends_leases=True)
+        except (RaftstateError, RefusedError, _OvertakenError, _LeasesDueError, NeedsLoopError):
+            raise NeedsLoopError from None
+        except BaseException:
+            connection.close()  # a signal handler may have raised while it held its lock or a transaction
+            raise
+        finally:
+            self.spare.give_back(connection)
+
+    def check(self, state: Snapshot) -> None:
+        """Raise `WrongClusterError` if the file has another store than before."""
+        if self.store_id not in (0, state.store):
+            raise WrongClusterError(f"{self.path} was replaced by another store; connect again")
+        self.store_id = state.store
+
+
+class _LeasesDueError(Exception):
+    """A write must end some leases before this read."""
 
 
 class _OvertakenError(Exception):
@@ -86,37 +130,26 @@ class Database:
                     await self._make_store(timeout_s)
                     continue
                 try:
-                    with self.reading as db, _ReadCheck(self.reading.pin):
-                        db.execute("begin")
-                        state = Snapshot(db)
-                        if not self.file.store_id:
-                            hidden_keys.check_quickly(state)
-                        self.check(state)
-                        is_due = ends_leases and cleanup.are_leases_due(state)
-                        if not is_due or rewrite.is_running(self.file.path):
-                            return work(state)
+                    result = self.file.read_now(self.reading, work, ends_leases)
                 except _OvertakenError:
                     if loop.time() > deadline:
                         raise NoLeaderError("checkpoints keep overtaking this read") from None
                     await asyncio.sleep(0)
-                    continue
-                outcome = self.begin_cleanup()
-                deadline = min(deadline, self._upkeep_late_at)  # once it is late, no further read waits
-                await asyncio.wait([outcome], timeout=deadline - loop.time())
-                # Reads go on while writes fail, as on a full disk.
-                ends_leases = outcome.done() and outcome.result() is None and loop.time() < deadline
+                except _LeasesDueError:
+                    outcome = self.begin_cleanup()
+                    deadline = min(deadline, self._upkeep_late_at)  # once it is late, no further read waits
+                    await asyncio.wait([outcome], timeout=deadline - loop.time())
+                    # Reads go on while writes fail, as on a full disk.
+                    ends_leases = outcome.done() and outcome.result() is None and loop.time() < deadline
+                else:
+                    self.file.spare.open_if_wanted()
+                    return result
         except RefusedError as refused:
             raise as_error(refused.error) from None
         except NoLeaderError as error:
             endpoint = SQLITE.scheme + self.file.path
             raise RpcFailure(endpoint, StatusCode.UNAVAILABLE, error.message, None) from error
         raise ClosedError("the client was closed")
-
-    def check(self, state: Snapshot) -> None:
-        """Raise `WrongClusterError` if the file has another store than before."""
-        if self.file.store_id not in (0, state.store):
-            raise WrongClusterError(f"{self.file.path} was replaced by another store; connect again")
-        self.file.store_id = state.store
 
     def begin_cleanup(self) -> asyncio.Future[Exception | None]:
         """Begin a write without commands, unless one is under way. Return its outcome."""
@@ -130,6 +163,7 @@ class Database:
         """Close the file. The writer comes last, so that its thread makes the final checkpoint."""
         if not self.is_closed:
             self.is_closed = True
+            self.file.spare.close()
             self.reading.close()
             await self.writer.release()
 

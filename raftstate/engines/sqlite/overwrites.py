@@ -84,6 +84,11 @@ class OverwriteCheck:
                 log.debug("the file's stamp is not up to date", reason=str(error))
             return self._is_overwritten
 
+    def is_known_intact(self) -> bool:
+        """Return whether the file is as the last check has found it, and was intact then. Takes no lock."""
+        found = os.fstat(self.database)
+        return (found.st_mtime_ns, found.st_size) == self._seen_file and not self._is_overwritten
+
     def read_index(self) -> tuple[int, int, int, int]:
         """Return the fields of `_INDEX`."""
         return _INDEX.unpack(os.pread(self.index, _INDEX.size, 0).ljust(_INDEX.size, b"\0"))

@@ -42,6 +42,11 @@ class SqliteStore(File):
         """Return a transport for the running event loop."""
         return SqliteTransport(Database(self))
 
+    async def read_in_place(self, method: Method[Request, Response], request: Request) -> Response:
+        """See `runtime.in_place.ReadsInPlace.read_in_place`."""
+        response: Response = self.read_here(partial(_KEY_READS[method.name], request))
+        return response
+
 
 class SqliteTransport:
     """Implements `connection.transport.Transport`."""
@@ -52,9 +57,7 @@ class SqliteTransport:
         self._member = cluster_pb2.Member(id=1, name=_NAME, client_address=SQLITE.scheme + database.file.path)
         self._handlers: dict[str, Callable[[Any, Snapshot], Any]] = {
             methods.STATUS.name: self._status,
-            methods.GET.name: _get,
-            GET_MANY.name: _get_many,
-            methods.RANGE.name: _range,
+            **_KEY_READS,
             methods.REVISION_AT.name: _revision_at,
             methods.TIME_TO_LIVE.name: _time_to_live,
             methods.LEASES.name: _leases,
@@ -166,6 +169,13 @@ def _range(request: kv_pb2.RangeRequest, state: Snapshot) -> kv_pb2.RangeRespons
     response = kv_pb2.RangeResponse(header=state.header())
     state.select(request, response, _page(PAGE_PAIRS_MAX))
     return response
+
+
+_KEY_READS: dict[str, Callable[[Any, Snapshot], Any]] = {
+    methods.GET.name: _get,
+    GET_MANY.name: _get_many,
+    methods.RANGE.name: _range,
+}
 
 
 def _revision_at(request: kv_pb2.RevisionAtRequest, state: Snapshot) -> kv_pb2.RevisionAtResponse:

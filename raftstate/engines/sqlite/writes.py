@@ -140,7 +140,7 @@ class WriteStream:
 
     def _run(self, commands: Sequence[Command], machine: Machine) -> BatchReply | WrongClusterError:
         try:
-            self._database.check(machine)
+            self._database.file.check(machine)
         except WrongClusterError as error:
             return error  # other clients share this commit
         reply = BatchReply()
