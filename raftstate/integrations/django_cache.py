@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import pkgutil
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from typing import Any, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
@@ -16,6 +15,8 @@ from raftstate.integrations import django_values
 from raftstate.integrations.django_client import client
 from raftstate.models.base import records
 from raftstate.models.maintenance.cache_rows import CacheEntry, CacheRows
+
+T = TypeVar("T")
 
 _Make = Callable[[CacheEntry | None], CacheEntry | None]
 """Gets a key's entry, and returns the one to store. None stands for no entry, so returning it deletes."""
@@ -59,7 +60,7 @@ class RaftCache(BaseCache):
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         """Return the values of those keys that have one."""
         ids = {key: self.make_and_validate_key(key, version) for key in keys}
-        entries = self._for_each(CacheRows.get, [(id,) for id in ids.values()])
+        entries = self._run(lambda rows: rows.get_many(ids.values()))
         return {key: self._value_of(entry) for key, entry in zip(ids, entries, strict=True) if entry}
 
     def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
@@ -71,7 +72,7 @@ class RaftCache(BaseCache):
     ) -> list[Any]:
         """Store values for `timeout` seconds. Return no failed keys, because a failure raises."""
         entries = [self._entry(key, value, timeout, version) for key, value in data.items()]
-        self._for_each(CacheRows.update, [(entry.id, lambda _, entry=entry: entry) for entry in entries])
+        self._run(lambda rows: rows.set_many(entries))
         return []
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
@@ -103,17 +104,17 @@ class RaftCache(BaseCache):
 
     def delete(self, key: Any, version: int | None = None) -> bool:
         """Delete a key. Return whether it had a value."""
-        [was_valid] = self._for_each(CacheRows.delete, [(self.make_and_validate_key(key, version),)])
-        return bool(was_valid)
+        id = self.make_and_validate_key(key, version)
+        return bool(self._run(lambda rows: rows.delete_many([id])))
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         """Delete keys."""
         ids = [self.make_and_validate_key(key, version) for key in keys]
-        self._for_each(CacheRows.delete, [(id,) for id in ids])
+        self._run(lambda rows: rows.delete_many(ids))
 
     def clear(self) -> None:
         """Delete the entries of all caches in the store, whatever their KEY_PREFIX."""
-        self._for_each(lambda rows: rows.clear(*rows.span("record")), [()])
+        self._run(CacheRows.clear)
 
     def _entry(self, key: Any, value: Any, timeout: Any, version: int | None) -> CacheEntry:
         id = self.make_and_validate_key(key, version)
@@ -145,19 +146,9 @@ class RaftCache(BaseCache):
         An expired entry counts as None. `make` is called again if another process has written the key
         meanwhile.
         """
-        [(old, new)] = self._for_each(CacheRows.update, [(id, make)])
-        return old, new
+        return self._run(lambda rows: rows.update(id, make))
 
-    def _for_each(self, call: Callable[..., Any], arguments: list[tuple[Any, ...]]) -> list[Any]:
-        """Run `call(rows, *each)` for each tuple of `arguments`, and return the results in that order.
-
-        `rows` is the store's `CacheRows`. The calls run concurrently, so that the client can batch their
-        requests.
-        """
+    def _run(self, call: Callable[[CacheRows], Coroutine[Any, Any, T]]) -> T:
+        """Run a call with the store's `CacheRows` on the client's event loop, and return its result."""
         store = client(self._url)
-        rows = CacheRows(store._async)
-
-        async def call_all() -> list[Any]:
-            return await asyncio.gather(*(call(rows, *each) for each in arguments))
-
-        return store._run(call_all())
+        return store._run(call(CacheRows(store._async)))

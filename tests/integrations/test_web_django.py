@@ -186,9 +186,12 @@ def test_add_and_incr_are_atomic() -> None:
 def test_expired_entries_go_with_new_ones_and_upkeep(store: raftstate.Client, clock_ms: list[int]) -> None:
     cache = RaftCache("", {})
     cache.set_many({f"{'long' * 30}{number}": number for number in range(5)}, 60)
-    clock_ms.append(60_000)
-    cache.set("new", 1)
-    assert (store.upkeep()["cache"], cache.get("new")) == (3, 1)
+    cache.set("later", 1, 120)
+    clock_ms.append(66_000)
+    cache.set_many({f"new{number}": number for number in range(32)})
+    assert store.upkeep()["cache"] == 0
+    clock_ms.append(66_000)
+    assert (store.upkeep()["cache"], cache.get("new1")) == (1, 1)
     cache.clear()
     assert store.range(prefix="\x07django cache").kvs == ()
 
@@ -225,7 +228,7 @@ def test_the_cache_returns_what_it_was_given(store: raftstate.Client) -> None:
     assert described(cache.get_many(values)) == described(values)
     assert described(cache.incr("html", "<i>")) == described("<b><i>")
     # A program that knows no types reads the plain value.
-    entry = store._run(CacheRows(store._async).get(cache.make_key("rows")))
+    [entry] = store._run(CacheRows(store._async).get_many([cache.make_key("rows")]))
     assert codec.decode(entry.value)[:2] == [[1, "<i>", "<b>"], []]
 
 

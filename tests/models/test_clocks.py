@@ -145,7 +145,7 @@ def test_a_fast_clock_deletes_a_session_and_a_cached_value_that_it_takes_for_end
         return session.id
 
     def end(store, id):
-        store._run(CacheRows(store._async).delete("k"))
+        store._run(CacheRows(store._async).delete_many(["k"]))
         store.session(id).delete()
 
     call(YEAR_S, end, call(0, begin))

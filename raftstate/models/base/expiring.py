@@ -65,13 +65,7 @@ class Expiring(Records[R]):
     async def clear_expired(self) -> int:
         """Delete all expired records, and return their number."""
         await compare_clocks(self.store, self.timeout)
-        return await self.clear(*self.due())
-
-    async def clear(self, start: bytes, end: bytes) -> int:
-        """Delete the records of the rows in [start, end), except those that are written meanwhile. Return
-        their number.
-        """
-        pages = scan_pages(self.store, start, end, _AT_ONCE, self.timeout)
+        pages = scan_pages(self.store, *self.due(), _AT_ONCE, self.timeout)
         return sum([await self._remove(page) async for page in pages])
 
     async def _remove(self, rows: Sequence[Row]) -> int:
