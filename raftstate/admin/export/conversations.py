@@ -6,6 +6,7 @@ A fork is exported with all its messages, and is imported as a conversation of i
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
+from functools import partial
 from itertools import pairwise
 from secrets import token_hex
 
@@ -22,6 +23,7 @@ from raftstate.models.base.change import Change, batches_with_last
 from raftstate.models.base.filters import microseconds, moment_of
 from raftstate.models.base.log.log import ENTRY_BYTES_MAX, Log, LogEntry, Seen
 from raftstate.models.base.log.rows import LogHead
+from raftstate.models.base.names import as_async, map_in_batches
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Store
 from raftstate.models.codec import codec
@@ -37,6 +39,8 @@ from raftstate.models.conversation.questions import Pending
 from raftstate.protocol.operations import Put
 
 _PAGE = 100
+_FIRST_PAGE = 20
+"""The first pages of many conversations are in memory at once."""
 _MESSAGES_AT_ONCE = 18
 """Messages per transaction. Each takes up to six operations, and etcd allows 126."""
 
@@ -115,29 +119,36 @@ class ConversationLine(ThingLine, frozen=True, kw_only=True, tag="conversation")
     @classmethod
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
         """See `ThingLine.export`."""
-        async for name in named(wanted, conversations(store, wanted.owner, False)):
-            index = ConversationIndex(store, name)
-            head = None if await index.has_expired(None) else await index.log().head()
-            if head is None:
-                continue
-            label = decode_row(head.label, Titled, f"conversation {name!r}")
-            row = index.row_of(head)
-            if wanted.owner not in (None, label.owner):
-                continue
-            line: Line | None = cls(
-                name=name,
-                owner=label.owner,
-                title=label.title,
-                metadata=optional(label.metadata),
-                assigned=label.assigned,
-                updated_at=None if row is None else moment_of(row.at_us),
-                **stamp_fields(row, store),
-            )
-            async for message in _messages(store, index, head, name):
-                if line is not None:  # a fork has no messages if all were a forgotten owner's
-                    yield line
-                    line = None
-                yield message
+        names = named(wanted, conversations(store, wanted.owner, False))
+        async for _, (first_lines, messages) in map_in_batches(names, partial(cls._begin, store, wanted)):
+            for line in first_lines:
+                yield line
+            async for line in messages:
+                yield line
+
+    @classmethod
+    async def _begin(cls, store: Store, wanted: Wanted, name: str) -> tuple[list[Line], AsyncIterator[Line]]:
+        """Return a conversation's first lines, and its further ones. A short one needs no more reads then."""
+        index = ConversationIndex(store, name)
+        head = None if await index.has_expired(None) else await index.log().head()
+        if head is None:
+            return [], as_async(())
+        label = decode_row(head.label, Titled, f"conversation {name!r}")
+        row = index.row_of(head)
+        if wanted.owner not in (None, label.owner):
+            return [], as_async(())
+        line = cls(
+            name=name,
+            owner=label.owner,
+            title=label.title,
+            metadata=optional(label.metadata),
+            assigned=label.assigned,
+            updated_at=None if row is None else moment_of(row.at_us),
+            **stamp_fields(row, store),
+        )
+        messages = _messages(store, index, head, name)
+        first = await anext(messages, None)  # a fork has no messages if all were a forgotten owner's
+        return [] if first is None else [line, first], messages
 
     def check(self, parts: Iterable[MessageLine], store: Store) -> None:
         """See `ThingLine.check`."""
@@ -238,8 +249,12 @@ async def _messages(
     while position and (summary := await notes.summary(position, None)) is not None:
         summary_by_position[summary.upto] = SummaryFields(text=summary.text, at=summary.created_at)
         position = summary.upto - 1
-    for first in range(head.first, head.length + 1, _PAGE):
-        for entry in await index.log().read(head, first, min(first + _PAGE - 1, head.length), None):
+    starts = [
+        *range(head.first, head.length + 1)[:1],
+        *range(head.first + _FIRST_PAGE, head.length + 1, _PAGE),
+    ]
+    for first, end in pairwise([*starts, head.length + 1]):
+        for entry in await index.log().read(head, first, end - 1, None):
             versions = versions_of(entry)
             edits = (
                 EditFields(content=data_of(old.content), edited_at=new.at, by=new.by, schema=old.schema)

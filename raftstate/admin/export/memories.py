@@ -6,10 +6,8 @@ memories are written together.
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
-from collections.abc import AsyncIterator, Iterable, Iterator
-from functools import partial
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from secrets import token_hex
 from typing import Annotated, Any, NamedTuple
 
@@ -26,22 +24,22 @@ from raftstate.models.base import records
 from raftstate.models.base.change import batches
 from raftstate.models.base.filters import microseconds, moment_of
 from raftstate.models.base.log.log import ENTRY_BYTES_MAX
-from raftstate.models.base.names import map_in_batches, names
+from raftstate.models.base.names import names
 from raftstate.models.base.records import ID_BYTES_MAX
-from raftstate.models.base.scan import scan
+from raftstate.models.base.scan import PAGE_ROWS, scan, scan_pages
 from raftstate.models.base.search import NUMBER_BYTES
-from raftstate.models.base.store import Store
+from raftstate.models.base.store import Row, Store
 from raftstate.models.codec import codec
 from raftstate.models.memory.calls import NUMBERS_MAX
 from raftstate.models.memory.item import FACT, record_of
 from raftstate.models.memory.rows import KIND, MemoryHead, MemoryRecord, MemoryRows
-from raftstate.models.memory.writes import Draft, check_size, delete_owner, write
+from raftstate.models.memory.writes import Draft, check_size, delete_owner, write_each
 from raftstate.protocol.limits import SHORT_KEY_BYTES_MAX
 
 Score = Annotated[float, msgspec.Meta(gt=-1e300, lt=1e300)]
 
 _VERSION_FIELDS = "text", "because", "result", "score"
-_EDITS_AT_ONCE = 24
+_EDITS_AT_ONCE = 150
 
 
 class VersionFields(Fields, frozen=True, kw_only=True):
@@ -147,11 +145,12 @@ class MemoriesLine(ThingLine, frozen=True, kw_only=True, tag="memories"):
             if head is None:
                 continue
             yield cls(owner=owner)
-            ids = (rows.id_in(row) async for row in scan(store, *rows.span("record"), keys_only=True))
             separate = await rows.separate_ids(head)
-            async for _, line in map_in_batches(ids, partial(_memory_line, rows, separate)):
-                if line is not None:
-                    yield line
+            async for page in scan_pages(store, *rows.span("record"), PAGE_ROWS):
+                living = [record for record in await rows.of(page) if not record.is_expired(store)]
+                vectors = await store.get_many([rows.key("vector", record.id) for record in living])
+                for record, vector in zip(living, vectors, strict=True):
+                    yield await _memory_line(rows, record, vector, is_separate=record.id in separate)
             async for row in scan(store, *rows.span("learned")):
                 name = Data(codec.encode(rows.elements(row.key)[-1]))
                 yield LearnedLine(of=owner, conversation=name, note=Data(row.value))
@@ -195,17 +194,14 @@ class MemoriesLine(ThingLine, frozen=True, kw_only=True, tag="memories"):
         for batch in batches(
             _edits(parts, store), _EDITS_AT_ONCE, BATCH_BYTES, lambda edit: len(edit.value or b"")
         ):
-            while batch:
-                applied = await write(rows, partial(_apply_some, batch))
-                is_written |= any(applied)
-                del batch[: len(applied)]
+            is_written |= any(await write_each(rows, _apply, batch, _read_ahead))
         return is_written
 
 
-async def _memory_line(rows: MemoryRows, separate: set[str], id: str) -> MemoryLine | None:
-    record, vector = await asyncio.gather(rows.stored(id), rows.read(rows.key("vector", id)))
-    if record is None or record.is_expired(rows.store):
-        return None
+async def _memory_line(
+    rows: MemoryRows, record: MemoryRecord, vector: Row | None, *, is_separate: bool
+) -> MemoryLine:
+    id = record.id
     past = [row async for row in scan(rows.store, *rows.span("past", id))] if record.version > 1 else []
     earlier = (
         VersionFields(
@@ -221,7 +217,7 @@ async def _memory_line(rows: MemoryRows, separate: set[str], id: str) -> MemoryL
         id=id,
         memory_kind=record.kind,
         metadata=optional(record.metadata),
-        merge=not record.is_separate and id not in separate,
+        merge=not is_separate,
         times=record.times,
         created_at=moment_of(record.created_us),
         at=moment_of(record.version_us),
@@ -250,22 +246,20 @@ def _edits(parts: Iterable[MemoryLine | LearnedLine], store: Store) -> Iterator[
             yield _Edit(record, None, embedding.base64 if embedding and matches_text else None)
 
 
-def _first_key(draft: Draft, edit: _Edit) -> bytes:
-    return draft.rows.key(*edit.place or ()) if edit.record is None else draft.key_of(edit.record.id)
+def _first_key(rows: MemoryRows, edit: _Edit) -> bytes:
+    return rows.key(*edit.place or ()) if edit.record is None else rows.key_of(edit.record.id)
 
 
-async def _apply_some(edits: list[_Edit], draft: Draft) -> list[bool]:
-    """Apply as many edits as fit into a draft. All their rows are read first, in one round trip."""
-    facts = {draft.same_key(edit.record) for edit in edits if edit.record is not None}
-    await asyncio.gather(*map(draft.read, facts | {_first_key(draft, edit) for edit in edits}))
-    return [await _apply(draft, edit) for edit in edits if not draft.is_full]
+async def _read_ahead(draft: Draft, edits: Sequence[_Edit]) -> None:
+    await draft.read_rows(_first_key(draft.rows, edit) for edit in edits)
+    await draft.read_same([edit.record for edit in edits if edit.record is not None])
 
 
 async def _apply(draft: Draft, edit: _Edit) -> bool:
     """Make an edit, unless the owner has that memory or that fact already. Return whether it was made."""
     record = edit.record
     if record is None:
-        if await draft.read(_first_key(draft, edit)) is not None:
+        if await draft.read(_first_key(draft.rows, edit)) is not None:
             return False
     else:
         await draft.clear(record.id)

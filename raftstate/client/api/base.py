@@ -76,6 +76,7 @@ class BaseClient(HoldsClient):
         self.timeout_s = limits.check_timeout(timeout)
         self._clocks = Clocks(offset_limit_s())
         self._has_two_clocks = engine_of(endpoints).has("clock")
+        self._operations_max = engine_of(endpoints).operations_max
         self._closed = False
         self._connections: dict[asyncio.AbstractEventLoop, Connections] = {}
         """Each event loop that uses this client has connections and a session of its own."""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 from raftstate.errors import UnimplementedError
-from raftstate.protocol.limits import SESSION_WINDOW
+from raftstate.protocol.limits import ETCD_OPERATIONS_MAX, SESSION_WINDOW, TXN_OPERATIONS_MAX
 
 Capability = Literal["nodes", "erasing", "history", "users", "addresses", "clock", "folder"]
 """What an engine may have:
@@ -25,12 +25,14 @@ class Engine(NamedTuple):
     """A kind of store. `scheme`: the beginning of its endpoints. `name`: for messages.
 
     `session_window`: how far a client's serials may be ahead of its oldest open write.
+    `operations_max`: how many operations a transaction may have, with the store's default settings.
     """
 
     scheme: str
     name: str
     capabilities: tuple[Capability, ...]
     session_window: int = SESSION_WINDOW
+    operations_max: int = TXN_OPERATIONS_MAX
 
     def has(self, capability: Capability) -> bool:
         """Return whether this kind of store has a capability."""
@@ -39,7 +41,9 @@ class Engine(NamedTuple):
 
 CLUSTER = Engine("", "a cluster", ("nodes", "erasing", "history", "users", "addresses", "clock"))
 EMBEDDED = Engine("embedded:", "an embedded store", ("nodes", "erasing", "history", "folder"))
-ETCD = Engine("etcd://", "an etcd", ("addresses", "clock"), session_window=128)
+ETCD = Engine(
+    "etcd://", "an etcd", ("addresses", "clock"), session_window=128, operations_max=ETCD_OPERATIONS_MAX
+)
 POSTGRES = Engine("postgresql://", "a PostgreSQL", ("history", "clock"))
 SQLITE = Engine("sqlite:///", "a SQLite file", ("erasing", "history"))
 

@@ -209,6 +209,11 @@ def as_one_commit(store: Store) -> OneCommit | None:
     return store if store.is_one_commit and isinstance(store, OneCommit) else None
 
 
+def operations_max(store: Store) -> int:
+    """Return how many operations a transaction may have. Every store takes as many as an etcd."""
+    return getattr(store.outside, "_operations_max", limits.ETCD_OPERATIONS_MAX)
+
+
 _ONE_CLOCK = Clocks()
 
 

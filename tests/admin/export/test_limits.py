@@ -13,6 +13,7 @@ import pytest
 
 from raftstate.admin.export import staging, transfer
 from raftstate.admin.export.file import entries_of
+from raftstate.admin.export.lines import Wanted
 from raftstate.admin.export.sharing import SharingStore
 from raftstate.cli.models.export import KINDS
 from raftstate.errors import InvalidArgumentError, PermissionDeniedError
@@ -101,18 +102,34 @@ class Counting(MiddlewareStore):
         self.requests += 1
         return await self.inner.get(key, **named)
 
+    async def get_many(self, keys: Any, /, **named: Any) -> Any:
+        self.requests += bool(keys)
+        return await self.inner.get_many(keys, **named)
+
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> Any:
         self.requests += 1
         return await self.inner.range(start, end, **named)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["key", "job", "event"])
+@pytest.mark.parametrize("kind", ["key", "job", "labelled job", "memory", "event"])
 def test_many_lines_share_a_request(source: Place, tmp_path: Path, kind: str) -> None:
     names = [f"{number:03}" for number in range(300)]
     lines = {
         "key": [{"type": "key", "name": name, "value": ""} for name in names],
         "job": [JOB | {"id": name} for name in names],
+        "labelled job": [
+            line
+            for name in names
+            for line in (
+                JOB | {"id": name},
+                {"type": "job row", "of": name, "key": ["with labels"], "value": {"n": name}},
+            )
+        ],
+        "memory": [
+            {"type": "memories", "owner": "ann"},
+            *({"type": "memory", "of": "ann", "id": name, "text": name} for name in names),
+        ],
         "event": [
             WORKFLOW,
             *({"type": "event", "of": "w", "at": AT, "event": "e", "id": id} for id in names),
@@ -123,6 +140,14 @@ def test_many_lines_share_a_request(source: Place, tmp_path: Path, kind: str) ->
     source.store._run(
         transfer.Import(store, file, KINDS, replaces=False, renews=False).write(lambda *_: None)
     )
+    assert store.requests < 75
+
+    async def export() -> None:
+        async for _ in transfer.export(store, KINDS, Wanted()):
+            pass
+
+    store.requests = 0
+    source.store._run(export())
     assert store.requests < 75
     assert [
         {name: back[name] for name in line} for line, back in zip(lines, source.export(), strict=True)

@@ -409,3 +409,17 @@ async def test_what_was_forgotten_is_not_learned_again() -> None:
 def test_bad_input_is_refused_with_the_reason(store: raftstate.Client, call, says: str) -> None:
     with pytest.raises(InvalidArgumentError, match=says):
         call(store)
+
+
+@pytest.mark.parametrize("merge", [True, False])
+@pytest.mark.parametrize(("operations_max", "commits"), [(1_024, 2), (126, 8)])
+async def test_many_memories_share_reads_and_commits(operations_max: int, commits: int, merge: bool) -> None:
+    store = MemoryStore(operations_max=operations_max)
+    store._operations_max = operations_max
+    memory = AsyncMemory(store, "ann")
+    given = [f"fact {number}" for number in range(200)]
+    store.requests_left = 3 * commits
+    await memory.add_many(given, merge=merge)
+    assert store.revision == 1 + commits
+    store.requests_left = 5 * commits  # facts that exist take one more read, and one more operation
+    assert [each.times for each in await memory.add_many(given, merge=merge)] == [2] * 200
