@@ -72,6 +72,11 @@ RESEND_S_MIN = 0.05
 If a copy were still in flight at the deadline, the certain "not applied" would become "unknown".
 """
 
+SESSION_REFRESH_S = 120.0
+"""Renewals in the background use the session only this often, which is a fifth of its time to live. They may
+run twice, and without it a node stores no answers for them, and lets them wait longer for others.
+"""
+
 LESS_AT_ONCE = "write less at once, or give it more time (timeout=)"
 
 _NO_ADVICE = 1 << 29
@@ -92,10 +97,11 @@ class Advice(Enum):
 class Batch:
     """Commands that are sent together. `open`: the number of unanswered ones."""
 
-    __slots__ = ("message", "open", "size_bytes")
+    __slots__ = ("message", "needs_session", "open", "size_bytes")
 
     def __init__(self, message: pipeline_pb2.CommandBatch) -> None:
         self.message = message
+        self.needs_session = False
         self.open = 0
         self.size_bytes = 0
 
@@ -160,10 +166,14 @@ class Write:
 
 
 class Ledger:
-    """The writes of one client. Only one thread may use it. `window`: see `Engine.session_window`."""
+    """The writes of one client. Only one thread may use it. `window`: see `Engine.session_window`.
+    `has_nodes`: whether the store takes batches without a session.
+    """
 
-    def __init__(self, window: int = SESSION_WINDOW) -> None:
+    def __init__(self, window: int = SESSION_WINDOW, *, has_nodes: bool = True) -> None:
         self._window = window
+        self._has_nodes = has_nodes
+        self._session_used_at = float("-inf")
         self.queue: deque[Write] = deque()
         self.batches_in_flight = 0
         self.bytes_in_flight = 0
@@ -235,6 +245,10 @@ class Ledger:
         deadline = self._fill(batch, count_max, floor + self._window, now)
         if not batch.open:
             return None
+        if batch.needs_session or self._given_up or now - self._session_used_at >= SESSION_REFRESH_S:
+            self._session_used_at = now
+        elif self._has_nodes:
+            message.ClearField("session")
         left_ms = int((deadline - now) * 1_000 * _ANSWER_PART)
         message.timeout_ms = min(_TIMEOUT_MS_MAX, max(1, left_ms))
         self.batches_in_flight += 1
@@ -310,6 +324,8 @@ class Ledger:
             command.serial = serial
             operation._fill(command)
             write.batch = batch
+            if not (type(operation) is RenewLease and operation.slack_s):
+                batch.needs_session = True
             free_bytes -= size_bytes
             free_operations -= operation.weight
             count += 1

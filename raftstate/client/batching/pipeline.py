@@ -103,7 +103,7 @@ class Pipeline:
         self._transport = transport
         self._tracker = tracker
         self._loop = asyncio.get_running_loop()
-        self._ledger = Ledger(engine_of(tracker.endpoints).session_window)
+        self._ledger = Ledger(engine_of(tracker.endpoints).session_window, has_nodes=tracker.is_cluster)
         self._session: common_pb2.SessionId | None = None
         self._register_s: dict[tuple[str, int], float] = {}
         """The time for the next registration, for the leader and term in which the last one was too slow."""

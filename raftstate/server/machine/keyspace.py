@@ -129,6 +129,8 @@ class Keyspace:
         """If not None: each changed key, with the difference that it made to its bucket's sum."""
         self.checksums: list[int] = []
         """The checksums of changes that the digest does not cover yet."""
+        self.renewals = 0
+        """How many leases the current entry has renewed."""
         self._guards_wrapped_keys = False
         self.requires_needs = False
         """Whether the store was encrypted when the batch began, so that each put must need a key."""

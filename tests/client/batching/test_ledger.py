@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftstate.client.batching.ledger import LINGER_S, Advice, Ledger, Write
+from raftstate.client.batching.ledger import LINGER_S, SESSION_REFRESH_S, Advice, Ledger, Write
 from raftstate.client.txn import TxnCommand
 from raftstate.errors import ClosedError, DeadlineError, IndefiniteError, NoLeaderError, SessionExpiredError
 from raftstate.pb.v1 import common_pb2, pipeline_pb2, txn_pb2
@@ -432,3 +432,33 @@ async def test_small_batches_leave_room_for_renewals_and_large_values_get_no_mor
     ledger = advised(10)
     add(ledger, 20, bytes(1 << 20))
     assert sizes_sent(ledger) == [1] * 8
+
+
+def renews_in_session(ledger: Ledger, *operations, now: float = NOW) -> bool:
+    for operation in operations:
+        ledger.add(write(operation, deadline=now + 5))
+    message = ledger.next_batch(SESSION, 5, now).message
+    answers = [pipeline_pb2.Answer(serial=each.serial, lease={"id": 1}) for each in message.commands]
+    ledger.accept(pipeline_pb2.BatchReply(answers=answers), now)
+    return message.HasField("session")
+
+
+async def test_renewals_in_the_background_use_the_session_only_to_keep_it_alive() -> None:
+    ledger, background = Ledger(), RenewLease(1, slack_s=1.0)
+    times = [NOW + share * SESSION_REFRESH_S for share in (0, 0.5, 0.9, 1, 1.5)]
+    assert [renews_in_session(ledger, background, now=now) for now in times] == [
+        True,
+        False,
+        False,
+        True,
+        False,
+    ]
+
+
+@pytest.mark.parametrize(
+    ("has_nodes", "others"), [(True, [Put("k", b"")]), (True, [RenewLease(2)]), (False, [])], ids=str
+)
+async def test_all_other_batches_have_the_session(has_nodes, others) -> None:
+    ledger = Ledger(has_nodes=has_nodes)
+    renews_in_session(ledger, RenewLease(1))
+    assert renews_in_session(ledger, RenewLease(1, slack_s=1.0), *others)

@@ -342,6 +342,7 @@ def _renew(keyspace: Keyspace, at: LogPosition, serial: int, id: int) -> Answer:
     if isinstance(lease, Fault):
         return Answer(serial, keyspace.revision, lease)
     keyspace.leases.renew(lease, at.lease_clock_ms)
+    keyspace.renewals += 1
     return Answer(serial, keyspace.revision, lease=LeaseDone(lease.id, lease.ttl_ms))
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from chaos.sim.world.clock import MS
 from raftstate.server.node.consensus.flow.renewals import GATHERED_MAX
-from tests.server.node.consensus.leases import Fleet, granted, has_lease
+from tests.server.node.consensus.leases import Fleet, granted, has_lease, renewal
 from tests.server.node.consensus.load import puts, submit
 from tests.server.node.consensus.rig import done
 
@@ -63,6 +63,19 @@ def test_a_renewal_waits_for_a_small_share_of_its_ttl_and_timeout(ttl_ms, timeou
     fleet = Fleet(ttl_ms)
     fleet.gather()
     assert fleet.took_ms(fleet.renew(1, timeout_s=timeout_s)) == pytest.approx(wait_ms, abs=AT_ONCE_MS)
+
+
+@pytest.mark.parametrize(
+    ("ttl_ms", "timeout_s", "wait_ms"), [(20_000, 5, 300), (3_000, 5, 100), (1_000, 5, 33), (20_000, 0.3, 30)]
+)
+def test_a_renewal_in_the_background_waits_longer(ttl_ms, timeout_s, wait_ms):
+    fleet = Fleet(ttl_ms)
+    for outcomes in [fleet.renew(198), fleet.renew(199)]:
+        done(fleet.cluster, outcomes)
+    batch = renewal(1)
+    batch.floor = 9
+    waiting = submit(fleet.leader, 1, batch, timeout_s)
+    assert fleet.took_ms(waiting) == pytest.approx(wait_ms, abs=AT_ONCE_MS)
 
 
 @pytest.mark.parametrize("event", ["put", "late renewal", "unknown lease", "full entry", "handover"])

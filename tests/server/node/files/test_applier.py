@@ -499,3 +499,16 @@ async def checkpointed(rig: Rig) -> None:
         return False
 
     await until_async(is_done)
+
+
+@pytest.mark.parametrize("other", [None, "put", "lease_grant"])
+async def test_checkpoints_learn_whether_only_leases_were_renewed(rig: Rig, monkeypatch, other) -> None:
+    await rig.apply(rig.entry(CommandBatch(commands=[{"lease_grant": {"id": 5, "ttl_ms": 9_000}}])))
+    told = []
+    monkeypatch.setattr(
+        rig.applier.checkpoints, "applied", lambda _, only_renewals: told.append(only_renewals)
+    )
+    commands = {"put": {"key": b"k"}, "lease_grant": {"ttl_ms": 9_000}}
+    others = [{"serial": 2, other: commands[other]}] if other else []
+    await rig.apply(rig.entry(CommandBatch(commands=[{"serial": 1, "lease_renew": {"id": 5}}, *others])))
+    assert told == [other is None]

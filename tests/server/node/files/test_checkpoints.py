@@ -12,6 +12,7 @@ from raftstate.server.node.files.checkpoints import (
     CHECKPOINT_BYTES,
     CHECKPOINT_COMMANDS,
     CHECKPOINT_NS,
+    RENEWALS_CHECKPOINT_NS,
     WAIT_BYTES,
     Checkpoints,
 )
@@ -93,6 +94,23 @@ def test_the_limits_count_from_the_beginning_of_the_last_checkpoint() -> None:
     rig.dirtied_bytes = 1
     rig.time.now_ns += CHECKPOINT_NS
     rig.applied(0)
+    assert rig.checkpoints.is_under_way
+
+
+@pytest.mark.parametrize("then", ["nothing", "a put", "a sweep"])
+def test_checkpoints_are_rare_only_while_nothing_but_renewals_has_changed(then: str) -> None:
+    rig = CheckpointRig()
+    rig.dirtied_bytes = 1
+    rig.time.now_ns += RENEWALS_CHECKPOINT_NS - 1 if then == "nothing" else 2 * CHECKPOINT_NS
+    rig.checkpoints.applied(100, only_renewals=True)
+    assert not rig.checkpoints.is_due()
+    if then == "a put":
+        rig.checkpoints.applied(1)
+        rig.checkpoints.applied(100, only_renewals=True)
+    elif then == "a sweep":
+        rig.checkpoints.swept()
+    rig.time.now_ns += 1 if then == "nothing" else CHECKPOINT_NS
+    rig.checkpoints.take_if_due()
     assert rig.checkpoints.is_under_way
 
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Sequence
 
+from raftstate.pb.v1.pipeline_pb2 import CommandBatch
 from raftstate.server.machine.commands.checks import parse_batch
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.types import Batch, Fault, Item, Register, plain
@@ -27,10 +28,13 @@ from raftstate.server.node.environment import Clock, Timer
 RENEWALS_BYTES_MAX = 16 << 10
 """Larger batches are not searched for renewals of leases. Some hundreds of renewals fit."""
 GATHER_NS_MAX = 100_000_000
-"""The longest wait of a renewal."""
+"""The longest wait of a renewal that a caller waits for."""
+UNHURRIED_NS_MAX = 300_000_000
+"""The longest wait of a renewal in the background."""
 GATHER_FRACTION = 0.1
 """A renewal waits for at most this fraction of its timeout, of the time since its lease's last renewal, and
-of the time until half of the TTL has passed. That is never more than a fortieth of the TTL.
+of the time until half of the TTL has passed. That is never more than a fortieth of the TTL. In the
+background, the last time counts twice, which makes it a thirtieth.
 """
 GATHERED_MAX = 128
 """This many renewals go at once. More would save little, and would delay the next write."""
@@ -60,6 +64,13 @@ def renewed_leases(item: Item) -> list[int] | None:
             return [] if 0 < batch.floor <= NEW_SERIAL_MAX else None
         ids.append(command.lease_renew.id)
     return ids
+
+
+def _is_unhurried(item: Item) -> bool:
+    """Return whether a client has sent these renewals in the background; see `CommandBatch.session`."""
+    inner = plain(item)
+    batch = parse_batch(inner.raw) if isinstance(inner, Batch) else None
+    return isinstance(batch, CommandBatch) and batch.floor > 0 and not batch.HasField("session")
 
 
 class Gathering:
@@ -157,13 +168,14 @@ class Gathering:
             return 0
         clock_ms = self._lease_clock.step(self._clock.monotonic_ns())
         spare_ms = (request.deadline_ns - request.arrived_ns) // 1_000_000
+        wait_ns_max, weight = (UNHURRIED_NS_MAX, 2) if _is_unhurried(request.item) else (GATHER_NS_MAX, 1)
         for id in leases:
             lease = self._machine.lease(id)
             if lease is None:
                 return 0
             age_ms = clock_ms - lease.renewed_ms
-            spare_ms = min(spare_ms, age_ms, lease.ttl_ms // 2 - age_ms)
-        return min(GATHER_NS_MAX, int(spare_ms * 1_000_000 * GATHER_FRACTION))
+            spare_ms = min(spare_ms, age_ms, weight * (lease.ttl_ms // 2 - age_ms))
+        return min(wait_ns_max, int(spare_ms * 1_000_000 * GATHER_FRACTION))
 
     def _forget_clients(self, before_ns: int) -> None:
         while self._released_ns and next(iter(self._released_ns.values())) < before_ns:
