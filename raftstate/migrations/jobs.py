@@ -10,13 +10,15 @@ fences its try. It moves when a worker of this release records its end, or puts 
 Senders of 0.4.0 to 0.8.0 wrote a row ("adopting", id) for a job of `send_or_add` that a worker of 0.3.0 might
 end without a look at its inbox. The migration takes that look, and deletes the row.
 
-Releases also leave rows behind when they delete a job, if they don't know the lists of a later release.
-Readers skip those rows. Only `upkeep` deletes them, because finding them takes a scan of all jobs.
+Releases don't know the lists of later ones. So the jobs that they add are missing there, and those that they
+delete leave their rows behind. `mend_lists` compares the lengths of the lists, and reads all jobs only if
+they differ; see `stored.newest`. It writes no record, so it doesn't disturb a running job.
 """
 
 from __future__ import annotations
 
-import math
+import asyncio
+from collections import defaultdict
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -24,21 +26,26 @@ from msgspec.structs import replace
 from raftstate.errors import DataLossError, PermissionDeniedError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.names import gather_in_batches
-from raftstate.models.base.scan import has_keys, scan
+from raftstate.models.base.scan import PAGE_ROWS, has_keys, scan, scan_pages
 from raftstate.models.base.store import Store, Timeout
-from raftstate.models.base.tuples import unpack
+from raftstate.models.base.tuples import Element, unpack
 from raftstate.models.queue import mailbox
 from raftstate.models.queue.all_queues import queues
 from raftstate.models.queue.stored.by_key import repair_list_by_key
 from raftstate.models.queue.stored.former_lists import FAMILIES
-from raftstate.models.queue.stored.record import Rules
-from raftstate.models.queue.stored.rows import JobRows, log
-from raftstate.protocol.operations import Delete
+from raftstate.models.queue.stored.labels import LABELS_ROW, decode_labels, index_keys, label_hashes
+from raftstate.models.queue.stored.newest import SOURCES, is_complete
+from raftstate.models.queue.stored.record import Rules, lists_of
+from raftstate.models.queue.stored.rows import JobRows, in_batches, log
+from raftstate.protocol.operations import Delete, Put
 from raftstate.protocol.waiting import limiting_requests
 
 _URGENT_JOBS = 1_000
 """A worker moves this many jobs of each list before it takes one. It moves the rest while it works."""
 _SECTIONS = ("now", "cron", "later")
+_MENDED_LISTS = "newest", "added", "label"
+_TRIES_MAX = 5
+"""A job that changes more often is left to the next migration."""
 
 
 async def migrate_urgent_jobs(rows: JobRows) -> None:
@@ -72,6 +79,7 @@ async def migrate_jobs(store: Store, timeout: Timeout) -> None:
             with limiting_requests(timeout):
                 await migrate_queue(rows, None)
                 await _delete_stale_rows(rows)
+                await mend_lists(rows)
         except DataLossError as error:
             log.error("queue %r is not migrated, until a worker starts or this is mended: %s", name, error)
 
@@ -101,23 +109,60 @@ async def _check_adopted_jobs(rows: JobRows, rules: Rules | None) -> None:
 async def _delete_stale_rows(rows: JobRows) -> None:
     """Delete the list rows of jobs that were deleted or retried by a release without these lists."""
     store = rows.store
-    async for row in scan(store, *rows.span("warned"), keys_only=True):
-        await rows.repair([row.key])
+    async for warned in scan_pages(store, *rows.span("warned"), PAGE_ROWS):
+        if len(await rows.of(warned, strict=True)) < len(warned):
+            await rows.repair(row.key for row in warned)
     if await has_keys(store, *rows.span("by key")):
         await repair_list_by_key(rows)
-    if not any([await has_keys(store, *rows.span(name)) for name in ("added", "label")]):
+
+
+async def mend_lists(rows: JobRows) -> None:
+    """Add the missing rows of the lists that go by a job's time, and delete the stale ones."""
+    if all([await is_complete(rows, (source,), None) for source in SOURCES]):
         return
-    records = scan(store, *rows.span("record"), keys_only=True)
-    created = {unpack(row.key)[-1]: row.create_revision async for row in records}
-    outdated = [
-        [row.key]
-        async for row in scan(store, *rows.span("added"), keys_only=True)
-        if row.mod_revision < created.get(unpack(row.key)[-1], math.inf)
-    ]
-    await gather_in_batches(rows.repair, outdated)
-    stale = [
-        Change((unmoved(rows.key("record", id), None),), (Delete(row.key),))
-        async for row in scan(store, *rows.span("label"), keys_only=True)
-        if (id := unpack(row.key)[-1]) not in created
-    ]
-    await gather_in_batches(rows.commit, stale)
+    listed: dict[Element, set[bytes]] = defaultdict(set)
+    for name in ("record", *_MENDED_LISTS):
+        async for row in scan(rows.store, *rows.span(name), keys_only=True):
+            listed[unpack(row.key)[-1]].update(() if name == "record" else [row.key])
+    jobs = list(listed.items())
+    for at in range(0, len(jobs), PAGE_ROWS):
+        await _mend_jobs(rows, jobs[at : at + PAGE_ROWS])
+
+
+async def _mend_jobs(rows: JobRows, jobs: list[tuple[Element, set[bytes]]], tries: int = _TRIES_MAX) -> None:
+    """Mend the rows of some jobs. Each comes as its id in keys, and the keys that list it."""
+    try:
+        changes = await _prepare_mending(rows, jobs)
+        is_done = all(await asyncio.gather(*map(rows.commit, in_batches(changes))))
+    except DataLossError as error:
+        if len(jobs) == 1:
+            log.error("queue %r: job %.200r may be missing from lists: %s", rows.name, jobs[0][0], error)
+            return
+        is_done = False
+    if is_done:
+        return
+    if len(jobs) > 1:  # one job that has moved fails its whole batch
+        await gather_in_batches(lambda job: _mend_jobs(rows, [job]), jobs)
+    elif tries > 1:
+        await _mend_jobs(rows, jobs, tries - 1)
+
+
+async def _prepare_mending(rows: JobRows, jobs: list[tuple[Element, set[bytes]]]) -> list[Change]:
+    keys = [key for id, _ in jobs for key in (rows.key("record", id), rows.key("of", id, LABELS_ROW))]
+    found = dict(zip(keys, await rows.store.get_many(keys), strict=True))
+    changes = []
+    for (id, listed), record_key, labels_key in zip(jobs, keys[::2], keys[1::2], strict=True):
+        wanted = set[bytes]()
+        owner = None
+        if (row := found[record_key]) is not None:
+            job = rows.decode(row.value, row.mod_revision)
+            owner = job.sealed_for
+            wanted.update(rows.key(*each, id) for each in lists_of(job) if each[0] in _MENDED_LISTS)
+            wanted.update(
+                index_keys(rows, job, await label_hashes(rows.store, decode_labels(found[labels_key])))
+            )
+        if wanted != listed:
+            compares = unmoved(record_key, row), unmoved(labels_key, found[labels_key])
+            puts = [Put(key, b"", owner=owner) for key in sorted(wanted - listed)]
+            changes.append(Change(compares, (*puts, *map(Delete, sorted(listed - wanted)))))
+    return changes

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import subprocess
+import time
 
 import pytest
 
+import raftstate
 from chaos.live.released import released_command
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.base.tuples import prefix_range, unpack
@@ -91,7 +93,30 @@ queue.work(lambda job: job.receive("event") if job.id == "sent" else job.id, unt
     queue.job("cancelled").delete()
     assert results(queue) == {id: id for id in IDS} | {"sent": "hello"}
     store.upkeep()
-    assert lists(store) == {"ended"}
+    assert lists(store) == {"ended", "newest"}
+    assert store.range(*queue._async._rows.span("newest", "record")).count == len(results(queue))
+
+
+def test_the_newest_jobs_include_those_that_the_release_has_added_or_replaced(store, release, url):
+    def newest(**filters):
+        with raftstate.connect(url) as client:
+            return [job.id for job in client.queue("q").jobs(newest_first=True, **filters)]
+
+    for id in ("replaced", "deleted", "kept"):
+        store.queue("q").add(id=id, owner="ann", labels={"shop": "eu"})
+        time.sleep(0.002)
+    release("""
+queue.job("deleted").delete()
+queue.add(id="added", owner="ann", labels={"shop": "eu"})
+import time; time.sleep(0.002)
+queue.add(id="replaced", owner="ann", labels={"shop": "eu"}, replace=True)
+""")
+    for _ in range(2):
+        assert (
+            newest() == newest(owner="ann") == newest(labels={"shop": "eu"}) == ["replaced", "added", "kept"]
+        )
+        store.upkeep()
+    assert store.range(*prefix_range(("queue", "q", "newest"))).count == 3 * 3
 
 
 def test_this_code_runs_no_job_that_the_release_has_cancelled_under_limits_by_key(store, release):
@@ -101,7 +126,7 @@ def test_this_code_runs_no_job_that_the_release_has_cancelled_under_limits_by_ke
     release('queue.job("cancelled").cancel(); queue.job("deleted").delete()')
     JobDriver().run({queue: answer})
     assert {job.id: job.status for job in queue.jobs()} == {"cancelled": "cancelled", "stays": "done"}
-    assert lists(store) == {"ended"}
+    assert lists(store) == {"ended", "newest"}
 
 
 @pytest.mark.parametrize("sides", ["rnr", "rnn", "nnr", "nrn", "rrn"])

@@ -89,7 +89,7 @@ def test_jobs_of_each_family_are_counted_and_listed(store, is_migrated):
     assert store.range(limit=1).revision == before
     lists = {key[0] for key in keys_of(store, "fair")} - {"record", "of", "owner", "workers"}
     former = {"restricted", "restricted by key", "guarded", "guarded by key"}
-    assert lists == ({"waiting", "by key"} if is_migrated else former)
+    assert lists == ({"waiting", "by key", "newest"} if is_migrated else former)
 
 
 def test_migrated_jobs_still_take_turns(store):
@@ -136,7 +136,7 @@ def test_children_without_time_rows_are_listed_in_their_order(store):
             after = jobs[-1].cursor
         return found
 
-    for time_rows in (2 * 3, 2 * 2):
+    for time_rows in (2 * 3, 2 * 4):
         assert len(keys_of(store, "page", "added")) == time_rows
         assert (pages(), pages(newest_first=True)) == ([0, 2, 3, 4], [4, 3, 2, 0])
         store.upkeep()

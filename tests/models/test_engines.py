@@ -46,6 +46,15 @@ def test_keys_and_values(store: raftstate.Client) -> None:
     assert store.range().kvs == ()
 
 
+def test_many_jobs_are_added_and_listed(store: raftstate.Client) -> None:
+    queue = store.queue("q")
+    ids = [f"{number:03}" for number in range(50)]
+    queue.add("older", id="007")
+    jobs = queue.add_many(range(50), ids=ids, labels={"shop": "eu"})
+    assert [job.id for job in jobs if not job.new] == ["007"]
+    assert sorted(job.id for job in queue.jobs(newest_first=True)) == ids
+
+
 def test_transactions(store: raftstate.Client) -> None:
     store.put("a", b"1")
     taken = (

@@ -25,7 +25,8 @@ async def test_jobs_that_pass_the_reader_come_once(store, newest_first, monkeypa
     queue, ready, _, cancelled = await three_jobs(store)
     after_first_page(monkeypatch, lambda: asyncio.gather(ready.cancel(), cancelled.retry()))
     found = [(job.id, job.status) async for job in queue.jobs(newest_first=newest_first)]
-    assert sorted(found) == [("cancelled", "waiting"), ("delayed", "waiting"), ("ready", "waiting")]
+    ready_status = "cancelled" if newest_first else "waiting"  # only the list of ready jobs holds copies
+    assert sorted(found) == [("cancelled", "waiting"), ("delayed", "waiting"), ("ready", ready_status)]
 
 
 async def test_a_slow_caller_gets_no_job_that_was_deleted_or_no_longer_fits(store):

@@ -12,9 +12,8 @@ model as it works, or `upkeep`.
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from typing import Generic, TypeVar
 
 import msgspec
@@ -165,6 +164,14 @@ class Records(Generic[R]):
         row = await self._store.get(key, timeout=timeout)
         return None if row is None else self.decode(row.value, row.mod_revision)
 
+    async def stored_many(self, ids: Iterable[str], *, timeout: Timeout = None) -> list[R | None]:
+        """Do the same as `stored` for each id, with few requests."""
+        return await self._read_many([*map(self.key_of, ids)], timeout)
+
+    async def _read_many(self, keys: Sequence[bytes], timeout: Timeout) -> list[R | None]:
+        rows = await self._store.get_many(keys, timeout=timeout)
+        return [None if row is None else self.decode(row.value, row.mod_revision) for row in rows]
+
     def change(self, old: R | None, new: R | None) -> Change:
         """Return the change that makes `old` into `new`; None: no record. It is refused if the record was
         written since `old` was read.
@@ -198,7 +205,7 @@ class Records(Generic[R]):
         if all(row.value for row in rows):
             return [self.decode(row.value, row.mod_revision) for row in rows]
         listed = [self.elements(row.key) for row in rows]
-        found = await asyncio.gather(*(self._read(self.key("record", row[-1]), timeout) for row in listed))
+        found = await self._read_many([self.key("record", row[-1]) for row in listed], timeout)
         pairs = ((row, record) for row, record in zip(listed, found, strict=True) if record is not None)
         return [each for row, each in pairs if 0 < read_at < each.revision or self.is_in(each, row[:-1])]
 

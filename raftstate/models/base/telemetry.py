@@ -47,6 +47,8 @@ class _Operation(NamedTuple):
     names: Attributes
     tries: int = 0
     counter: str = ""
+    messages: int = 1
+    """What the counter grows by."""
     kind: str = "INTERNAL"
     job_trace: str = ""
     """The context of the span that has added the job."""
@@ -76,14 +78,18 @@ def _is_on() -> bool:
 # ---- what the models call
 
 
-def trace_add(queue: str, id: str) -> Block:
-    """Return the block in which a job is added. `current_context` is its creation context there."""
+def trace_add(queue: str, id: str, count: int = 1) -> Block:
+    """Return the block in which jobs are added. `current_context` is their creation context there.
+
+    `id`: that of the first.
+    """
     if not _is_on():
         return _NOTHING
     attributes = _messaging("send", "send", queue)
-    names = {"messaging.message.id": id}
+    names = {"messaging.message.id": id} if count == 1 else {"messaging.batch.message_count": count}
     operation = _Operation(f"send {queue}", "messaging.client.operation.duration", attributes, names)
-    return _observe(operation._replace(counter="messaging.client.sent.messages", kind="PRODUCER"))
+    counter = "messaging.client.sent.messages"
+    return _observe(operation._replace(counter=counter, messages=count, kind="PRODUCER"))
 
 
 def trace_signal(queue: str, id: str, topic: str, job_trace: str) -> Block:
@@ -244,7 +250,7 @@ def _measure(operation: _Operation, seconds: float, ending: Attributes) -> None:
         attributes = {**operation.attributes, **ending}
         _instrument(provider, operation.histogram, "s").record(seconds, attributes)
         if operation.counter:
-            _instrument(provider, operation.counter, "{message}").add(1, attributes)
+            _instrument(provider, operation.counter, "{message}").add(operation.messages, attributes)
 
 
 @cache

@@ -21,10 +21,11 @@ from typing import NamedTuple, cast
 from msgspec.structs import replace
 
 from raftstate.models.base.records import ListRow, id_component
-from raftstate.models.base.scan import PAGE_ROWS, ListReader
+from raftstate.models.base.scan import PAGE_ROWS, ListReader, has_keys
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import Element, pack, unpack
 from raftstate.models.queue.stored.identity import may_be_backdated
+from raftstate.models.queue.stored.newest import ALL_JOBS, SOURCES, may_rely_on
 from raftstate.models.queue.stored.record import WHOLE_QUEUE
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.protocol.types import RangeResult
@@ -72,12 +73,11 @@ class ByAge:
         """Entries by their order, and reads by the lowest order that they can find."""
         self._numbers = count()
 
-    async def entries(self, size: int, last_ms: int | None = None) -> AsyncIterator[Entry]:
-        """Yield the oldest first. `size`: that of the first read. `last_ms`: the last `created_ms`."""
-        start, end = self._rows.span(*self._index)
+    async def entries(self, size: int, first_ms: int = 0, last_ms: int | None = None) -> AsyncIterator[Entry]:
+        """Yield the oldest first. `size`: that of the first read. The other arguments bound `created_ms`."""
+        start, end = self._rows.key(*self._index, first_ms), self._rows.span(*self._index)[1]
         if last_ms is not None:
             end = self._rows.key(*self._index, last_ms + 1)
-        # Any key before the cursor may belong to a job that was added after it, so begin with the first.
         await self._read_index(start, end, size)
         while self._heap:
             order, _, item = heapq.heappop(self._heap)
@@ -85,6 +85,17 @@ class ByAge:
                 await item()
             elif order > self._after:
                 yield item
+
+    async def first_ms_from(self, listed_ms: int) -> int:
+        """Return the lowest `created_ms` that a job may have if it is listed at this time or later."""
+        rows = self._rows
+        timeout = self._reader.timeout
+        earlier = rows.span(*self._times)[0], rows.key(*self._times, listed_ms)
+        if not listed_ms or await has_keys(rows.store, *earlier, timeout):
+            return 0
+        # A job that is among the newest has its time rows, too.
+        source = self._index if self._index[0] in SOURCES else ALL_JOBS
+        return listed_ms if await may_rely_on(rows, source, timeout) else 0
 
     def _push(self, order: bytes, item: Entry | _Read) -> None:
         heapq.heappush(self._heap, (order, next(self._numbers), item))

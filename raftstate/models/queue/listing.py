@@ -1,7 +1,11 @@
 """Lists the jobs of a queue, page by page.
 
 A listing reads one index, and checks each job against all filters. With an owner, a label or a wait, that is
-the index of this filter, which `by_age` sorts. Otherwise it reads the lists of the statuses.
+the index of this filter, which `by_age` sorts. Otherwise it reads the lists of the statuses. The newest jobs
+come from `stored.newest`.
+
+With a period or a status, another list may have far fewer jobs, but in the wrong order. Then the listing
+reads both by turns, and sorts the other list if that ends first.
 
 A cursor names a job's place in the index, so it stays valid when that job moves on or is deleted.
 """
@@ -10,18 +14,20 @@ from __future__ import annotations
 
 import asyncio
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
 from typing import NamedTuple, cast, get_args
 
 from raftstate.errors import DataLossError, InvalidArgumentError
-from raftstate.models.base.filters import Selection, time_of
+from raftstate.models.base.filters import Selection, ms_of, time_of
 from raftstate.models.base.records import ListRow, id_component, now_ms
 from raftstate.models.base.scan import PAGE_ROWS, ListReader, read_keys
 from raftstate.models.base.store import Row, Store, Timeout
 from raftstate.models.base.tuples import Element, pack, unpack
 from raftstate.models.queue.by_age import KEYS_PER_PAGE, ByAge, Entry
 from raftstate.models.queue.stored.identity import may_be_backdated
-from raftstate.models.queue.stored.labels import Labels, read_labels, searched_hashes
+from raftstate.models.queue.stored.labels import Labels, labels_of_each, searched_hashes
+from raftstate.models.queue.stored.newest import ALL_JOBS, SOURCES, may_rely_on
 from raftstate.models.queue.stored.record import JobRecord, Status, lists_of, owner_hashes
 from raftstate.models.queue.stored.rows import JobRows, Listed, log
 
@@ -61,10 +67,22 @@ class Position(NamedTuple):
         """The sort key for that order."""
         return -self.created_ms, self.span, self.suffix
 
+    @property
+    def in_order(self) -> tuple[int, bytes]:
+        """The sort key for any other order."""
+        return self.span, self.suffix
+
+    @classmethod
+    def at(cls, time_ms: int, id: Element) -> Position:
+        """Return a position in an index that is sorted by time."""
+        return cls(time_ms, 0, pack((time_ms, id)))
+
 
 _Span = tuple[bytes, bytes]
 _Placed = tuple[Position, Row]
 _Page = list[tuple[Position, JobRecord]]
+_Place = Callable[[JobRecord], Position | None]
+"""Returns a job's position in a listing; None: it has none."""
 
 
 def fits(store: Store, status: Listed | None, owner: str | None, job: JobRecord) -> bool:
@@ -92,41 +110,78 @@ class Listing(NamedTuple):
     limit: int | None
     timeout: Timeout
 
-    async def jobs(self) -> AsyncIterator[tuple[Position, JobRecord]]:
-        """Yield each job once; see `ListReader`. `limit` only shapes the reads; the caller stops."""
+    async def jobs(self) -> AsyncIterator[tuple[Position, JobRecord, bytes]]:
+        """Yield each job once, with its data; see `ListReader`."""
         seen: set[str] = set()  # rows can move after a compaction, and within `together`
-        async for page in await self._pages():
-            wanted = await asyncio.gather(*(self._is_wanted(job) for _, job in page))
-            for (position, job), is_wanted in zip(page, wanted, strict=True):
-                if is_wanted and job.id not in seen:
-                    seen.add(job.id)
-                    yield position, job
+        async for page in await self._pages(ListReader(self.rows.store, self.timeout)):
+            wanted = [(position, job) for position, job in page if self._is_wanted(job)]
+            wanted = await self._with_labels(wanted) if self.labels else wanted
+            while wanted:
+                size = len(wanted) if self.limit is None else self.limit - len(seen)
+                part, wanted = wanted[:size], wanted[size:]
+                found = await self.rows.data_of_each([job for _, job in part], self.timeout)
+                for (position, job), data in zip(part, found, strict=True):
+                    if data is not None and job.id not in seen:
+                        seen.add(job.id)
+                        yield position, job, data
+                if len(seen) == self.limit:
+                    return
 
-    async def _is_wanted(self, job: JobRecord) -> bool:
-        if not fits(self.rows.store, self.status, self.owner, job):
-            return False
-        if not self.selection.period.has(time_of(job.added_ms)):
-            return False
-        if not all((*each, job.created_ms) in lists_of(job) for each in self.parked):
-            return False
+    def _is_wanted(self, job: JobRecord) -> bool:
+        return (
+            fits(self.rows.store, self.status, self.owner, job)
+            and self.selection.period.has(time_of(job.added_ms))
+            and all((*each, job.created_ms) in lists_of(job) for each in self.parked)
+        )
+
+    async def _with_labels(self, page: _Page) -> _Page:
+        """Return the jobs that have the wanted labels."""
         try:
-            labels = await read_labels(self.rows, job.id, self.timeout) if self.labels else {}
+            found = await labels_of_each(self.rows, [job for _, job in page], self.timeout)
         except DataLossError as error:
-            log.error("queue %r: job %.200r is left out: %s", self.rows.name, job.id, error)
-            return False
-        return self.labels.items() <= labels.items()
+            if len(page) > 1:
+                return [kept for each in page for kept in await self._with_labels([each])]
+            log.error("queue %r: job %.200r is left out: %s", self.rows.name, page[0][1].id, error)
+            return []
+        return [each for each, has in zip(page, found, strict=True) if self.labels.items() <= has.items()]
 
     # ---- choosing the index
 
-    async def _pages(self) -> AsyncIterator[_Page]:
+    async def _pages(self, reader: ListReader) -> AsyncIterator[_Page]:
         """Return the jobs of the best index, in the order that was asked for."""
-        indexes = await self._indexes()
-        if indexes:
-            index = indexes[0] if len(indexes) == 1 else await self._sparsest(indexes)
-            return self._by_index(index)
         statuses = [self.status] if self.status else get_args(Status)
         spans = [span for each in statuses for span in self.rows.spans_of(each)]
-        return self._newest_by_records(spans) if self.selection.newest_first else self._in_order(spans)
+        indexes = await self._indexes()
+        index = await self._sparsest(indexes) if len(indexes) > 1 else next(iter(indexes), None)
+        newest = await self._span_of_newest(index or [ALL_JOBS])
+        if self.selection.newest_first:
+            if newest is not None:
+                pages = self._newest(*newest, reader)
+                return self._sorted(spans, _place_by_add, reader, pages) if self.status else pages
+            return self._by_index(index, reader) if index else self._sorted(spans, _place_by_add, reader)
+        pages = self._by_index(index, reader) if index else self._in_order(spans, reader)
+        place: _Place = _place_by_age if index else partial(self._place_by_status, spans)
+        return pages if newest is None else self._sorted([newest], place, reader, pages)
+
+    async def _span_of_newest(self, index: list[ListRow]) -> _Span | None:
+        """Return where the jobs of an index are listed newest first, from the cursor on and within the
+        period. None: that is of no use, or can't be relied on.
+        """
+        rows = self.rows
+        source, *others = index
+        if not self.selection.needs_times or others or source[0] not in SOURCES:
+            return None
+        if not await may_rely_on(rows, source, self.timeout):
+            return None
+        start, end = rows.span("newest", *source)
+        since, until = self.selection.period
+        if until is not None:
+            start = rows.key("newest", *source, -ms_of(until))
+        if since is not None:
+            end = rows.key("newest", *source, 1 - ms_of(since))
+        if self.after is not None and self.selection.newest_first:
+            start = max(start, rows.key("newest", *source, -self.after.created_ms, self.after.id) + b"\x00")
+        return start, end
 
     async def _indexes(self) -> list[list[ListRow]]:
         """Return an index for each filter that has one. It has two spans during a move to encryption."""
@@ -160,9 +215,8 @@ class Listing(NamedTuple):
     def _first_page_size(self) -> int:
         return min(self.limit or PAGE_ROWS, PAGE_ROWS)
 
-    async def _in_order(self, spans: list[_Span]) -> AsyncIterator[_Page]:
+    async def _in_order(self, spans: list[_Span], reader: ListReader) -> AsyncIterator[_Page]:
         """Yield the jobs after the cursor, in the order of their keys."""
-        reader = ListReader(self.rows.store, self.timeout)
         after = self.after
         prefix = self.rows.key()
         for number, (start, end) in enumerate(spans):
@@ -174,15 +228,54 @@ class Listing(NamedTuple):
                 jobs = _with_keys(page.kvs, await self.rows.of_page(page, reader))
                 yield [(Position(job.added_ms, number, key[len(prefix) :]), job) for key, job in jobs]
 
-    async def _newest_by_records(self, spans: list[_Span]) -> AsyncIterator[_Page]:
-        """Yield the jobs newest first. Only the records have their times, so this reads all of them."""
-        pages = self._replace(after=None)._in_order(spans)
-        found = [each async for page in pages for each in page if self._is_after_cursor(each[0])]
-        yield sorted(found, key=lambda each: each[0].newest_first)
+    def _place_by_status(self, spans: list[_Span], job: JobRecord) -> Position | None:
+        """Return the position at which `_in_order` finds a job."""
+        key = self.rows.key(*lists_of(job)[0], id_component(job.id, "job"))
+        numbers = [number for number, (start, end) in enumerate(spans) if start <= key < end]
+        return Position(job.added_ms, numbers[0], key.removeprefix(self.rows.key())) if numbers else None
 
-    async def _by_index(self, index: list[ListRow]) -> AsyncIterator[_Page]:
+    async def _newest(self, start: bytes, end: bytes, reader: ListReader) -> AsyncIterator[_Page]:
+        async for page in reader.pages(start, end, self._first_page_size, keys_only=True):
+            placed = []
+            for row in page.kvs:
+                *_, negated_ms, id = self.rows.elements(row.key)
+                placed.append((Position.at(-cast(int, negated_ms), id), row))
+            yield await self._read(placed, reader)
+
+    async def _sorted(
+        self,
+        spans: list[_Span],
+        place: _Place,
+        reader: ListReader,
+        ordered: AsyncIterator[_Page] | None = None,
+    ) -> AsyncIterator[_Page]:
+        """Yield the jobs after the cursor from spans in the wrong order, which means reading them all.
+
+        `ordered`: yields them in the right order, but among other jobs. While the spans have more keys, one
+        of its pages comes after each of theirs. The caller may then have enough, and must skip repetitions.
+        """
+        parts = []
+        for span in spans:
+            async for keys in reader.pages(*span, keys_only=True):
+                parts.append(keys.kvs)
+                if keys.more and ordered is not None:
+                    while (page := await anext(ordered, None)) == []:
+                        pass
+                    if page is None:
+                        return
+                    yield page
+        found: _Page = []
+        for part in parts:
+            for job in await self.rows.of(part, timeout=self.timeout, read_at=reader.revision):
+                position = place(job)
+                if position is not None and self._is_after_cursor(position):
+                    found.append((position, job))
+        found.sort(key=lambda each: each[0].newest_first if self.selection.newest_first else each[0].in_order)
+        for at in range(0, len(found), PAGE_ROWS):
+            yield found[at : at + PAGE_ROWS]
+
+    async def _by_index(self, index: list[ListRow], reader: ListReader) -> AsyncIterator[_Page]:
         """Yield the jobs of an index. Its keys give the order, so this reads only the records of a page."""
-        reader = ListReader(self.rows.store, self.timeout)
         in_order = self._newest_rows if self.selection.newest_first else self._oldest_rows
         part = []
         size = self._first_page_size
@@ -201,18 +294,19 @@ class Listing(NamedTuple):
                 continue
             suffix = after.suffix if number == after.span else b""
             by_age = ByAge(self.rows, span, reader, self.limit is not None, suffix)
-            async for entry in by_age.entries(self._first_page_size):
+            first_ms = await by_age.first_ms_from(after.created_ms) if suffix else 0
+            async for entry in by_age.entries(self._first_page_size, first_ms):
                 if self._may_be_in_period(entry):
                     yield Position(entry.listed_ms, number, entry.order), entry.row
 
     async def _newest_rows(self, index: list[ListRow], reader: ListReader) -> AsyncIterator[_Placed]:
-        """No store reads backwards, so this reads all keys, and sorts them."""
+        """Without a list of the newest, this reads all keys, and sorts them."""
         last_ms = None if self.after is None else self.after.created_ms
         is_page = self.limit is not None
         placed = [
             (Position(entry.listed_ms, number, entry.order), entry.row)
             for number, span in enumerate(index)
-            async for entry in ByAge(self.rows, span, reader, is_page).entries(KEYS_PER_PAGE, last_ms)
+            async for entry in ByAge(self.rows, span, reader, is_page).entries(KEYS_PER_PAGE, 0, last_ms)
             if self._may_be_in_period(entry)
         ]
         for position, row in sorted(placed, key=lambda each: each[0].newest_first):
@@ -235,9 +329,21 @@ class Listing(NamedTuple):
         return [(positions[key], job) for key, job in _with_keys(rows, jobs)]
 
     def _is_after_cursor(self, position: Position) -> bool:
-        """Return whether a job is older than the cursor's. That job may have moved to a later span."""
         after = self.after
-        return after is None or (position.newest_first > after.newest_first and position.id != after.id)
+        if after is None:
+            return True
+        if not self.selection.newest_first:
+            return position.in_order > after.in_order
+        # The cursor's own job may have moved to a later span.
+        return position.newest_first > after.newest_first and position.id != after.id
+
+
+def _place_by_add(job: JobRecord) -> Position:
+    return Position.at(job.added_ms, id_component(job.id, "job"))
+
+
+def _place_by_age(job: JobRecord) -> Position:
+    return Position.at(job.listed_ms, id_component(job.id, "job"))
 
 
 def _with_keys(rows: Sequence[Row], jobs: list[JobRecord]) -> list[tuple[bytes, JobRecord]]:

@@ -22,6 +22,7 @@ from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.queue import GRACE_S, TTL_S, AsyncQueue, process_pool
 from raftstate.models.queue.run.calls import Time
 from raftstate.models.queue.run.raised import calling_thread
+from raftstate.models.queue.stored.adding import in_order
 from raftstate.models.queue.stored.record import Overlap, Status
 from raftstate.models.queue.stored.wait_record import JobLink, Wait
 from raftstate.models.queue.stream.follow import StreamEvent
@@ -222,6 +223,27 @@ class Queue(SyncWrapper[AsyncQueue[In, Out]]):
             timeout=timeout,
         )
         return Job(self._run(adding), self._run)
+
+    def add_many(
+        self,
+        data: Iterable[In],
+        *,
+        ids: Iterable[str] | None = None,
+        delay: float | timedelta = 0,
+        priority: int = 0,
+        group: str | None = None,
+        owner: str | None = None,
+        key: str | None = None,
+        labels: Mapping[str, str] | None = None,
+        timeout: Timeout = None,
+    ) -> list[Job[In, Out]]:
+        """Add a job for each item; see `AsyncQueue.add_many`."""
+        # A generator may block, or use the client, so it must run on the caller's thread.
+        items = list(in_order(data, "add_many", "data"))
+        chosen = None if ids is None else list(in_order(ids, "ids", "ids"))
+        add = partial(self._async.add_many, items, ids=chosen, delay=delay, priority=priority, group=group)
+        jobs = self._run(add(owner=owner, key=key, labels=labels, timeout=timeout))
+        return [Job(job, self._run) for job in jobs]
 
     def send_or_add(
         self,

@@ -94,7 +94,7 @@ class Mover:
             return await self._rehash_workflow_row(row, names)
         if kind == MEMORY and _is_clear_owner(names[1]):
             return await self._move_memories(row, names[1])
-        if kind == "queue" and names[2] == "label":
+        if kind == "queue" and (names[2] == "label" or names[2:4] == ("newest", "label")):
             return await self._rehash_label_row(JobRows(self._store, names[1]), row, is_clear)
         # Other rows are written again if they are in clear, or lack their owner.
         if kind == "queue" and (is_clear or row.owner is None):

@@ -30,7 +30,7 @@ from raftstate.models.things.model import Names, RecordModel
 from raftstate.protocol.operations import Delete, Put
 
 _OTHER_LISTS = "waiting turn", "ended", *BY_KEY, "slot", "warned"
-_LISTS_BY_AGE = "owner", "parked", "parked on", "label", "added"
+_LISTS_BY_AGE = "owner", "parked", "parked on", "label", "added", "newest"
 _NO_WORKER = -1
 """No lease has this id, so workers treat the job as that of a dead worker."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import timedelta
 from typing import Any
 
@@ -25,6 +25,13 @@ async def waits_of(job: AsyncJob) -> list[str]:
 
 async def ids(queue: AsyncQueue, **filters: Any) -> list[str]:
     return [job.id async for job in queue.jobs(**filters)]
+
+
+async def pages_of(queue: AsyncQueue, size: int | None, **filters: Any) -> AsyncIterator[list[str]]:
+    after = None
+    while jobs := [job async for job in queue.jobs(limit=size, after=after, **filters)]:
+        after = jobs[-1].cursor
+        yield [job.id for job in jobs]
 
 
 def fail(error: Exception) -> None:

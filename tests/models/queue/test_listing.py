@@ -48,12 +48,12 @@ async def test_pages_add_up_to_the_list(store: raftstate.AsyncClient) -> None:
 async def test_a_page_of_an_owner_opens_only_its_jobs(
     store: raftstate.AsyncClient, clock: queues.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    queue, read, opened = store.queue("q"), JobRows._read, list[bytes]()
+    queue, read, opened = store.queue("q"), JobRows._read_many, list[bytes]()
     for number in range(8):
         clock.now_s += number % 2
         await queue.add(id=str(number), owner="ann")
     monkeypatch.setattr(
-        JobRows, "_read", lambda rows, key, limit: opened.append(key) or read(rows, key, limit)
+        JobRows, "_read_many", lambda rows, keys, limit: opened.extend(keys) or read(rows, keys, limit)
     )
     page = [job async for job in queue.jobs(owner="ann", newest_first=True, limit=2)]
     assert ([job.id for job in page], len(opened)) == (["7", "5"], 2)

@@ -11,9 +11,11 @@ from raftstate.models.queue import by_age
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.stored.schedules import fire
 from tests.models.queue import queues
+from tests.models.queue.settling import pages_of
 from tests.models.queue.typed.running import A, run
 
 clock = queues.clock
+NEW_LISTS = "added", "newest"
 FILTERS = {"owner": "ann"}, {"labels": {"book": "7"}}, {"waiting_for": "message"}, {"topic": "a"}
 
 
@@ -40,7 +42,7 @@ async def add_book(store, clock, pages, gaps=(1,)):
 @pytest.fixture
 def reads(store, monkeypatch):
     """Counts the rows of queues that the client has asked for or got, by their kind."""
-    counts, get, get_range = Counter(), store.get, store.range
+    counts, get, get_many, get_range = Counter(), store.get, store.get_many, store.range
 
     def count(keys):
         counts.update(unpack(key)[2] for key in keys if key.startswith(b"\x07queue"))
@@ -49,12 +51,17 @@ def reads(store, monkeypatch):
         count([key])
         return await get(key, **options)
 
+    async def counting_get_many(keys, **options):
+        count(keys)
+        return await get_many(keys, **options)
+
     async def counting_range(*span, **options):
         found = await get_range(*span, **options)
         count(row.key for row in found.kvs)
         return found
 
     monkeypatch.setattr(store, "get", counting_get)
+    monkeypatch.setattr(store, "get_many", counting_get_many)
     monkeypatch.setattr(store, "range", counting_range)
     return counts
 
@@ -65,13 +72,6 @@ def large_trees(monkeypatch):
     monkeypatch.setattr(by_age, "KEYS_PER_PAGE", 4)
     monkeypatch.setattr("raftstate.models.queue.listing.KEYS_PER_PAGE", 4)
     monkeypatch.setattr("raftstate.models.queue.listing.PAGE_ROWS", 4)
-
-
-async def pages_of(queue, size, **filters):
-    after = None
-    while jobs := [job async for job in queue.jobs(limit=size, after=after, **filters)]:
-        after = jobs[-1].cursor
-        yield [job.id for job in jobs]
 
 
 async def by_records(queue, newest_first=False):
@@ -86,6 +86,7 @@ async def check_pages(queue, reads, all_filters=FILTERS):
         expected = await by_records(queue, newest_first)
         for filters in all_filters:
             found = []
+            await anext(queue.jobs(newest_first=True, **filters))  # the first one checks its list
             reads.clear()
             async for ids in pages_of(queue, 3, newest_first=newest_first, **filters):
                 assert reads.pop("record") == len(ids), filters
@@ -149,17 +150,19 @@ async def test_a_period_goes_by_the_time_of_the_add_although_the_worker_s_clock_
     assert [job.id async for job in queue.jobs(owner="ann", since=newer.created_at)] == [newer.id]
 
 
-async def test_upkeep_deletes_the_time_rows_of_jobs_that_were_deleted_or_added_anew(store, clock):
+async def test_upkeep_mends_the_time_rows_of_jobs_that_were_deleted_or_added_anew(store, clock):
     queue = store.queue(page)
     await add_book(store, clock, 3)
     rows = queue._rows
     kept, deleted, anew = [job._record async for job in queue.jobs()]
     later = anew.with_times(anew.created_ms, anew.added_ms + 1)
     for old, new in (deleted, None), (anew, None), (None, later):  # as a program that knows no time rows
-        known = (each for each in rows.change(old, new).operations if unpack(each.key)[2] != "added")
+        known = (each for each in rows.change(old, new).operations if unpack(each.key)[2] not in NEW_LISTS)
         await store.txn().then(*known).commit()
     await store.upkeep()
-    assert [unpack(row.key)[-1] for row in await time_rows(queue)] == [kept.id] * 2
+    assert sorted(unpack(row.key)[-2:] for row in await time_rows(queue)) == sorted(
+        2 * [(kept.listed_ms, kept.id), (later.listed_ms, later.id)]
+    )
 
 
 @pytest.mark.parametrize("at_once", [None, 12])
@@ -185,7 +188,7 @@ async def test_children_with_all_their_rows_fill_a_commit_that_etcd_takes(store,
     await store.queue(refund).set_limits(fair=True)
     await store.queue(order).add(owner="ann")
     await run(store, order)
-    assert 120 <= max(sizes) <= 126
+    assert 126 - 13 < max(sizes) <= 126  # a child takes up to 13
 
 
 @pytest.mark.usefixtures("large_trees")

@@ -9,7 +9,8 @@ import pydantic
 import pytest
 
 import raftstate
-from raftstate.models.queue.run import replay, state
+from raftstate.models.queue import pacing
+from raftstate.models.queue.run import replay
 from tests.models.queue import queues
 from tests.models.queue.queues import Held, echo
 from tests.models.queue.typed.running import run
@@ -39,7 +40,7 @@ async def slow_work(monkeypatch):
     """Each look at the clock takes 20 ms. Counts the turns of the loop."""
     fake = SimpleNamespace(monotonic=itertools.count(step=0.02).__next__)
     monkeypatch.setattr(replay, "time", fake)
-    monkeypatch.setattr(state, "time", fake)
+    monkeypatch.setattr(pacing, "time", fake)
     turns.clear()
 
     async def count():
@@ -71,7 +72,7 @@ async def test_a_map_lets_the_loop_turn_while_it_encodes_items_and_decodes_resul
 
 
 async def test_a_sibling_s_wait_does_not_park_a_job_whose_map_is_encoding(store, monkeypatch):
-    monkeypatch.setattr(state, "BLOCKING_S", 0)
+    monkeypatch.setattr(pacing, "BLOCKING_S", 0)
     monkeypatch.setattr(replay.Replay, "is_turn_due", lambda _: True)
     monkeypatch.setattr(replay.Replay, "let_loop_turn", lambda _: asyncio.sleep(0.03))
 

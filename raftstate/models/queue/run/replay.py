@@ -20,6 +20,7 @@ from functools import partial
 
 import msgspec
 
+from raftstate.models.queue.pacing import BLOCKING_S, let_loop_turn
 from raftstate.models.queue.run.claim import JobClaim
 from raftstate.models.queue.run.journal.delivery import Journal
 from raftstate.models.queue.stored.labels import LABELS_ROW
@@ -29,10 +30,6 @@ from raftstate.protocol.operations import Put
 
 END = "the end of the function"
 """Stands for the open call of a function that runs again although it has returned."""
-BLOCKING_S = 0.05
-"""For how long a run may keep the event loop to itself."""
-_TURNS = 20
-"""How often the loop then turns. Another task needs several turns to send a request or read a reply."""
 
 
 class Replay:
@@ -54,8 +51,7 @@ class Replay:
     async def let_loop_turn(self) -> None:
         """Let other tasks run, if that is due. The journal must deliver nothing meanwhile."""
         if self.is_turn_due():
-            for _ in range(_TURNS):
-                await asyncio.sleep(0)
+            await let_loop_turn()
             self._turn_due_s = time.monotonic() + BLOCKING_S
 
     def was_open(self, name: str) -> bool:

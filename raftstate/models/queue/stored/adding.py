@@ -1,10 +1,13 @@
-"""Checks a new job or schedule and adds it, or replaces the one that has its id."""
+"""Checks new jobs or a schedule and adds them, or replaces the one that has the id."""
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
+from functools import partial
 from secrets import token_hex
-from typing import cast
+from typing import NamedTuple, TypeVar, cast
 
 from msgspec.structs import replace
 
@@ -20,10 +23,12 @@ from raftstate.models.queue.stored.identity import RANDOM_ID
 from raftstate.models.queue.stored.labels import LABELS_ROW, Labels, prepare_labels, unlist
 from raftstate.models.queue.stored.limits import takes_turns
 from raftstate.models.queue.stored.record import JobRecord, queued_us
-from raftstate.models.queue.stored.rows import JobRows
+from raftstate.models.queue.stored.rows import WEIGHT_MAX, JobRows, weight_of
 from raftstate.models.queue.stored.wait_keys import below
 from raftstate.protocol.limits import check_count
 from raftstate.protocol.operations import Delete
+
+T = TypeVar("T")
 
 DATA_BYTES_MAX = 1_000_000
 """A job must fit into a transaction of any store."""
@@ -32,6 +37,24 @@ _SECONDS_MAX = 100 * 365 * 86_400
 _PRIORITY_MAX = 1 << 31
 _NAME_LENGTH_MAX = 50_000
 """The limit for an id, group, key or owner. The record holds them in full, and needs room for a result."""
+
+
+class Added(NamedTuple):
+    """A job with its data. `is_new`: False if its id was taken, so that this is the older job."""
+
+    job: JobRecord
+    data: bytes
+    is_new: bool = True
+
+
+def in_order(items: Iterable[T], call: str, field: str) -> Iterable[T]:
+    """Return the items for a call that takes many. Raises InvalidArgumentError unless they have an order."""
+    if not isinstance(items, Iterable) or isinstance(items, str | bytes | Mapping | set | frozenset):
+        raise InvalidArgumentError(
+            f"{call} takes items in a fixed order, such as a list; got {items!r:.80}", field=field
+        )
+    # Another task may change a list while its items are encoded.
+    return tuple(items) if isinstance(items, Sequence) else items
 
 
 def queue_name(name: object) -> str:
@@ -54,9 +77,9 @@ def seconds(time: float | timedelta, field: str) -> float:
     return min(duration_s(time, field), _SECONDS_MAX)
 
 
-def encode_data(data: object, shape: Shape = PLAIN) -> bytes:
+def encode_data(data: object, shape: Shape = PLAIN, what: str = "data") -> bytes:
     """Return the data of a job or a message as they are stored. Raises InvalidArgumentError."""
-    encoded = shape.encode(data, "data")
+    encoded = shape.encode(data, what)
     advice = "Write them to store.file(), and give the job its name"
     check_bytes("the data take", encoded, DATA_BYTES_MAX, "data", advice)
     return encoded
@@ -99,46 +122,129 @@ def with_trace(job: JobRecord, otherwise: str = "") -> JobRecord:
     return replace(job, trace=trace) if trace and job.cron is None else job
 
 
+def like(other: JobRecord, job: JobRecord) -> JobRecord:
+    """Return a new job with the owner and the trace of another."""
+    return replace(
+        job,
+        owner=other.owner,
+        owner_hash=other.owner_hash,
+        owner_key_id=other.owner_key_id,
+        trace=other.trace,
+    )
+
+
 async def under_limits(rows: JobRows, job: JobRecord, timeout: Timeout) -> tuple[JobRecord, Change]:
     """Return a new job as the queue's limits need it, and what its add compares; see `by_key`."""
+    fit, compares = await _limits_for_adds(rows, timeout)
+    return fit(job), compares
+
+
+async def _limits_for_adds(
+    rows: JobRows, timeout: Timeout
+) -> tuple[Callable[[JobRecord], JobRecord], Change]:
     store = as_one_commit(rows.store)
     if store is None:
-        return rows.to_store(job), rows.same_limits
+        return rows.to_store, rows.same_limits
     # A change of the limits must not fail an application's commit. The job then counts as one that was added
     # before it.
     limits = rows.limits_in(await store._peek(rows.limits_key, timeout))
-    return replace(job, is_listed_by_key=takes_turns(limits)), Change()
+    return partial(replace, is_listed_by_key=takes_turns(limits)), Change()
 
 
-async def add(
-    rows: JobRows, job: JobRecord, data: bytes, labels: Labels, replaces: bool, timeout: Timeout
-) -> tuple[JobRecord, bytes, bool]:
-    """Return the job that has the id afterwards, its data, and whether it is new; see `AsyncQueue.add`."""
-    old = await rows.stored(job.id, timeout=timeout) if replaces or job.cron else None
-    while True:
-        if old is not None and old.is_expired(rows.store):
-            await rows.move(old, None, None, timeout)
-        elif old is not None and not replaces and not job.cron:
-            if job.owner is not None:
-                require_same_owner(rows, old, job.owner)
-            if (found := await rows.data_of(old, timeout)) is not None:
-                return old, found, False
-            if await rows.stored(job.id, timeout=timeout) == old:
-                raise DataLossError(f"job {job.id!r:.80} has lost its data; add it with replace=True")
-        else:
-            new, change = await under_limits(rows, job, timeout)
-            labelled = await prepare_labels(rows, new, labels, timeout)
-            change += rows.put_data(new, data) + labelled
-            if old is None:
-                change += await rows.prepare(None, new, timeout)
+class Adder:
+    """Adds jobs in their order, as many in a commit as fit; see `AsyncQueue.add` and `add_many`.
+
+    It reads nothing unless a commit is refused, because ids are seldom taken.
+    """
+
+    def __init__(self, rows: JobRows, labels: Labels, replaces: bool, timeout: Timeout) -> None:
+        self._rows = rows
+        self._labels = labels
+        self._replaces = replaces
+        self._timeout = timeout
+        self._weight_max = 4 * WEIGHT_MAX
+        """Larger commits would save little, and hold up the store's other writes."""
+        self._missing: deque[Added] = deque()
+        self._older: dict[str, JobRecord | None] = {}
+        """The jobs that had the ids, as far as they were read."""
+        self._outcomes: dict[str, Added] = {}
+
+    async def add(self, wanted: Sequence[Added]) -> list[Added]:
+        """Return the job that has each id afterwards. Of several with the same id, the first counts."""
+        first = {each.job.id: each for each in reversed(wanted)}
+        self._missing.extend(each for each in wanted if first[each.job.id] is each)
+        if self._replaces:
+            await self._read_older(wanted)
+        while self._missing:
+            batch, change = await self._prepare_batch()
+            if batch and not await self._commit(batch, change):
+                self._missing.extendleft(reversed(batch))
+        outcomes = ((self._outcomes[each.job.id], first[each.job.id] is each) for each in wanted)
+        return [each if is_first else each._replace(is_new=False) for each, is_first in outcomes]
+
+    async def _commit(self, batch: list[Added], change: Change) -> bool:
+        """Return whether a batch was added. If not, find out what the next try must do differently."""
+        try:
+            if (await send(self._rows.store, change, self._timeout)).succeeded:
+                return True
+        except InvalidArgumentError:
+            if len(batch) == 1:
+                raise
+            self._weight_max = max(1, self._weight_max // 4)  # an etcd's limits are its own settings
+            return False
+        if not await self._read_older(batch) or self._replaces:
+            await self._rows.read_limits(self._timeout)
+        return False
+
+    async def _read_older(self, batch: Sequence[Added]) -> bool:
+        """Read the jobs that have these ids. Return whether there are any."""
+        ids = [each.job.id for each in batch]
+        found = await self._rows.stored_many(ids, timeout=self._timeout)
+        self._older.update(zip(ids, found, strict=True))
+        return any(found)
+
+    async def _prepare_batch(self) -> tuple[list[Added], Change]:
+        """Take the next missing jobs. Return those that need a commit, and its change."""
+        fit, change = await _limits_for_adds(self._rows, self._timeout)
+        batch: list[Added] = []
+        weight = 0
+        # Each job of a group takes its turn from the group's row, so they can't share a commit.
+        while self._missing and not (batch and batch[0].job.group is not None):
+            each = self._missing[0]
+            self._outcomes[each.job.id], own = await self._prepare(fit(each.job), each.data)
+            weight += weight_of(own)
+            if batch and weight > self._weight_max:
+                break
+            self._missing.popleft()
+            if own.operations:
+                batch.append(each)
+                change += own
+        return batch, change
+
+    async def _prepare(self, new: JobRecord, data: bytes) -> tuple[Added, Change]:
+        """Return the job that will have an id, and the change for that; empty: the id is taken."""
+        rows = self._rows
+        timeout = self._timeout
+        old = self._older.get(new.id)
+        while old is not None and ((is_expired := old.is_expired(rows.store)) or not self._replaces):
+            if is_expired:
+                await rows.move(old, None, None, timeout)
             else:
-                new = _as_replacement(rows, old, new)
-                change += await _prepare_replace(rows, old, new, labelled, timeout)
-            if (await send(rows.store, change, timeout)).succeeded:
-                return new, data, old is None or (job.cron is not None and old.status != "scheduled")
-        old = await rows.stored(job.id, timeout=timeout)
-        if old is None or replaces or job.cron:
-            await rows.read_limits(timeout)
+                if new.owner is not None:
+                    require_same_owner(rows, old, new.owner)
+                if (found := await rows.data_of(old, timeout)) is not None:
+                    return Added(old, found, is_new=False), Change()
+            current = await rows.stored(new.id, timeout=timeout)
+            if current == old:
+                raise DataLossError(f"job {new.id!r:.80} has lost its data; add it with replace=True")
+            old = current
+        labelled = await prepare_labels(rows, new, self._labels, timeout) if self._labels else Change()
+        change = rows.put_data(new, data) + labelled
+        if old is None:
+            return Added(new, data), change + await rows.prepare(None, new, timeout)
+        new = _as_replacement(rows, old, new)
+        is_new = new.cron is not None and old.status != "scheduled"
+        return Added(new, data, is_new), change + await _prepare_replace(rows, old, new, labelled, timeout)
 
 
 def require_same_owner(rows: JobRows, old: JobRecord, owner: str | None) -> None:

@@ -2,6 +2,7 @@
 
     ("of", id, "with labels")     the job's labels
     ("label", hash, time, id)     one row for each label; `time`: the job's `created_ms`
+    ("newest", "label", ...)      and a second one; see `newest`
 
 The labels are not in the job's record, because a running job sets them, and its record must not change then.
 
@@ -11,7 +12,7 @@ deletes such rows.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from hashlib import blake2b
 from typing import TYPE_CHECKING
@@ -106,9 +107,20 @@ async def read_labels(rows: JobRows, id: str, timeout: Timeout = None) -> dict[s
     return decode_labels(await rows.store.get(rows.key_in(id, LABELS_ROW), timeout=timeout))
 
 
+async def labels_of_each(rows: JobRows, jobs: Sequence[JobRecord], timeout: Timeout) -> list[dict[str, str]]:
+    """Like `read_labels`, for several jobs."""
+    found = await rows.store.get_many([rows.key_in(job.id, LABELS_ROW) for job in jobs], timeout=timeout)
+    return list(map(decode_labels, found))
+
+
 def index_keys(rows: JobRows, job: JobRecord, hashes: Iterable[bytes]) -> list[bytes]:
     """Return the keys that list a job under some labels."""
-    return [rows.key("label", each, job.created_ms, id_component(job.id, "job")) for each in hashes]
+    id = id_component(job.id, "job")
+    keys = []
+    for each in hashes:
+        keys.append(rows.key("label", each, job.created_ms, id))
+        keys.append(rows.key("newest", "label", each, -job.added_ms, id))
+    return keys
 
 
 def labels_change(rows: JobRows, job: JobRecord, labels: Labels, hashes: Iterable[bytes]) -> Change:

@@ -376,7 +376,10 @@ def lists_of(job: JobRecord) -> tuple[ListRow, ...]:
     if may_be_backdated(id_component(job.id, "job")):
         rows += (("added", WHOLE_QUEUE, job.created_ms, job.listed_ms),)
         rows += (("added", job.owner_hash, job.created_ms, job.listed_ms),) if job.owner_hash else ()
-    return (*rows, ("owner", job.owner_hash, job.created_ms)) if job.owner_hash else rows
+    newest_ms = -job.added_ms
+    if job.owner_hash:
+        rows += (("newest", "owner", job.owner_hash, newest_ms), ("owner", job.owner_hash, job.created_ms))
+    return (*rows, ("newest", "record", newest_ms))
 
 
 def _lists_of_waits(job: JobRecord) -> list[ListRow]:

@@ -36,6 +36,7 @@ The other rows:
     ("group", group)                          the turn of the next job, and the owner of the group's jobs
     ("of", id, ...)                           a job's large data, log and progress; see `wait_keys`, `stream`
     ("label", ...)                            see `labels`
+    ("newest", ...)                           see `newest`
 
 All rows of a job and of its group are encrypted under its owner's key, so `forget` removes them together.
 
@@ -95,12 +96,14 @@ BY_KEY = ("by key", *former_lists.BY_KEY)
 """All names that these lists can have in a store that is not migrated yet. Workers read only the first."""
 
 JOBS_AT_ONCE = 25
-"""How many jobs are changed in one transaction. Each takes up to four operations, and etcd allows 126."""
+"""About so many jobs can be changed in one transaction. etcd allows 126 operations."""
 _CLEARED_AT_ONCE = 10 * JOBS_AT_ONCE
 """How many expired jobs are deleted at once, in concurrent transactions. With one transaction at a time, busy
 workers would end jobs faster than expired ones are deleted.
 """
 _REWRITTEN_AT_ONCE = 8 * JOBS_AT_ONCE
+WEIGHT_MAX = 120
+"""The most operations of a transaction that changes several jobs; see `weight_of`."""
 _BYTES_PER_OPERATION = 10_000
 """Larger values count as several operations, so that a transaction stays below etcd's 1.5 MB."""
 COPIED = (*WAITING, *former_lists.BY_KEY)
@@ -292,7 +295,12 @@ class JobRows(Records[JobRecord]):
             return []
 
     def is_in(self, record: JobRecord, row: ListRow) -> bool:
-        """See `Records.is_in`. A record doesn't know its labels, so the caller must check those."""
+        """See `Records.is_in`. A record doesn't know its labels, so the caller must check those.
+
+        A stale row of "newest" counts, because it may be the only one of its job.
+        """
+        if row[0] == "newest":
+            return True
         return row[-1] == record.created_ms if row[0] == "label" else super().is_in(record, row)
 
     async def page(self, start: bytes, end: bytes, limit: int) -> RangeResult:
@@ -460,6 +468,16 @@ class JobRows(Records[JobRecord]):
         row = await self.store.get(self.key_in(job.id, "data"), timeout=timeout)
         return None if row is None else attach(row.value, job.data_notes)
 
+    async def data_of_each(self, jobs: Sequence[JobRecord], timeout: Timeout) -> list[bytes | None]:
+        """Like `data_of`, for several jobs."""
+        large = [job.id for job in jobs if job.data is None]
+        found = await self.store.get_many([self.key_in(id, "data") for id in large], timeout=timeout)
+        stored = {id: row.value for id, row in zip(large, found, strict=True) if row is not None}
+        raws = [stored.get(job.id, job.data) for job in jobs]
+        return [
+            None if raw is None else attach(raw, job.data_notes) for job, raw in zip(jobs, raws, strict=True)
+        ]
+
     async def stream_length(self, id: str, timeout: Timeout = None) -> int:
         """Return the number of the last event in a job's own stream; see `stream.rows`."""
         row = await self.store.get(self.key_in(id, "stream"), timeout=timeout)
@@ -553,15 +571,13 @@ def recent_queues(store: Store) -> Callable[[Element], JobRows]:
 
 
 def in_batches(changes: list[Change]) -> list[Change]:
-    """Combine changes into transactions that are small enough for etcd.
-
-    This counts operations, not jobs, because a job with waits or labels is in more lists than others.
-    """
-    return [sum(batch, Change()) for batch in batches(changes, len(changes), 4 * JOBS_AT_ONCE, _weight)]
+    """Combine changes into transactions that are small enough for etcd."""
+    return [sum(batch, Change()) for batch in batches(changes, len(changes), WEIGHT_MAX, weight_of)]
 
 
-def _weight(change: Change) -> int:
-    size_bytes = sum(len(each.value) for each in change.operations if isinstance(each, Put))
+def weight_of(change: Change) -> int:
+    """Return how much of a transaction a change takes. A job with waits or labels has more operations."""
+    size_bytes = sum([len(each.value) for each in change.operations if isinstance(each, Put)])
     return max(len(change.operations), len(change.compares), size_bytes // _BYTES_PER_OPERATION)
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 import json
-from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime
 from functools import cached_property, partial
@@ -29,7 +29,7 @@ from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.run.calls import NO_DEFAULT, QUESTION_BYTES_MAX, Time
 from raftstate.models.queue.run.children import Child
 from raftstate.models.queue.run.escaping import Escaping, JobCancelled, unwrap_error
-from raftstate.models.queue.stored.adding import DATA_BYTES_MAX
+from raftstate.models.queue.stored.adding import DATA_BYTES_MAX, in_order
 from raftstate.models.queue.stored.wait_keys import StepRow, check_name
 from raftstate.models.queue.stored.wait_record import JobLink
 from raftstate.models.queue.stream.writer import StreamWriter
@@ -294,10 +294,7 @@ class BaseContext:
     ) -> Iterator[Child]:
         """Yield the children of `map`. With `at_once`, they are spread over that many groups."""
         self._require_definition(child)
-        if not isinstance(data, Iterable) or isinstance(data, str | bytes | Mapping | set | frozenset):
-            raise InvalidArgumentError(
-                f"map takes items in a fixed order, such as a list; got {data!r:.80}", field="data"
-            )
+        items = in_order(data, "map", "data")
         if at_once is not None:
             check_whole(at_once, "at_once", 1)
         check_name(name, "child")
@@ -305,8 +302,7 @@ class BaseContext:
         rules = self._job._rules_of(child)
         identity = pack((*job._run.calls.steps.identity, plain_name(name)))
         group_prefix = f"map {blake2b(identity, digest_size=12).hexdigest()}"
-        # Another task may change a list while its items are encoded.
-        for index, item in enumerate(tuple(data) if isinstance(data, Sequence) else data):
+        for index, item in enumerate(items):
             group = None if at_once is None else f"{group_prefix} {index % at_once}"
             child_name = f"{plain_name(name)}[{index}]"
             yield job._new_child(child_name, rules, item, 0, priority, group, key)
@@ -328,7 +324,7 @@ class BaseContext:
         ended = await self._job._call(name, children, timeout)
         return [
             child._result_shape.decode(raw, f"the result of child {it.name!r:.80}")
-            async for it, raw in self._job._run.in_turns(zip(children, ended, strict=True))
+            async for it, raw in self._job._run.paced(zip(children, ended, strict=True))
         ]
 
     # ---- messages and events

@@ -256,7 +256,7 @@ class AsyncJobContext(BaseContext):
             WaitTimeoutError: they have not ended in time, and go on.
         """
         encoding = self._children(name, child, data, at_once, priority, key)
-        children = [each async for each in self._job._run.in_turns(encoding)]
+        children = [each async for each in self._job._run.paced(encoding)]
         return await self._call(name, child, children, timeout)
 
     @_call

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 
 from raftstate.errors import LeaseNotFoundError, OutOfRangeError, PermissionDeniedError
-from raftstate.migrations.jobs import migrate_queue
+from raftstate.migrations.jobs import mend_lists, migrate_queue
 from raftstate.models.base.names import gather_in_batches
 from raftstate.models.base.scan import ListReader, has_keys, scan
 from raftstate.models.base.store import Event, Row
@@ -190,6 +190,7 @@ class Peers:
 
     async def clean_up_periodically(self, rules: Rules) -> None:
         """Do a round of the shared work whenever it is this worker's turn."""
+        has_mended = False
         while True:
             await asyncio.sleep(self._ttl_s)
             if not self.draw_turn():
@@ -198,6 +199,9 @@ class Peers:
             await self.check()  # a restore silently brings claims of dead workers back
             await self.clean_up(rules)
             self._finder.turns.needs_repair.set()
+            if not has_mended and self._finder.workers[0] == self._id:  # it counts all jobs, so only once
+                await mend_lists(self._rows)
+                has_mended = True
 
     async def clear_other_queues(self) -> None:
         """Clear a few queues that have no workers, if this is the first worker of its own."""
