@@ -6,7 +6,7 @@ pages that are in use, or is killed by a signal. The walk follows both trees fro
 
 - every page lies within the file and not beyond the last page, contains its own number, has the right kind,
   and is reached only once;
-- the nodes of a leaf have no gaps or overlaps, because LMDB relies on their sizes when it moves them;
+- the nodes of a page have no gaps or overlaps, because LMDB relies on their sizes when it moves them;
 - the page counts, entry count and depth of both trees match the meta page;
 - the keys of a tree ascend and fit the keys in its branches, because LMDB's searches rely on it;
 - no page in use is on the free list, and no free page lies beyond the last page;
@@ -177,6 +177,7 @@ class Walk:
             keys = self._keys(offset, nodes) if is_ordered else [b""] * len(nodes)
             if flags == BRANCH and depth < tree.depth:
                 self._branch_pages += 1
+                self._check_branch_nodes(page, offset, nodes, upper)
                 if is_ordered:
                     keys[:1] = [first_key]  # the first key of a branch has no meaning
                     self._check_order(page, keys, first_key, end_key)
@@ -205,6 +206,16 @@ class Walk:
             raise DataLossError(
                 f"the {name} tree's branch, leaf, overflow pages and entries are {got}, not {expected}"
             )
+
+    def _check_branch_nodes(self, page: int, offset: int, nodes: tuple[int, ...], upper: int) -> None:
+        end = self._meta.page_bytes
+        for node in sorted(nodes, reverse=True):
+            node_end = node + NODE.size + NODE.unpack_from(self._content, offset + node)[3]
+            if node_end + (node_end & 1) != end:
+                raise DataLossError(f"a node of page {page} ends at {node_end}, the next begins at {end}")
+            end = node
+        if end != upper:
+            raise DataLossError(f"the nodes of page {page} begin at {end}, its space ends at {upper}")
 
     def _keys(self, offset: int, nodes: tuple[int, ...]) -> list[bytes]:
         keys = []

@@ -222,7 +222,10 @@ class PageTree:
         kind = LEAF if depth == self._tree.depth else BRANCH
         if number != page or flags != kind or not HEADER.size <= lower <= upper <= self._page_bytes:
             raise self._damage_error(page)
-        return struct.unpack_from(f"={(lower - HEADER.size) // 2}H", self._content, offset + HEADER.size)
+        nodes = struct.unpack_from(f"={(lower - HEADER.size) // 2}H", self._content, offset + HEADER.size)
+        if kind == BRANCH and min(nodes, default=0) != upper:
+            raise self._damage_error(page)
+        return nodes
 
     def _damage_error(self, page: int) -> DataLossError:
         number, _, flags, lower, upper = HEADER.unpack_from(self._content, page * self._page_bytes)
