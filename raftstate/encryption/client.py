@@ -65,10 +65,10 @@ class _Raw(KvCalls):
         check_rows((pair,), key)
         return pair
 
-    async def _page(
-        self, request: kv_pb2.RangeRequest, timeout: Timeout, if_stale: IfStale = "forward"
+    def _page_in(
+        self, request: kv_pb2.RangeRequest, reply: kv_pb2.RangeResponse
     ) -> tuple[RangeResult, common_pb2.ResponseHeader]:
-        page, header = await super()._page(request, timeout, if_stale)
+        page, header = super()._page_in(request, reply)
         check_rows(page.kvs, request.key, request.range_end)
         return page, header
 
@@ -151,6 +151,11 @@ class EncryptingClient(AsyncClient):
         self, request: kv_pb2.RangeRequest, timeout: Timeout, if_stale: IfStale = "forward"
     ) -> tuple[RangeResult, common_pb2.ResponseHeader]:
         return await reading.read_page(self.encryption, request, timeout, if_stale)
+
+    async def _pages(
+        self, requests: Sequence[kv_pb2.RangeRequest], timeout: Timeout
+    ) -> list[tuple[RangeResult, common_pb2.ResponseHeader]]:
+        return await reading.read_pages(self.encryption, requests, timeout)
 
     def _watch(self, request: watch_pb2.WatchCreate) -> AsyncWatch:
         return OpeningWatch(

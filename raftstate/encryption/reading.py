@@ -5,6 +5,7 @@ The rows of encryption keys and of forgotten owners are hidden, and more rows ar
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from copy import copy
 
 from msgspec.structs import replace
@@ -55,22 +56,56 @@ async def read_page(
 ) -> tuple[RangeResult, common_pb2.ResponseHeader]:
     """Return the answer to a range, and the header of its first reply."""
     refuse_sorting_by_value(request.sort_target)
-    cache = keys.cache
-    if cache is None or (request.keys_only and request.consistency == common_pb2.CONSISTENCY_LINEARIZABLE):
-        cache = await keys.fresh(timeout)
+    sent = await _as_sent(keys, request, timeout)
     while True:
-        sent = copy(request)
-        # The owner is stored in a row's value. So values are needed until forgotten rows are swept.
-        sent.keys_only = request.keys_only and cache.is_swept
         first, header = await keys.raw._page(sent, timeout, if_stale)
-        sent.revision = request.revision or first.revision
-        sent.consistency = common_pb2.CONSISTENCY_LOCAL
-        sent.min_applied_index = header.applied_index
         try:
-            return await fill_page(keys, sent, first, request.keys_only, timeout), header
+            return await _filled(keys, request, sent, first, header, timeout), header
         except OutOfRangeError:
             if request.revision:
                 raise  # otherwise the revision was compacted between two requests
+
+
+async def read_pages(
+    keys: Keys, requests: Sequence[kv_pb2.RangeRequest], timeout: Timeout
+) -> list[tuple[RangeResult, common_pb2.ResponseHeader]]:
+    """Do the same as `read_page` for many ranges of the latest revision, with few requests."""
+    sent = [await _as_sent(keys, request, timeout) for request in requests]
+    pages = []
+    for request, as_sent, (first, header) in zip(
+        requests, sent, await keys.raw._pages(sent, timeout), strict=True
+    ):
+        try:
+            pages.append((await _filled(keys, request, as_sent, first, header, timeout), header))
+        except OutOfRangeError:
+            pages.append(await read_page(keys, request, timeout, "forward"))
+    return pages
+
+
+async def _as_sent(keys: Keys, request: kv_pb2.RangeRequest, timeout: Timeout) -> kv_pb2.RangeRequest:
+    cache = keys.cache
+    if cache is None or (request.keys_only and request.consistency == common_pb2.CONSISTENCY_LINEARIZABLE):
+        cache = await keys.fresh(timeout)
+    sent = copy(request)
+    # The owner is stored in a row's value. So values are needed until forgotten rows are swept.
+    sent.keys_only = request.keys_only and cache.is_swept
+    return sent
+
+
+async def _filled(
+    keys: Keys,
+    request: kv_pb2.RangeRequest,
+    sent: kv_pb2.RangeRequest,
+    first: RangeResult,
+    header: common_pb2.ResponseHeader,
+    timeout: Timeout,
+) -> RangeResult:
+    """Return the page that begins with the reply to `sent`."""
+    again = copy(sent)
+    again.revision = request.revision or first.revision
+    again.consistency = common_pb2.CONSISTENCY_LOCAL
+    again.min_applied_index = header.applied_index
+    return await fill_page(keys, again, first, request.keys_only, timeout)
 
 
 async def fill_page(

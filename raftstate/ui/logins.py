@@ -21,6 +21,7 @@ from raftstate.client import AsyncClient
 from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.url import endpoints_of, parse_url
 from raftstate.errors import UnauthenticatedError
+from raftstate.models.base.batched import batched
 from raftstate.protocol.types import RightStatus
 from raftstate.ui.spans import Span, overlap, span_of
 from raftstate.ui.status_poller import EVERY_S, StatusPoller
@@ -37,7 +38,8 @@ class Visitor:
 
     def __init__(self, client: AsyncClient, url: str | None) -> None:
         self.client = client
-        self.store = client
+        self.store = batched(client)
+        """For the models. The entries of a page share their requests in it."""
         self.poller = StatusPoller(client, guesses=not url)
         parsed = parse_url(url)
         self.has_tls = bool(certificates_for(parsed))

@@ -11,7 +11,8 @@ import pytest
 import raftstate
 from raftstate.client import many
 from raftstate.client.connection.errors import RpcFailure, StatusCode
-from raftstate.client.connection.many_gets import GetMany, get_each
+from raftstate.client.connection.many_reads import ReadMany, read_each
+from raftstate.models.base.store import range_many
 from raftstate.pb.v1 import kv_pb2
 from tests.models.engines import Engines, engines  # noqa: F401 - a fixture
 from tests.support.etcd_server import needs_etcd
@@ -49,7 +50,7 @@ def _after_each_request(client: raftstate.AsyncClient, then: Callable[[], Awaita
 
     async def read_then(method: Any, request: Any, *others: Any) -> Any:
         reply = await read(method, request, *others)
-        if isinstance(request, GetMany):
+        if isinstance(request, ReadMany):
             await then()
         return reply
 
@@ -65,6 +66,17 @@ async def test_pairs_come_in_the_order_of_the_keys(client: raftstate.AsyncClient
     assert await client.get_many([]) == []
     with pytest.raises(raftstate.OutOfRangeError):
         await client.get_many(["a", "b"], revision=first.revision + 1_000)
+
+
+async def test_models_read_many_ranges_with_one_request(client: raftstate.AsyncClient) -> None:
+    await client.put_many((key, b"x") for key in ("a1", "a2", "c1"))
+    spans = [(b"c", b"d"), (b"b", b"c"), (b"a", b"b")]
+    expected = [await client.range(*span, limit=1, skip_count=True) for span in spans]
+    requests = []
+    _after_each_request(client, lambda: asyncio.sleep(0, requests.append(1)))
+    pages = await range_many(client, spans, limit=1)
+    assert [(page.kvs, page.more) for page in pages] == [(page.kvs, page.more) for page in expected]
+    assert len(requests) == 1
 
 
 async def test_many_keys_take_few_requests_and_write_nothing(client: raftstate.AsyncClient) -> None:
@@ -87,7 +99,7 @@ async def test_values_may_be_larger_than_any_reply(client: raftstate.AsyncClient
 async def test_writes_between_two_requests_are_not_seen(
     client: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(many, "KEYS_AT_ONCE", 1)
+    monkeypatch.setattr(many, "READS_AT_ONCE", 1)
     await client.put_many((key, b"old") for key in ("first", "same", "changed", "deleted"))
     change = raftstate.Put("changed", b"new"), raftstate.Delete("deleted"), raftstate.Put("added", b"new")
     _after_each_request(client, client.txn().then(*change).commit)
@@ -98,7 +110,7 @@ async def test_writes_between_two_requests_are_not_seen(
 async def test_it_starts_over_if_its_revision_is_compacted(
     async_store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(many, "KEYS_AT_ONCE", 1)
+    monkeypatch.setattr(many, "READS_AT_ONCE", 1)
 
     async def change_once() -> None:
         if await async_store.get("a") is None:
@@ -113,7 +125,7 @@ async def test_it_starts_over_if_its_revision_is_compacted(
 async def test_a_timeout_is_for_all_requests(
     async_store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(many, "KEYS_AT_ONCE", 1)
+    monkeypatch.setattr(many, "READS_AT_ONCE", 1)
     await async_store.get("a")
     _after_each_request(async_store, lambda: asyncio.sleep(0.1))
     with pytest.raises(raftstate.DeadlineError):
@@ -128,10 +140,11 @@ async def test_only_a_lack_of_time_gives_a_part_of_the_answer(status: StatusCode
         return kv_pb2.GetResponse()
 
     is_late = status is StatusCode.DEADLINE_EXCEEDED
+    a, b = kv_pb2.GetRequest(key=b"a"), kv_pb2.GetRequest(key=b"b")
     with pytest.raises(RpcFailure):
-        await get_each(get, GetMany([b"b"] if is_late else [b"a", b"b"], 0))
+        await read_each(get, ReadMany([b] if is_late else [b, a]))
     if is_late:
-        assert [*(await get_each(get, GetMany([b"a", b"b"], 0))).replies] == [b"a"]
+        assert [*(await read_each(get, ReadMany([b, a]))).by_position] == [1]
 
 
 @pytest.mark.parametrize("keys", ["ab", b"ab", None, ["a", ""], ["a", 1]])

@@ -16,7 +16,7 @@ from raftstate.client.connection.clock_check import is_of_model, may_hold_time, 
 from raftstate.client.connection.connections import Connections, to_nodes
 from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.errors import RpcFailure
-from raftstate.client.connection.many_gets import GetMany, get_each
+from raftstate.client.connection.many_reads import ReadMany, read_each
 from raftstate.client.connection.methods import STATUS
 from raftstate.client.connection.token import NO_TOKEN
 from raftstate.client.connection.transport import Method, Request, Transport
@@ -177,7 +177,7 @@ class BaseClient(HoldsClient):
         if self._in_place is not None and not has_loop():
             return self._in_place.read_in_place(method, request)
         connections = self._connected()
-        if isinstance(request, kv_pb2.GetRequest | kv_pb2.RangeRequest | GetMany):
+        if isinstance(request, kv_pb2.GetRequest | kv_pb2.RangeRequest | ReadMany):
             if (borrowed := borrowed_read(self)) is not None:
                 return _read_borrowed(borrowed, request, timeout_s)
             if self._has_two_clocks and _reads_model(request):
@@ -342,13 +342,14 @@ class BaseClient(HoldsClient):
 
 
 def _read_borrowed(read: Read, request: object, timeout_s: float) -> Awaitable[Any]:
-    if isinstance(request, GetMany):
-        return get_each(lambda get: read(get, timeout_s), request)
+    if isinstance(request, ReadMany):
+        return read_each(lambda each: read(each, timeout_s), request)
     return read(request, timeout_s)
 
 
-def _reads_model(request: kv_pb2.GetRequest | kv_pb2.RangeRequest | GetMany) -> bool:
-    return any(map(is_of_model, request.keys)) if isinstance(request, GetMany) else is_of_model(request.key)
+def _reads_model(request: kv_pb2.GetRequest | kv_pb2.RangeRequest | ReadMany) -> bool:
+    reads = request.reads if isinstance(request, ReadMany) else (request,)
+    return any(is_of_model(each.key) for each in reads)
 
 
 def _has_written(operation: object, result: object) -> bool:

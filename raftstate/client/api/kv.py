@@ -384,7 +384,7 @@ class KvCalls(ValueCalls):
         """
         wanted = limits.encode_keys(keys)
         number = requests.revision_number(revision)
-        replies = await ManyReader(self, timeout).read([*dict.fromkeys(wanted)], number)
+        replies = await ManyReader(self, timeout).get(wanted, number)
         pairs = {key: await self._opened(key, pair_read(reply), timeout) for key, reply in replies.items()}
         return [pairs[key] for key in wanted]
 
@@ -458,6 +458,15 @@ class KvCalls(ValueCalls):
         if limit is None and not count_only:
             return await read_whole(self, request, timeout, if_stale)
         return (await self._page(request, timeout, if_stale))[0]
+
+    async def _range_many(
+        self, spans: Sequence[tuple[bytes, bytes]], limit: int, keys_only: bool, timeout: Timeout
+    ) -> list[RangeResult]:
+        """For the models; see `base.store.range_many`."""
+        reads = [kv_pb2.RangeRequest(skip_count=True) for _ in spans]
+        for read, span in zip(reads, spans, strict=True):
+            Range(*span, limit=limit, keys_only=keys_only).query.fill(read)
+        return [page for page, _ in await self._pages(reads, timeout)]
 
     @requests.refusing_lone_start
     def scan(

@@ -8,12 +8,13 @@ encryption keys fails, and neither stores plain text nor reads ciphertext.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Iterator, Sequence
 from typing import TypeVar
 
 from raftstate import models
 from raftstate.client.api.base import BaseClient
 from raftstate.client.connection.methods import RANGE
+from raftstate.client.many import ManyReader
 from raftstate.client.txn import TxnCommand
 from raftstate.errors import ConfigError, IndefiniteError
 from raftstate.pb.v1 import common_pb2, kv_pb2, txn_pb2
@@ -83,7 +84,17 @@ class ValueCalls(BaseClient):
         self, request: kv_pb2.RangeRequest, timeout: Timeout, if_stale: IfStale = "forward"
     ) -> tuple[RangeResult, common_pb2.ResponseHeader]:
         """Read one page of a range. Return it with the response's header."""
-        reply = await self._read(RANGE, request, timeout, if_stale)
+        return self._page_in(request, await self._read(RANGE, request, timeout, if_stale))
+
+    async def _pages(
+        self, requests: Sequence[kv_pb2.RangeRequest], timeout: Timeout
+    ) -> list[tuple[RangeResult, common_pb2.ResponseHeader]]:
+        """Do the same as `_page` for many linearizable ranges, with few requests."""
+        return [*map(self._page_in, requests, await ManyReader(self, timeout).read(requests))]
+
+    def _page_in(
+        self, request: kv_pb2.RangeRequest, reply: kv_pb2.RangeResponse
+    ) -> tuple[RangeResult, common_pb2.ResponseHeader]:
         page = range_result(reply, by_key=request.sort_order == txn_pb2.SORT_ORDER_NONE)
         if not self._is_raw:
             refuse_sealed(page.kvs)

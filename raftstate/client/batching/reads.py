@@ -15,7 +15,7 @@ from raftstate.client.connection.backoff import backoff_s
 from raftstate.client.connection.choice import News
 from raftstate.client.connection.errors import RpcFailure, StatusCode, is_retryable
 from raftstate.client.connection.leader import LATE_S, LeaderTracker
-from raftstate.client.connection.many_gets import GetMany, get_many
+from raftstate.client.connection.many_reads import ReadMany, read_many
 from raftstate.client.connection.status_calls import ANSWER_S_MAX
 from raftstate.client.connection.transport import Method, Transport
 from raftstate.errors import DeadlineError, NoLeaderError
@@ -236,8 +236,8 @@ class Reads:
         timeout_s: float,
         silent_s: float,
     ) -> Awaitable[ReadReply]:
-        if isinstance(request, GetMany):
-            answer = get_many(self._transport, address, request, timeout_s, silent_s)
+        if isinstance(request, ReadMany):
+            answer = read_many(self._transport, address, request, timeout_s, silent_s)
             return cast(Awaitable[ReadReply], answer)
         return self._transport.unary(address, method, request, timeout_s, silent_s)
 

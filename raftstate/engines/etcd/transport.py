@@ -9,7 +9,7 @@ from typing import Any, cast
 from raftstate._util.tls import Certificates
 from raftstate.client.connection import methods
 from raftstate.client.connection.errors import RpcFailure, StatusCode, not_applied
-from raftstate.client.connection.many_gets import GetMany, GotMany
+from raftstate.client.connection.many_reads import Read, ReadMany, Replies, method_of
 from raftstate.client.connection.transport import Method, Request, Response, Stream
 from raftstate.engines.etcd.calls import LEASES, RANGE, TIME_TO_LIVE, TXN
 from raftstate.engines.etcd.clocks import MemberClocks
@@ -36,7 +36,7 @@ from raftstate.protocol.limits import PAGE_PAIRS_MAX
 
 PAIRS_PER_PAGE = 1_000
 """The maximum for a page with values. An etcd puts everything into one answer, whatever its size."""
-GETS_PER_TXN = 128
+READS_PER_TXN = 128
 """An etcd's default for `--max-txn-ops`."""
 LEASES_PER_PAGE = CALLS_MAX
 """An etcd reports each lease in a separate call."""
@@ -148,38 +148,35 @@ class EtcdTransport:
 
     # ---- reads
 
-    async def _get(self, address: str, request: kv_pb2.GetRequest, timeout_s: float) -> kv_pb2.GetResponse:
-        query = etcd.RangeRequest(
-            key=request.key, revision=number(request.revision), serializable=_is_local(request)
-        )
-        found = await self._members.unary(address, RANGE, query, timeout_s)
-        return _got(found.header, found)
-
-    async def get_many(self, address: str, request: GetMany, timeout_s: float, silent_s: float) -> GotMany:
-        """See `connection.many_gets.GettingMany.get_many`. An etcd logs no transaction that only reads."""
-        keys = request.keys[:GETS_PER_TXN]
-        while True:
-            gets = (etcd.RangeRequest(key=key, revision=number(request.revision)) for key in keys)
-            txn = etcd.TxnRequest(success=[etcd.RequestOp(request_range=get) for get in gets])
+    async def read_many(self, address: str, request: ReadMany, timeout_s: float, silent_s: float) -> Replies:
+        """See `many_reads.ReadingMany.read_many`. An etcd logs no transaction that only reads."""
+        reads = request.reads[:READS_PER_TXN]
+        while len(reads) > 1:
+            txn = etcd.TxnRequest(success=[etcd.RequestOp(request_range=_query(read)) for read in reads])
             try:
                 found = await self._members.unary(address, TXN, txn, silent_s)
-                break
             except RpcFailure as failure:
-                is_too_much = REPLY_TOO_LARGE in failure.text or TOO_MANY_OPERATIONS in failure.text
-                if not is_too_much or len(keys) == 1:
+                is_too_large = failure.status is StatusCode.RESOURCE_EXHAUSTED
+                if not is_too_large and TOO_MANY_OPERATIONS not in failure.text:
                     raise
-                keys = keys[: len(keys) // 2]
-        replies = (_got(found.header, each.response_range) for each in found.responses)
-        return GotMany(dict(zip(keys, replies, strict=True)))
+                reads = reads[: len(reads) // 2]
+                continue
+            replies: dict[int, Any] = {}
+            for position, response in enumerate(found.responses):
+                convert = _got if isinstance(reads[position], kv_pb2.GetRequest) else _page
+                replies[position] = convert(found.header, response.response_range)
+            return Replies(replies)
+        return Replies({0: await self.unary(address, method_of(reads[0]), reads[0], timeout_s, silent_s)})
+
+    async def _get(self, address: str, request: kv_pb2.GetRequest, timeout_s: float) -> kv_pb2.GetResponse:
+        found = await self._members.unary(address, RANGE, _query(request), timeout_s)
+        return _got(found.header, found)
 
     async def _range(
         self, address: str, request: kv_pb2.RangeRequest, timeout_s: float
     ) -> kv_pb2.RangeResponse:
         """Read a page. If the answer is too large, ask for fewer pairs."""
-        query = range_request(request)
-        query.serializable = _is_local(request)
-        pairs_max = PAGE_PAIRS_MAX if query.keys_only else PAIRS_PER_PAGE
-        query.limit = min(query.limit or pairs_max, pairs_max)
+        query = _query(request)
         while True:
             try:
                 found = await self._members.unary(address, RANGE, query, timeout_s)
@@ -188,9 +185,7 @@ class EtcdTransport:
                 if REPLY_TOO_LARGE not in failure.text or query.limit == 1:
                     raise
                 query.limit //= 2
-        return kv_pb2.RangeResponse(
-            header=header(found.header), kvs=map(pair, found.kvs), more=found.more, count=found.count
-        )
+        return _page(found.header, found)
 
     async def _time_to_live(
         self, address: str, request: lease_pb2.LeaseTimeToLiveRequest, timeout_s: float
@@ -247,6 +242,22 @@ class EtcdTransport:
     async def _lease(self, address: str, lease_id: int, timeout_s: float) -> etcd.LeaseResponse:
         query = etcd.LeaseRequest(ID=number(lease_id), keys=True)
         return await self._members.unary(address, TIME_TO_LIVE, query, timeout_s)
+
+
+def _query(read: Read) -> etcd.RangeRequest:
+    if isinstance(read, kv_pb2.GetRequest):
+        return etcd.RangeRequest(key=read.key, revision=number(read.revision), serializable=_is_local(read))
+    query = range_request(read)
+    query.serializable = _is_local(read)
+    pairs_max = PAGE_PAIRS_MAX if query.keys_only else PAIRS_PER_PAGE
+    query.limit = min(query.limit or pairs_max, pairs_max)
+    return query
+
+
+def _page(head: etcd.Header, found: etcd.RangeResponse) -> kv_pb2.RangeResponse:
+    return kv_pb2.RangeResponse(
+        header=header(head), kvs=map(pair, found.kvs), more=found.more, count=found.count
+    )
 
 
 def _got(head: etcd.Header, found: etcd.RangeResponse) -> kv_pb2.GetResponse:

@@ -13,7 +13,7 @@ from typing import Any, cast
 
 from raftstate.client.connection import methods
 from raftstate.client.connection.engine import SQLITE
-from raftstate.client.connection.many_gets import GET_MANY, GetMany, GotMany
+from raftstate.client.connection.many_reads import READ_MANY, ReadMany, Replies
 from raftstate.client.connection.transport import Method, Request, Response, Stream
 from raftstate.engines.sql.changes import POSITION_BITS, signed, unsigned
 from raftstate.engines.sql.refusals import too_early_error
@@ -81,9 +81,9 @@ class SqliteTransport:
         work: Callable[[Snapshot], Response] = partial(handler, request)
         return await self._database.read(work, timeout_s, ends_leases=method.name not in _WITHOUT_LEASES)
 
-    async def get_many(self, address: str, request: GetMany, timeout_s: float, silent_s: float) -> GotMany:
-        """See `connection.many_gets.GettingMany.get_many`."""
-        return await self.unary(address, GET_MANY, request, timeout_s)
+    async def read_many(self, address: str, request: ReadMany, timeout_s: float, silent_s: float) -> Replies:
+        """See `connection.many_reads.ReadingMany.read_many`."""
+        return await self.unary(address, READ_MANY, request, timeout_s)
 
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
         """See `connection.transport.Transport.stream`."""
@@ -153,16 +153,16 @@ def _get(request: kv_pb2.GetRequest, state: Snapshot) -> kv_pb2.GetResponse:
     return response
 
 
-def _get_many(request: GetMany, state: Snapshot) -> GotMany:
+def _read_many(request: ReadMany, state: Snapshot) -> Replies:
     replies = {}
     size_bytes = 0
-    for get in request.gets():
-        reply = _get(get, state)
-        replies[get.key] = reply
+    for position, read in enumerate(request.reads):
+        reply = _get(read, state) if isinstance(read, kv_pb2.GetRequest) else _range(read, state)
+        replies[position] = reply
         size_bytes += reply.ByteSize()
         if size_bytes >= _PAGE_BYTES_MAX:
             break
-    return GotMany(replies)
+    return Replies(replies)
 
 
 def _range(request: kv_pb2.RangeRequest, state: Snapshot) -> kv_pb2.RangeResponse:
@@ -173,7 +173,7 @@ def _range(request: kv_pb2.RangeRequest, state: Snapshot) -> kv_pb2.RangeRespons
 
 _KEY_READS: dict[str, Callable[[Any, Snapshot], Any]] = {
     methods.GET.name: _get,
-    GET_MANY.name: _get_many,
+    READ_MANY.name: _read_many,
     methods.RANGE.name: _range,
 }
 

@@ -10,7 +10,7 @@ from typing import Any, Literal, TypeVar
 from raftstate.errors import DeadlineError, NoLeaderError
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import MiddlewareStore, send
-from raftstate.models.base.store import Committed, Encryption, Row, Store
+from raftstate.models.base.store import Committed, Encryption, Row, Store, range_many
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
 from raftstate.protocol.types import PutResult, RangeResult, Timeout
 
@@ -49,6 +49,13 @@ class RetryingStore(MiddlewareStore):
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
         """See `Store.range`."""
         return await self.read(self.inner.range, start, end, **named)
+
+    async def _range_many(
+        self, spans: Sequence[tuple[bytes, bytes]], limit: int, keys_only: bool, timeout: Timeout
+    ) -> list[RangeResult]:
+        return await self.read(
+            range_many, self.inner, spans, limit=limit, keys_only=keys_only, timeout=timeout
+        )
 
     async def put(self, key: bytes, value: bytes, /, *, timeout: Timeout = None) -> PutResult:
         """See `Store.put`."""

@@ -99,7 +99,7 @@ class RaftCache(WithClient, BaseCache):
 
     async def _get(self, keys: Sequence[Key]) -> dict[Key, bytes]:
         found: dict[Key, bytes] = {}
-        rows = await asyncio.gather(*(self._store.get(_row_key(key)) for key in keys))
+        rows = await self._store.get_many([*map(_row_key, keys)])
         for key, row in zip(keys, rows, strict=True):
             if row is not None and self._is_valid(entry := _read(row)):
                 found[key] = entry.value

@@ -36,6 +36,7 @@ from raftstate.integrations.langgraph.rows import (
 from raftstate.integrations.langgraph.transcript_rows import Entries
 from raftstate.integrations.langgraph.transcript_rows import read as read_transcript
 from raftstate.integrations.langgraph.values import Chunks, Tree, fill, grow, names_in
+from raftstate.models.base.batched import batched
 from raftstate.models.base.chain import Link, Loaded, load, stored_bytes
 from raftstate.models.base.filters import ALL, Selection
 from raftstate.models.base.index.rows import TIME
@@ -261,7 +262,7 @@ class Reader:
         wanted = checkpoint_id or head.id
         if wanted is None:
             return None
-        return await self.for_owner(place.thread, owner)._entry(place, wanted, {}, head, None)
+        return await self.for_owner(place.thread, owner)._entry(place, wanted, head)
 
     async def checkpoints(
         self,
@@ -299,13 +300,33 @@ class Reader:
         if wanted is not None:
             found = await self._filter_by_metadata(found, known, limit, wanted)
         found = found[:limit]
-        places = {place for _, place in found}
-        heads = {place: await self.head(place) for place in places}
-        chunks = {place: await self._read_all_chunks(place) for place in places}
-        entries = await asyncio.gather(
-            *(self._entry(place, each, known[place], heads[place], chunks[place]) for each, place in found)
+        entries: dict[tuple[str, Namespace], CheckpointEntry | None] = {}
+        for place in {place for _, place in found}:
+            ids = [each for each, its_place in found if its_place == place]
+            for each, entry in zip(ids, await self._entries(place, ids, known[place]), strict=True):
+                entries[each, place] = entry
+        return [entry for each in found if (entry := entries[each]) is not None]
+
+    async def _entries(
+        self, place: Namespace, ids: list[str], known: dict[str, Link]
+    ) -> list[CheckpointEntry | None]:
+        """Do the same as `_entry` for many checkpoints, which are all `known`."""
+        head = await self.head(place)
+        chunks = await self._read_all_chunks(place)
+        bases = {base for each in ids for base in (known[each].base, *known[each].bases) if base is not None}
+        rows, written = await asyncio.gather(
+            self.store.get_many([place.checkpoint_key(each) for each in bases - known.keys()]),
+            self.writes(place, ids),
         )
-        return [entry for entry in entries if entry is not None]
+        known = known | {link.id: link for _, link in map(read_checkpoint, filter(None, rows))}
+
+        async def entry(checkpoint_id: str) -> CheckpointEntry | None:
+            loaded = await self.read(place, checkpoint_id, known)
+            if loaded is None:
+                return None
+            return await self._complete_entry(place, loaded, written[checkpoint_id], head, chunks)
+
+        return await asyncio.gather(*map(entry, ids))
 
     async def _filter_by_metadata(
         self,
@@ -335,9 +356,13 @@ class Reader:
         if owner is not None and self.store.encryption is None:
             raise owner_needs_keys(checked_owner(owner))
 
+        store = batched(self.store)
+
         async def summarize(thread: str) -> ThreadSummary | None:
             key = Namespace(thread, "").head_key()
-            head, has_expired = await asyncio.gather(self.store.get(key), self.has_expired(thread))
+            head, has_expired = await asyncio.gather(
+                store.get(key), ThreadExpiry(store, thread).has_expired(None)
+            )
             if head is None or has_expired or owner not in (None, head.owner):
                 return None
             newest = newest_in(head.value, thread)
@@ -420,24 +445,14 @@ class Reader:
         chunks = await self._read_chunks(place, trees)
         return [fill(tree, chunks) for tree in trees]
 
-    async def _entry(
-        self,
-        place: Namespace,
-        checkpoint_id: str,
-        known: dict[str, Link],
-        head: ThreadHead,
-        chunks: Chunks | None,
-    ) -> CheckpointEntry | None:
-        """Return a checkpoint with all that belongs to it; None: it does not exist.
-
-        `known`, `chunks`: what was already read. Raises DataLossError.
-        """
+    async def _entry(self, place: Namespace, checkpoint_id: str, head: ThreadHead) -> CheckpointEntry | None:
+        """Return a checkpoint with all that belongs to it; None: it does not exist. Raises DataLossError."""
         loaded, written = await asyncio.gather(
-            self.read(place, checkpoint_id, known), self.writes(place, [checkpoint_id])
+            self.read(place, checkpoint_id, {}), self.writes(place, [checkpoint_id])
         )
         if loaded is None:
             return None
-        return await self._complete_entry(place, loaded, written[checkpoint_id], head, chunks)
+        return await self._complete_entry(place, loaded, written[checkpoint_id], head, None)
 
     async def _complete_entry(
         self, place: Namespace, loaded: Loaded, writes: StoredWrites, head: ThreadHead, chunks: Chunks | None
@@ -517,7 +532,7 @@ class Reader:
             start, end = span(place.thread, CHUNK, place.namespace)
             page = await self.store.range(start, end, limit=2 * len(keys), skip_count=True)
             rows = [row for row in page.kvs if row.key in keys]
-        rest = await asyncio.gather(*map(self.store.get, keys - {row.key for row in rows}))
+        rest = await self.store.get_many([*keys - {row.key for row in rows}])
         return rows + [row for row in rest if row is not None]
 
     async def _read_all_chunks(self, place: Namespace) -> Chunks:

@@ -27,10 +27,11 @@ from raftstate.integrations._shared.chats.pydantic_rows import (
     key_of,
 )
 from raftstate.integrations._shared.clients import for_asyncio
+from raftstate.models.base.batched import batched
 from raftstate.models.base.change import unmoved
 from raftstate.models.base.ownership import is_anothers, refusing_others
 from raftstate.models.base.scan import scan
-from raftstate.models.base.store import Row
+from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import prefix_range
 from raftstate.protocol.effects import whole_call
 
@@ -78,7 +79,7 @@ class RaftConversationStore(ConversationStore):
 
     async def read_record(self, conversation_id: str) -> Any:
         """Return the record of a conversation, or None."""
-        return _record(await self._read_row("conversation", conversation_id))
+        return _record(await self._read_row(self._store, "conversation", conversation_id))
 
     async def read_records(self, *, scope: str | None = None, limit: int | None = None) -> Sequence[Any]:
         """Return all records, or those of a scope, the last saved ones first."""
@@ -89,15 +90,16 @@ class RaftConversationStore(ConversationStore):
 
     async def read_entry(self, entry_id: str) -> Any:
         """Return an entry. Raises `LookupError` if there is none."""
-        return _public_entry(await self._read_entry(entry_id))
+        return _public_entry(await self._read_entry(self._store, entry_id))
 
     async def read_history(self, head_id: str | None, *, limit: int | None = None) -> list[Any]:
         """Return the entries up to this one, or the last `limit`. Raises `LookupError` if one is missing."""
         entries: list[_Entry] = []
+        store = batched(self._store)
         ids: tuple[str, ...] = () if head_id is None else (head_id,)
         while ids and (limit is None or len(entries) < limit):
             wanted = ids if limit is None else ids[: limit - len(entries)]
-            entries += await asyncio.gather(*map(self._read_entry, wanted))
+            entries += await asyncio.gather(*(self._read_entry(store, each) for each in wanted))
             ids = EntryLinks(entries[-1].parent_id, entries[-1].earlier).before()
         return [_public_entry(entry) for entry in reversed(entries)]
 
@@ -134,7 +136,7 @@ class RaftConversationStore(ConversationStore):
         """Change title or metadata if the stored record has the expected revision, and return it."""
         key = key_of("conversation", conversation_id)
         while True:
-            row = await self._read_row("conversation", conversation_id)
+            row = await self._read_row(self._store, "conversation", conversation_id)
             record = _record(row)
             wanted = {**(expected or {}), "revision": expected_revision}
             if record is None or any(getattr(record, name) != value for name, value in wanted.items()):
@@ -144,11 +146,11 @@ class RaftConversationStore(ConversationStore):
             if (await self._store.txn().when(unmoved(key, row)).then(put).commit()).succeeded:
                 return record
 
-    async def _read_row(self, kind: str, id: str) -> Row | None:
-        return await refusing_others(self._store, self._owner, f"{kind} {id!r:.80}").get(key_of(kind, id))
+    async def _read_row(self, store: Store, kind: str, id: str) -> Row | None:
+        return await refusing_others(store, self._owner, f"{kind} {id!r:.80}").get(key_of(kind, id))
 
-    async def _read_entry(self, entry_id: str) -> _Entry:
-        row = await self._read_row("entry", entry_id)
+    async def _read_entry(self, store: Store, entry_id: str) -> _Entry:
+        row = await self._read_row(store, "entry", entry_id)
         if row is None:
             raise LookupError(f"there is no entry {entry_id!r:.80}; its conversation may have been deleted")
         return _entry(row)

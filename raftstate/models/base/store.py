@@ -5,8 +5,10 @@ Compares and operations come from `raftstate.protocol`, which sends nothing.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import Any, Literal, Protocol, Self, runtime_checkable
 
@@ -188,6 +190,26 @@ class Store(Protocol):
 
         `give_up`: stop renewing as soon as it may have ended, so that others can take over.
         """
+
+
+async def range_many(
+    store: Store,
+    spans: Sequence[tuple[bytes, bytes]],
+    *,
+    limit: int,
+    keys_only: bool = False,
+    timeout: Timeout = None,
+) -> list[RangeResult]:
+    """Return the first rows of each [start, end), without counts. Each page may have another revision.
+
+    A client needs one request for that. A store that wraps it reads each range, unless it passes this on.
+    """
+    read_all = getattr(store, "_range_many", None)
+    if read_all is not None:
+        pages: list[RangeResult] = await read_all(spans, limit, keys_only, timeout)
+        return pages
+    read = partial(store.range, limit=limit, keys_only=keys_only, skip_count=True, timeout=timeout)
+    return await asyncio.gather(*(read(*span) for span in spans))
 
 
 @runtime_checkable

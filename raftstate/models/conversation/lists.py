@@ -11,6 +11,7 @@ import msgspec
 
 from raftstate.errors import ConflictError
 from raftstate.models.base.arguments import check_whole, owner_component
+from raftstate.models.base.batched import batched
 from raftstate.models.base.filters import Period, Selection, moment_of
 from raftstate.models.base.log.rows import OPEN, LogHead
 from raftstate.models.base.names import map_in_batches, names
@@ -55,6 +56,7 @@ async def conversations(store: Store, owner: str | None, pending: bool) -> Async
     elif owner is not None and not await is_moving(store, None):
         prefix = (OWNED, owner_component(owner, "conversation", store))
     stored = _names(store, prefix, owner, None)
+    store = batched(store)
     async for name, has_expired in map_in_batches(
         stored, lambda name: ConversationIndex(store, name).has_expired(None)
     ):
@@ -64,6 +66,7 @@ async def conversations(store: Store, owner: str | None, pending: bool) -> Async
 
 def selected(store: Store, named: AsyncIterator[str], selection: Selection) -> AsyncIterator[str]:
     """Return some of these conversations, by the times of their last messages."""
+    store = batched(store)
 
     async def last_at(name: str) -> datetime | None:
         page = await ConversationIndex(store, name).log().page(before=OPEN, limit=1)
@@ -116,6 +119,7 @@ async def _recent(
     start, end = period.checked().span(pack(prefix))
     found: dict[str, ConversationSummary] = {}
     reader = ListReader(store, timeout)
+    store = batched(store)
     more = start < end
     while more and len(found) < limit:
         page = await reader.page(start, end, min(limit - len(found), PAGE_ROWS))

@@ -173,12 +173,13 @@ class Index:
 
     async def entries(self, rows: MemoryRows, ids: list[str]) -> dict[str, Entry]:
         """Read memories from the store."""
-        return dict(zip(ids, await asyncio.gather(*(self._entry(rows, id) for id in ids)), strict=True))
-
-    async def _entry(self, rows: MemoryRows, id: str) -> Entry:
-        record = await rows.stored(id, timeout=rows.timeout)
-        row = await rows.read(rows.key("vector", id)) if record and self.has_vectors else None
-        return record, None if row is None else row.value
+        found = await rows.stored_many(ids, timeout=rows.timeout)
+        embedded = [id for id, record in zip(ids, found, strict=True) if record and self.has_vectors]
+        vector_rows = await rows.store.get_many(
+            [rows.key("vector", id) for id in embedded], timeout=rows.timeout
+        )
+        vectors = {id: row.value for id, row in zip(embedded, vector_rows, strict=True) if row is not None}
+        return {id: (record, vectors.get(id)) for id, record in zip(ids, found, strict=True)}
 
     async def _load(self, rows: MemoryRows) -> None:
         self._clear()

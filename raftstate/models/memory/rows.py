@@ -23,7 +23,6 @@ nothing once the owner is forgotten.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Iterable
 from heapq import nlargest
 from typing import Any
@@ -32,6 +31,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.models.base.arguments import owner_component, plain_owner, text_component
+from raftstate.models.base.batched import batched
 from raftstate.models.base.change import Change
 from raftstate.models.base.filters import Period, moment_of
 from raftstate.models.base.names import map_in_batches, visible_names
@@ -265,7 +265,7 @@ class MemoryRows(Records[MemoryRecord]):
 
     async def living(self, ids: Iterable[str]) -> list[MemoryRecord]:
         """Return the memories with these ids, except those that are gone or have expired."""
-        found = await asyncio.gather(*(self.stored(id, timeout=self.timeout) for id in ids))
+        found = await self.stored_many(ids, timeout=self.timeout)
         return [each for each in found if each is not None and not each.is_expired(self.store)]
 
 
@@ -290,6 +290,7 @@ def plain_text(text: str) -> str:
 async def owners(store: Store, timeout: Timeout) -> AsyncIterator[str]:
     """Yield the owners that have memories."""
     named = visible_names(store, KIND, timeout=timeout)
-    async for owner, head in map_in_batches(named, lambda owner: MemoryRows(store, owner, timeout).head()):
+    shared = batched(store)
+    async for owner, head in map_in_batches(named, lambda owner: MemoryRows(shared, owner, timeout).head()):
         if head is not None and head.count:
             yield owner

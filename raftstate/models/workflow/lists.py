@@ -17,6 +17,7 @@ import msgspec
 
 from raftstate.errors import DataLossError, InvalidArgumentError, NotFoundError
 from raftstate.models.base.arguments import Choice, check_whole, name_component, owner_component, plain_owner
+from raftstate.models.base.batched import batched
 from raftstate.models.base.filters import (
     MICROSECOND,
     Period,
@@ -117,6 +118,7 @@ def workflows(
     `only_visible`: leave out those that the user may not read, instead of failing.
     """
     wanted.checked()
+    store = batched(store)
     read_names = partial(visible_names if only_visible else names, store, "workflow")
     if tag is not None:
         name_component(tag, "tag")
@@ -170,7 +172,7 @@ async def _newest(
     first_page: int = 100,
 ) -> AsyncGenerator[WorkflowSummary]:
     """Yield the workflows that match, the newest first. `read_names` is for a list without the index."""
-    summarize = partial(summary_of, store, reads_owner=wanted.owner is not None)
+    summarize = partial(summary_of, batched(store), reads_owner=wanted.owner is not None)
 
     async def matching(pages: AsyncIterator[list[IndexEntry]]) -> AsyncIterator[WorkflowSummary]:
         async for page in pages:
@@ -253,7 +255,8 @@ async def _runs(rows: CheckpointRows) -> Runs:
 async def newest_of(rows: CheckpointRows) -> Checkpoint | None:
     """Return a workflow's newest checkpoint; None: it has none."""
     newest = await rows.newest(None, None)
-    return None if newest is None else await _fetch(rows, newest, None)
+    row = None if newest is None else await rows.store.get(rows.key(newest))
+    return None if row is None else rows.read(row)[0]
 
 
 async def find(rows: CheckpointRows, expiry: WorkflowExpiry, choice: Choice, timeout: Timeout) -> str | None:
@@ -302,17 +305,15 @@ async def checkpoints(
             ids = ids[await rows.index_at(ids, period.until - MICROSECOND, timeout) :]
     found: list[Checkpoint] = []
     for start in range(0, len(ids), TOGETHER):
-        batch = await asyncio.gather(*(_fetch(rows, each, timeout) for each in ids[start : start + TOGETHER]))
+        batch = await _fetch(rows, ids[start : start + TOGETHER], timeout)
         found += (
-            each
-            for each in batch
-            if each and period.has(each.created_at) and has_metadata(each.metadata, metadata)
+            each for each in batch if period.has(each.created_at) and has_metadata(each.metadata, metadata)
         )
         if len(found) >= limit:
             break
     return await rows.with_current_tags(found[:limit], timeout)
 
 
-async def _fetch(rows: CheckpointRows, checkpoint_id: str, timeout: Timeout) -> Checkpoint | None:
-    row = await rows.store.get(rows.key(checkpoint_id), timeout=timeout)
-    return None if row is None else rows.read(row)[0]
+async def _fetch(rows: CheckpointRows, ids: list[str], timeout: Timeout) -> list[Checkpoint]:
+    found = await rows.store.get_many([*map(rows.key, ids)], timeout=timeout)
+    return [rows.read(row)[0] for row in found if row is not None]

@@ -15,6 +15,7 @@ from raftstate.models.base.arguments import owner_component
 from raftstate.models.base.log.rows import OPEN, LogHead
 from raftstate.models.base.scan import ListReader
 from raftstate.models.base.store import Row
+from raftstate.models.conversation.conversation import AsyncConversation
 from raftstate.models.base.tuples import prefix_range, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.conversation.index import Label
@@ -87,7 +88,7 @@ async def conversations(
         name = await _name_in(visitor, row)
         if name is None or not name.startswith(prefix):
             return None
-        chat = visitor.client.conversation(name)
+        chat = AsyncConversation(store, name)
         last = await chat.latest(1)
         if not last or not period.has(last[0].created_at):
             return None

@@ -16,7 +16,6 @@ request reads or deletes many entries.
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -185,7 +184,7 @@ class ConversationRows:
         operations: list[Any] = []
         while ids and len(operations) < _DELETED_AT_ONCE:
             keys = [key_of("entry", ids[-1]), *(key_of("shared", entry_id) for entry_id in ids)]
-            last, *counts = await asyncio.gather(*map(self._store.get, keys))
+            last, *counts = await self._store.get_many(keys)
             for entry_id, key, count in zip(ids, keys[1:], counts, strict=True):
                 compares.append(unmoved(key, count))
                 if count is not None:

@@ -482,7 +482,7 @@ class Log:
         """
         found: list[LogEntry] = []
         for span in head.spans(first, last):
-            rows = scan(self._store, *head.interval(span), timeout=timeout)
+            rows = scan(self._store, *head.interval(span), limit=span.last - span.first + 1, timeout=timeout)
             found += [self._entry(row) async for row in rows]
         wanted = range(first, last + 1)
         missing = set(wanted) - {entry.position for entry in found}
