@@ -427,7 +427,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             UnimplementedError: the store is an encrypted etcd.
             RaftstateError: otherwise as `put`.
         """
-        from raftstate.migrations.models import migrate_models
+        from raftstate.migrations.models import delete_left_copies
         from raftstate.models.things.forget_plain import forget_plain
 
         limits.check_flag(plain, "plain")
@@ -437,7 +437,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
                 " plain=True deletes the owner's things"
             )
         with WholeCall(), without_deadlines():
-            await migrate_models(self, timeout)  # a stale row may hold a copy of the owner's data
+            await delete_left_copies(self, timeout)
             return ForgetResult(False, 0, await forget_plain(self, owner, timeout))
 
     async def upkeep(self, *, timeout: Timeout = None) -> dict[str, int]:

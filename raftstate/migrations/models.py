@@ -1,8 +1,8 @@
-"""Runs the migrations of all models. `upkeep` calls this, and so does a `forget` without keys."""
+"""Runs the migrations of all models. `upkeep` calls this. A `forget` without keys needs only some."""
 
 from __future__ import annotations
 
-from raftstate.migrations.conversations import migrate_conversations
+from raftstate.migrations.conversations import delete_left_notes, migrate_conversations
 from raftstate.migrations.jobs import migrate_jobs
 from raftstate.migrations.langgraph_markers import migrate_markers
 from raftstate.models.base.store import Store, Timeout, refuse_missing_keys
@@ -17,3 +17,10 @@ async def migrate_models(store: Store, timeout: Timeout) -> None:
     await migrate_jobs(store, timeout)
     await migrate_conversations(store, timeout)
     await migrate_markers(store, timeout)
+
+
+async def delete_left_copies(store: Store, timeout: Timeout) -> None:
+    """Run the migrations that remove stale rows with owners' data. Raises as `migrate_models`."""
+    await refuse_missing_keys(store, timeout)
+    await migrate_jobs(store, timeout)
+    await delete_left_notes(store, timeout)

@@ -14,20 +14,19 @@ from typing import Any
 from raftstate._util.tasks import Tasks
 from raftstate.errors import DataLossError, InvalidArgumentError, PermissionDeniedError
 from raftstate.models.base.middleware import MiddlewareStore, send
-from raftstate.models.base.store import Row, Store, range_many
+from raftstate.models.base.store import SHORT_RANGE_ROWS, Row, Store, range_many
 from raftstate.protocol.types import RangeResult
 
-_ROWS_MAX = 16
-"""Longer ranges are read by themselves, because an etcd puts a whole batch into one answer."""
 _OF_ONE_READ = DataLossError, InvalidArgumentError, PermissionDeniedError
 """The errors that one read of a batch can cause. They must not fail the others."""
+_PLAIN_RANGE = {"limit", "keys_only", "skip_count", "timeout"}
 
 _ReadMany = Callable[[Sequence[Any]], Awaitable[Sequence[Any]]]
 _Batch = list[tuple[Any, asyncio.Future[Any]]]
 
 
 def batched(store: Store) -> Store:
-    """Return a store that merges the gets of one turn of the loop, and also its short ranges.
+    """Return a store that merges the gets of one turn of the loop, and also its ranges.
 
     Nothing is cached, so reads stay linearizable.
     """
@@ -42,22 +41,46 @@ class _BatchedStore(MiddlewareStore):
 
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
         """See `Store.get`."""
-        row: Row | None = await self._join("get", self.inner.get_many, key, named)
+        [row] = await self.get_many([key], **named)
         return row
+
+    async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> list[Row | None]:
+        """See `Store.get_many`."""
+        rows: list[Row | None] = await self._join(self._get_all, keys, named) if keys else []
+        return rows
+
+    async def _get_all(self, lists: Sequence[Sequence[bytes]], **named: Any) -> list[list[Row | None]]:
+        keys = [key for each in lists for key in each]
+        if len(keys) == 1:
+            return [[await self.inner.get(keys[0], **named)]]
+        rows = iter(await self.inner.get_many(keys, **named))
+        return [[next(rows) for _ in each] for each in lists]
 
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
         """See `Store.range`."""
-        options = {name: value for name, value in named.items() if value is not None}
-        is_short = options.pop("skip_count", False) and options["limit"] <= _ROWS_MAX
-        if not is_short or not options.keys() <= {"limit", "keys_only", "timeout"}:
+        given = {name for name, value in named.items() if value is not None}
+        if not named.get("skip_count") or not {"limit"} <= given <= _PLAIN_RANGE:
             return await self.inner.range(start, end, **named)
-        page: RangeResult = await self._join("range", partial(range_many, self.inner), (start, end), options)
+        page: RangeResult = await self._join(self._range_all, (start, end), named)
         return page
 
-    def _join(
-        self, name: str, read: Callable[..., Any], wanted: object, named: dict[str, Any]
-    ) -> asyncio.Future[Any]:
-        kind = name, frozenset(each for each in named.items() if each[1] is not None)
+    async def _range_all(self, spans: Sequence[tuple[bytes, bytes]], **named: Any) -> list[RangeResult]:
+        """Read the first rows of all ranges together. Most have no more; the others are read again."""
+        if len(spans) == 1:
+            return [await self.inner.range(*spans[0], **named)]
+        limit = min(named["limit"], SHORT_RANGE_ROWS)
+        keys_only = named.get("keys_only", False)
+        pages = await range_many(
+            self.inner, spans, limit=limit, keys_only=keys_only, timeout=named.get("timeout")
+        )
+        cut = [at for at, page in enumerate(pages) if page.more and limit < named["limit"]]
+        whole = await asyncio.gather(*(self.inner.range(*spans[at], **named) for at in cut))
+        for at, page in zip(cut, whole, strict=True):
+            pages[at] = page
+        return pages
+
+    def _join(self, read: Callable[..., Any], wanted: object, named: dict[str, Any]) -> asyncio.Future[Any]:
+        kind = read, frozenset(each for each in named.items() if each[1] is not None)
         if kind not in self._open:
             batch: _Batch = []
             self._open[kind] = batch

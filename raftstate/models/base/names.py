@@ -107,17 +107,21 @@ async def map_in_batches(
     items: AsyncIterator[N], call: Callable[[N], Awaitable[T]]
 ) -> AsyncGenerator[tuple[N, T]]:
     """Yield each item with its result, in order. A batch's calls run together, and share requests."""
+    async for batch in in_batches(items):
+        for pair in zip(batch, await asyncio.gather(*map(call, batch)), strict=True):
+            yield pair
+
+
+async def in_batches(items: AsyncIterator[N]) -> AsyncGenerator[list[N]]:
+    """Yield the items in lists, none of which is empty."""
     batch: list[N] = []
-    while True:
-        item = await anext(items, None)
-        if item is not None:
-            batch.append(item)
-        if item is None or len(batch) == _BATCH_ITEMS:
-            for pair in zip(batch, await asyncio.gather(*map(call, batch)), strict=True):
-                yield pair
+    async for item in items:
+        batch.append(item)
+        if len(batch) == _BATCH_ITEMS:
+            yield batch
             batch = []
-        if item is None:
-            return
+    if batch:
+        yield batch
 
 
 async def gather_in_batches(

@@ -192,6 +192,10 @@ class Store(Protocol):
         """
 
 
+SHORT_RANGE_ROWS = 16
+"""The highest `limit` for `range_many`. An etcd puts all pages into one answer."""
+
+
 async def range_many(
     store: Store,
     spans: Sequence[tuple[bytes, bytes]],

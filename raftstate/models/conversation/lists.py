@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import datetime
+from functools import partial
 from typing import Any, cast
 
 import msgspec
@@ -14,16 +15,18 @@ from raftstate.models.base.arguments import check_whole, owner_component
 from raftstate.models.base.batched import batched
 from raftstate.models.base.filters import Period, Selection, moment_of
 from raftstate.models.base.log.rows import OPEN, LogHead
-from raftstate.models.base.names import map_in_batches, names
-from raftstate.models.base.scan import PAGE_ROWS, ListReader, scan
-from raftstate.models.base.store import Row, Store, Timeout, is_moving, refuse_missing_keys
+from raftstate.models.base.names import map_in_batches
+from raftstate.models.base.scan import PAGE_ROWS, ListReader, scan, scan_pages
+from raftstate.models.base.store import Row, Store, Timeout, compare_clocks, is_moving, refuse_missing_keys
 from raftstate.models.base.ttl import clear_all
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.conversation.details import details_of
-from raftstate.models.conversation.index import ConversationIndex, Label, last_entry
-from raftstate.models.conversation.keys import INDEX_ROWS, OWNED, PENDING, RECENT
+from raftstate.models.conversation.index import ConversationIndex, IndexRow, Label, last_entry
+from raftstate.models.conversation.keys import INDEX_ROWS, OWNED, PENDING, RECENT, head_key
 from raftstate.models.conversation.messages import Message, message_of
+
+_CHECKED_AT_ONCE = 500
 
 
 class ConversationSummary(msgspec.Struct, frozen=True):
@@ -75,22 +78,18 @@ def selected(store: Store, named: AsyncIterator[str], selection: Selection) -> A
     return selection.among(map_in_batches(named, last_at)) if selection.needs_times else named
 
 
-def owned_names(store: Store, timeout: Timeout) -> AsyncIterator[str]:
-    """Yield the names of all conversations that have an owner, even if they have expired."""
-    return _names(store, (OWNED,), None, timeout)
-
-
 async def _names(
     store: Store, prefix: tuple[Element, ...], owner: str | None, timeout: Timeout
 ) -> AsyncIterator[str]:
     last = None
-    async for row in scan(store, *prefix_range(prefix), timeout=timeout):
-        is_head = prefix == ("conversation",)
-        raw = decode_row(row.value, LogHead, "a conversation").label if is_head else row.value
-        label = decode_row(raw, Label, "the name of a conversation")
-        if label.name != last and owner in (None, label.owner):
-            last = label.name
-            yield last
+    async for page in scan_pages(store, *prefix_range(prefix), PAGE_ROWS, timeout):
+        for row in page:
+            is_head = prefix == ("conversation",)
+            raw = decode_row(row.value, LogHead, "a conversation").label if is_head else row.value
+            label = decode_row(raw, Label, "the name of a conversation")
+            if label.name != last and owner in (None, label.owner):
+                last = label.name
+                yield last
     if owner is not None and last is None:
         await refuse_missing_keys(store, timeout)
 
@@ -155,12 +154,37 @@ async def _summary(store: Store, owner: str, row: Row, timeout: Timeout) -> Conv
 
 async def clear_conversations(store: Store, timeout: Timeout) -> int:
     """Delete the expired conversations, and return how many there were. Repair the others' index rows."""
+    await compare_clocks(store, timeout)
+    return await clear_all(_due_or_outdated(store, timeout), partial(clear_or_repair, store, timeout))
 
-    async def clear_or_repair(name: str) -> bool:
-        index_rows = ConversationIndex(store, name)
-        is_cleared = await index_rows.clear(timeout)
-        if index_rows.seen is not None:
-            await index_rows.repair(timeout)
-        return is_cleared
 
-    return await clear_all(names(store, INDEX_ROWS, timeout=timeout), clear_or_repair)
+async def clear_or_repair(store: Store, timeout: Timeout, name: str) -> bool:
+    """Do the same for one conversation. Return whether it was deleted."""
+    index_rows = ConversationIndex(store, name)
+    is_cleared = await index_rows.clear(timeout)
+    if index_rows.seen is not None:
+        await index_rows.repair(timeout)
+    return is_cleared
+
+
+async def _due_or_outdated(store: Store, timeout: Timeout) -> AsyncIterator[str]:
+    """Yield the conversations whose index rows have run out, or don't fit their logs."""
+    async for page in scan_pages(store, *prefix_range((INDEX_ROWS,)), _CHECKED_AT_ONCE, timeout):
+        keys = [head_key(unpack(row.key)[1]) for row in page]
+        for row, head in zip(page, await store.get_many(keys, timeout=timeout), strict=True):
+            index_row = decode_row(row.value, IndexRow, "the index row of a conversation")
+            if index_row.is_due_in(store) or head is None or not _describes(row, index_row, head):
+                yield index_row.name
+
+
+def _describes(row: Row, index_row: IndexRow, head: Row) -> bool:
+    branch = decode_row(head.value, LogHead, f"conversation {index_row.name!r}").branch
+    return head.mod_revision <= row.mod_revision and branch == index_row.branch
+
+
+async def stored_names(store: Store, owner: str, timeout: Timeout) -> list[str]:
+    """Return an owner's conversations, also those that have expired or are half deleted."""
+    component = owner_component(owner, "conversation", store)
+    names = [name async for name in _names(store, (OWNED, component), owner, timeout)]
+    rows = scan(store, *prefix_range((RECENT, component)), timeout=timeout)
+    return [*dict.fromkeys(names + [row.value.decode() async for row in rows])]

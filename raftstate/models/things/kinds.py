@@ -33,7 +33,12 @@ from raftstate.models.codec.codec import decode_row
 from raftstate.models.conversation import index as chats
 from raftstate.models.conversation import keys as chat_keys
 from raftstate.models.conversation.conversation import AsyncConversation
-from raftstate.models.conversation.lists import clear_conversations, conversations
+from raftstate.models.conversation.lists import (
+    clear_conversations,
+    clear_or_repair,
+    conversations,
+    stored_names,
+)
 from raftstate.models.files import files
 from raftstate.models.maintenance import langgraph_expiry as threads
 from raftstate.models.maintenance.cache_rows import CacheRows, clear_cache
@@ -61,6 +66,7 @@ class Conversations(Model):
     PLACES = (*chat_keys.OWN_PLACES, chat_keys.OWNED, chat_keys.RECENT)
     EXPIRING = {"conversations": clear_conversations}
     NAMES_OWNERS = True
+    FORGETS_EXPIRED = True
 
     def path_of(self, names: Names) -> Names:
         return names[-1:] if self.is_list_row(names) else names[1:2]
@@ -85,6 +91,9 @@ class Conversations(Model):
         await log.mark_lost()
 
     async def forget(self, owner: str, timeout: Timeout) -> int:
+        for name in await stored_names(self.store, owner, timeout):
+            for each in (*await self.forks_of_others(name, owner, timeout), name):
+                await clear_or_repair(self.store, timeout, each)  # an expired fork must not keep the messages
         names = [name async for name in conversations(self.store, owner, False)]
         deletable = [name for name in names if not await self.forks_of_others(name, owner, timeout)]
         for name in deletable:
@@ -230,6 +239,7 @@ class Memories(Model):
     PLACES = ("memory",)
     EXPIRING = {"memories": clear_memories}
     NAMES_OWNERS = True
+    FORGETS_EXPIRED = True
 
     def path_named(self, name: str) -> Names:
         return (owner_component(name, self.KIND, self.store),)
@@ -311,6 +321,7 @@ class Workflows(Model):
     PLACES = ("workflow", "workflow events")
     EXPIRING = {"workflows": workflows.clear_workflows}
     NAMES_OWNERS = True
+    FORGETS_EXPIRED = True
 
     def path_named(self, name: str) -> Names:
         return (name_component(name),)

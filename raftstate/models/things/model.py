@@ -49,6 +49,8 @@ class Model:
     """What `upkeep` calls, by the name under which it reports the result."""
     NAMES_OWNERS: ClassVar[bool] = False
     """Whether its things have owners in a store without encryption, too. Then it implements `forget`."""
+    FORGETS_EXPIRED: ClassVar[bool] = False
+    """Whether `forget` also deletes the owner's expired things. If not, `EXPIRING` has to."""
 
     def __init__(self, store: Store) -> None:
         self.store = store

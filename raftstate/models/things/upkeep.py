@@ -9,11 +9,8 @@ from raftstate.models.things.things import MODELS
 
 async def upkeep(store: Store, timeout: Timeout) -> dict[str, int]:
     """Delete what has expired, and fire the timeouts of agents. Return how many were deleted of each kind."""
-    deleted = await delete_expired(store, timeout)
+    deleted = {
+        kind: await clear(store, timeout) for model in MODELS for kind, clear in model.EXPIRING.items()
+    }
     await fire_timeouts(store, timeout)
     return deleted
-
-
-async def delete_expired(store: Store, timeout: Timeout) -> dict[str, int]:
-    """Delete what has expired. Return how many were deleted of each kind."""
-    return {kind: await clear(store, timeout) for model in MODELS for kind, clear in model.EXPIRING.items()}

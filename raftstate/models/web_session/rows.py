@@ -17,7 +17,7 @@ from __future__ import annotations
 import hashlib
 import re
 from base64 import b32encode
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from secrets import token_bytes
 from typing import NamedTuple
@@ -28,7 +28,16 @@ from raftstate.models.base.change import Change, commit
 from raftstate.models.base.expiring import Expiring
 from raftstate.models.base.records import ListRow, Record
 from raftstate.models.base.scan import scan
-from raftstate.models.base.store import Row, Store, Timeout, compare_clocks, is_moving, refuse_missing_keys
+from raftstate.models.base.store import (
+    SHORT_RANGE_ROWS,
+    Row,
+    Store,
+    Timeout,
+    compare_clocks,
+    is_moving,
+    range_many,
+    refuse_missing_keys,
+)
 from raftstate.models.base.tuples import unpack
 from raftstate.protocol.operations import Delete
 
@@ -94,6 +103,19 @@ class SessionRows(Expiring[SessionRecord]):
         """Return a session, even if it has expired; None: there is none."""
         key = self.key_of(handle)
         rows = [row async for row in scan(self.store, key, key + b"\xff", at_once=True, timeout=self.timeout)]
+        return self._session_in(key, rows)
+
+    async def read_many(self, handles: Sequence[str]) -> list[StoredSession | None]:
+        """Do the same as `read` for each handle. Small sessions share one request."""
+        keys = [*map(self.key_of, handles)]
+        spans = [(key, key + b"\xff") for key in keys]
+        pages = await range_many(self.store, spans, limit=SHORT_RANGE_ROWS, timeout=self.timeout)
+        return [
+            await self.read(handle) if page.more else self._session_in(key, page.kvs)
+            for handle, key, page in zip(handles, keys, pages, strict=True)
+        ]
+
+    def _session_in(self, key: bytes, rows: Sequence[Row]) -> StoredSession | None:
         if not rows or rows[0].key != key:
             return None
         values = {str(unpack(row.key[len(key) :])[0]): row for row in rows[1:]}

@@ -14,11 +14,12 @@ from raftstate._util.sync_wrapper import Run
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.arguments import owner_component, plain_owner
 from raftstate.models.base.filters import time_of
+from raftstate.models.base.names import in_batches
 from raftstate.models.base.store import Store, Timeout
 from raftstate.models.codec.migrations import Migrations
 from raftstate.models.web_session.contents import Contents
 from raftstate.models.web_session.request import SessionRequest
-from raftstate.models.web_session.rows import SessionRows
+from raftstate.models.web_session.rows import SessionRows, StoredSession
 
 _KEEP_S_MAX = 100 * 365 * 86_400
 
@@ -218,15 +219,21 @@ async def sessions(
     migrations = _check_migrations(migrations)
     if owner is not ...:
         owner_component(owner, "session")
-    async for record in rows.living(None if owner is ... else owner):
-        listed = await by_handle(rows, record.id, migrations)
-        if listed is not None:
-            yield listed
+    async for batch in in_batches(rows.living(None if owner is ... else owner)):
+        for found in await rows.read_many([record.id for record in batch]):
+            listed = _without_id(rows, found, migrations)
+            if listed is not None:
+                yield listed
 
 
 async def by_handle(rows: SessionRows, handle: str, migrations: Migrations | None) -> AsyncWebSession | None:
     """Return a session with its values, and without its id; None: it has ended."""
-    found = await rows.read(handle)
+    return _without_id(rows, await rows.read(handle), migrations)
+
+
+def _without_id(
+    rows: SessionRows, found: StoredSession | None, migrations: Migrations | None
+) -> AsyncWebSession | None:
     if found is None or found.record.is_expired(rows.store):
         return None
     listed = AsyncWebSession(SessionRequest(rows, "", found.record.keep_ms, migrations))

@@ -15,9 +15,9 @@ from raftstate.models.base.arguments import owner_component
 from raftstate.models.base.log.rows import OPEN, LogHead
 from raftstate.models.base.scan import ListReader
 from raftstate.models.base.store import Row
-from raftstate.models.conversation.conversation import AsyncConversation
 from raftstate.models.base.tuples import prefix_range, unpack
 from raftstate.models.codec.codec import decode_row
+from raftstate.models.conversation.conversation import AsyncConversation
 from raftstate.models.conversation.index import Label
 from raftstate.models.conversation.keys import LOG, NOTES, PENDING, RECENT, component, head_key
 from raftstate.models.conversation.notes import Summary, with_text
