@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from raftstate.migrations.conversations import delete_left_notes, migrate_conversations
 from raftstate.migrations.jobs import migrate_jobs
+from raftstate.migrations.langgraph_items import migrate_items
 from raftstate.migrations.langgraph_markers import migrate_markers
 from raftstate.models.base.store import Store, Timeout, refuse_missing_keys
 
@@ -17,6 +18,7 @@ async def migrate_models(store: Store, timeout: Timeout) -> None:
     await migrate_jobs(store, timeout)
     await migrate_conversations(store, timeout)
     await migrate_markers(store, timeout)
+    await migrate_items(store, timeout)
 
 
 async def delete_left_copies(store: Store, timeout: Timeout) -> None:

@@ -21,7 +21,7 @@ from raftstate.client import AsyncClient
 from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.url import endpoints_of, parse_url
 from raftstate.errors import UnauthenticatedError
-from raftstate.models.base.batched import batched
+from raftstate.models.base.merging import batched
 from raftstate.protocol.types import RightStatus
 from raftstate.ui.spans import Span, overlap, span_of
 from raftstate.ui.status_poller import EVERY_S, StatusPoller

@@ -66,7 +66,7 @@ async def test_the_newest_read_nothing_of_other_conversations() -> None:
         before = store.gets
         await newest(store, 3)
         gets.append(store.gets - before)
-    assert set(gets[2:]) == {6}
+    assert set(gets[2:]) == {2}
 
 
 async def test_upkeep_enters_what_was_written_and_erased_past_the_index() -> None:

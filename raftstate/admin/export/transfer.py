@@ -46,6 +46,7 @@ from raftstate.models.base.store import (
     load_keys,
     refuse_missing_keys,
 )
+from raftstate.models.maintenance.langgraph_lists import force_checks
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Put
 from raftstate.protocol.types import RangeResult
@@ -186,6 +187,7 @@ class Import(NamedTuple):
                 groups = batches(rows, ITEMS_MAX, BATCH_BYTES, lambda row: row[0].size_bytes)
                 await _gather_all([write_rows(group) for group in groups])
                 await _gather_all([write_lane(each) for each in lanes.values()])
+        await force_checks(self.store)
 
     async def _create(self, things: list[RowThing]) -> bool:
         """Store rows in one transaction if none of them exists. False: each must be written alone."""

@@ -14,13 +14,13 @@ from raftstate.admin.export.lines import Fields, Line, Name, Part, Wanted
 from raftstate.admin.export.times import SECONDS_MAX, Moment, Seconds, at_ms, deadline_of
 from raftstate.admin.export.values import Data, to_json
 from raftstate.errors import InvalidArgumentError
-from raftstate.integrations.langgraph import items
 from raftstate.models.base import records
 from raftstate.models.base.scan import scan
 from raftstate.models.base.search import NUMBER_BYTES
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import prefix_range
 from raftstate.models.codec import codec
+from raftstate.models.maintenance import langgraph_items as items
 
 _LATEST_S = datetime(9998, 1, 1, tzinfo=UTC).timestamp()
 """A TTL may be infinite, and the times of a line are not."""

@@ -36,10 +36,10 @@ from raftstate.integrations.langgraph.rows import (
 from raftstate.integrations.langgraph.transcript_rows import Entries
 from raftstate.integrations.langgraph.transcript_rows import read as read_transcript
 from raftstate.integrations.langgraph.values import Chunks, Tree, fill, grow, names_in
-from raftstate.models.base.batched import batched
 from raftstate.models.base.chain import Link, Loaded, load, stored_bytes
 from raftstate.models.base.filters import ALL, Selection
 from raftstate.models.base.index.rows import TIME
+from raftstate.models.base.merging import batched
 from raftstate.models.base.names import as_async, map_in_batches, names, visible_names
 from raftstate.models.base.ownership import refuse_another, refusing_others
 from raftstate.models.base.scan import scan

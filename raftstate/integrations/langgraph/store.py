@@ -1,15 +1,14 @@
-"""Stores the long-term memory of LangGraph's agents. `items` has its rows."""
+"""Stores the long-term memory of LangGraph's agents. `models.maintenance.langgraph_items` has its rows."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from datetime import UTC, datetime
 from heapq import nlargest
-from itertools import takewhile
 from typing import Any, Self, cast
 
 import msgspec
@@ -24,28 +23,45 @@ from langgraph.store.base import (
     ensure_embeddings,
     get_text_at_path,
 )
-from langgraph.store.memory import InMemoryStore
 
 import raftstate
 from raftstate._util.threads import to_thread
 from raftstate.client import Client
+from raftstate.client.connection.engine import ETCD, engine_of
 from raftstate.errors import ClockOffsetError, InvalidArgumentError
 from raftstate.integrations._shared.batches import parts
 from raftstate.integrations._shared.clients import WithClient
 from raftstate.integrations._shared.expiry import Sweeper, sweep, sweep_few
 from raftstate.integrations._shared.retry import RetryingStore
-from raftstate.integrations.langgraph.items import KIND, ItemValue, embeddings_of, key_of, names_in, value_in
-from raftstate.models.base.change import unmoved
+from raftstate.integrations.langgraph.store_lists import Newest, keeping_lists, namespaces
+from raftstate.models.base.change import Change, batches, unmoved
+from raftstate.models.base.filters import microseconds
+from raftstate.models.base.merging import batched
+from raftstate.models.base.middleware import send
 from raftstate.models.base.scan import scan
 from raftstate.models.base.search import NUMBER_BYTES, matches_all, nearest, packed
-from raftstate.models.base.store import Row, clocks_of
+from raftstate.models.base.store import Row, Store, clocks_of
 from raftstate.models.base.tuples import prefix_range
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import encode_row
+from raftstate.models.maintenance import langgraph_lists as lists
+from raftstate.models.maintenance.langgraph_items import (
+    KIND,
+    ItemValue,
+    embeddings_of,
+    key_of,
+    names_in,
+    value_in,
+)
 from raftstate.protocol.effects import whole_call
+from raftstate.protocol.limits import TXN_OPERATIONS_MAX
 
 _RANKED_TOGETHER = 1_000
 """A search ranks rows in batches of this size, which is what a scan reads at once."""
+_ETCD_OPERATIONS_MAX = 120
+"""By default, an etcd takes 128 operations in a transaction, and the client needs some."""
+_Write = list[raftstate.Put | raftstate.Delete]
+"""The put or the delete of an item, followed by the operations on its lists."""
 
 
 class RaftStore(WithClient, BaseStore):
@@ -63,8 +79,11 @@ class RaftStore(WithClient, BaseStore):
     `filter={"user.name": "ann"}` looks for the key `user.name`, and if an item has none, for `name` in
     `user`.
 
-    A `query` ranks by cosine similarity, and numpy speeds it up. A namespace and an item's key can have some
-    450 bytes together.
+    A search without a `query` reads about as many items as it returns, or as its filter passes over. That
+    holds for namespaces of up to four parts.
+
+    A `query` reads all items of its namespace. It ranks by cosine similarity, and numpy speeds it up. A
+    namespace and an item's key can have some 450 bytes together.
 
     To copy the items of a `PostgresStore` or `SqliteStore`, so that the newest stay the newest:
 
@@ -102,6 +121,7 @@ class RaftStore(WithClient, BaseStore):
         self._open(store)
         self.ttl_config = ttl
         self._store = RetryingStore(self.client._async)
+        self._writing = keeping_lists(self._store)
         self._now = now
         self._sweeper: Sweeper | None = None
 
@@ -139,7 +159,7 @@ class RaftStore(WithClient, BaseStore):
 
     def sweep_ttl(self) -> int:
         """Delete expired items, and return how many there were."""
-        return self.client._run(sweep(self._store, KIND, _expires_s, self._now))
+        return self.client._run(sweep(self._writing, KIND, _expires_s, self._now, _unlist))
 
     def start_ttl_sweeper(self, sweep_interval_minutes: float | None = None) -> Future[None]:
         """Call `sweep_ttl` regularly in the background, until this store is closed.
@@ -182,12 +202,16 @@ class RaftStore(WithClient, BaseStore):
     async def _run_all(
         self, operations: list[Any], embeddings: dict[str, bytes], queries: dict[str, bytes]
     ) -> list[Any]:
+        shared = batched(self._store) if len(operations) > 1 else self._store
+
         async def read(operation: Any) -> Any:
             if isinstance(operation, GetOp):
-                return await self._get(operation)
+                return await self._get(shared, operation)
             if isinstance(operation, SearchOp):
                 return await self._search(operation, queries.get(operation.query))
-            return await self._namespaces(operation) if isinstance(operation, ListNamespacesOp) else None
+            return (
+                await namespaces(self._store, operation) if isinstance(operation, ListNamespacesOp) else None
+            )
 
         results = await asyncio.gather(*map(read, operations))
         puts = _last_puts(operations)
@@ -197,22 +221,32 @@ class RaftStore(WithClient, BaseStore):
 
     async def _try_puts(self, puts: dict[bytes, Any], embeddings: dict[str, bytes]) -> dict[bytes, Any]:
         """Store items. Return those to try again, because another worker has changed their rows."""
-        keys = [key for key, put in puts.items() if put.value is not None]
-        rows = dict(zip(keys, await asyncio.gather(*map(self._store.get, keys)), strict=True))
-        writes = [self._write_of(key, put, rows.get(key), embeddings) for key, put in puts.items()]
+        rows = dict(zip(puts, await self._store.get_many([*puts]), strict=True))
+        writes = [self._write_of(key, put, rows[key], embeddings) for key, put in puts.items()]
         # Only an item's owner is worth a retry. Otherwise the last put wins, as in LangGraph's own stores.
         keeps_owners = self._store.encryption is not None and self._owner_of is None
         refused: dict[bytes, Any] = {}
-        for part in parts(writes, lambda write: write.size_bytes):
-            same = [unmoved(each.key, rows[each.key]) for each in part if keeps_owners and each.key in rows]
-            if not (await self._store.txn().when(*same).then(*part).commit()).succeeded:
-                refused |= {each.key: puts[each.key] for each in part}
-        expiring = [key for key, row in rows.items() if row is None and puts[key].ttl is not None]
-        await sweep_few(self._store, KIND, expiring, _expires_s, self._now)
+        for part in self._parts(writes):
+            keys = [write[0].key for write in part]
+            same = [unmoved(key, rows[key]) for key in keys if keeps_owners and puts[key].value is not None]
+            change = Change(tuple(same), tuple(each for write in part for each in write))
+            if not (await send(self._writing, change, None)).succeeded:
+                refused |= {key: puts[key] for key in keys}
+        new = (key for key, row in rows.items() if row is None and puts[key].value is not None)
+        expiring = [key for key in new if puts[key].ttl is not None]
+        await sweep_few(self._writing, KIND, expiring, _expires_s, self._now, _unlist)
         return refused
 
-    async def _get(self, operation: Any) -> Any:
-        row = await self._store.get(key_of(operation.namespace, operation.key))
+    def _parts(self, writes: list[_Write]) -> Iterator[list[_Write]]:
+        """Split writes into transactions."""
+        operations_max = (
+            _ETCD_OPERATIONS_MAX if engine_of(self.client.endpoints) is ETCD else TXN_OPERATIONS_MAX
+        )
+        for part in parts(writes, lambda write: sum(each.size_bytes for each in write)):
+            yield from batches(part, len(part), operations_max, len)
+
+    async def _get(self, store: Store, operation: Any) -> Any:
+        row = await store.get(key_of(operation.namespace, operation.key))
         if row is None or self._is_expired(value := value_in(row)):
             return None
         if operation.refresh_ttl:
@@ -226,52 +260,53 @@ class RaftStore(WithClient, BaseStore):
         """
         count = operation.offset + operation.limit
 
+        def is_wanted(value: ItemValue) -> bool:
+            return not self._is_expired(value) and _matches(value, operation.filter)
+
         def best_of(best: list[_Ranked], rows: list[Row]) -> list[_Ranked]:
-            items = [
-                (row, value)
-                for row in rows
-                if not self._is_expired(value := value_in(row)) and _matches(value, operation.filter)
-            ]
+            items = [(row, value) for row in rows if is_wanted(value := value_in(row))]
             return nlargest(count, best + _rank(items, query, count))
 
-        # A thread ranks the rows that have come, while the store reads the next ones.
-        ranking: asyncio.Future[list[_Ranked]] | None = None
-        rows: list[Row] = []
-        try:
-            async for row in scan(self._store, *prefix_range((KIND, *operation.namespace_prefix))):
-                rows.append(row)
-                if len(rows) == _RANKED_TOGETHER:
-                    ranking = to_thread(best_of, await ranking if ranking else [], rows)
-                    rows = []
-            found = best_of(await ranking if ranking else [], rows)[operation.offset :]
-        finally:
-            if ranking is not None:
-                ranking.cancel()
+        namespace = tuple(operation.namespace_prefix)
+        newest = Newest(self._store, namespace, count, lambda row: is_wanted(value_in(row)))
+        listed = await newest.read() if query is None else None
+        if listed is None:
+            best, item_count = await self._rank_all(namespace, best_of)
+            await newest.check(item_count)
+        else:
+            best = best_of([], listed)
+        found = best[operation.offset :]
         if operation.refresh_ttl:
-            await asyncio.gather(*(self._refresh(row, value) for *_, row, value in found))
+            expiring = [(row, value) for *_, row, value in found if value.ttl_minutes is not None]
+            await asyncio.gather(*(self._refresh(row, value) for row, value in expiring))
         return [
             SearchItem(**_fields(row, value), score=None if score == _NO_SCORE else score)
             for score, *_, row, value in found
         ]
 
-    async def _namespaces(self, operation: Any) -> Any:
-        """List namespaces. LangGraph's `InMemoryStore` gets them all, and applies the conditions."""
-        view = InMemoryStore()
-        prefixes = [each.path for each in operation.match_conditions or () if each.match_type == "prefix"]
-        path = takewhile(lambda name: name != "*", prefixes[0] if prefixes else ())
-        next_key, end = prefix_range((KIND, *path))
-        async for row in scan(self._store, next_key, end, keys_only=True):
-            if row.key >= next_key:
-                namespace, _ = names_in(row)
-                view.batch([PutOp(namespace, "any key", {})])
-                # Items sort after the deeper namespaces. So the rest of this prefix only has more items of
-                # the same namespace. Skip them.
-                _, next_key = prefix_range((KIND, *namespace))
-        return view.batch([operation])[0]
+    async def _rank_all(
+        self, namespace: tuple[str, ...], best_of: Callable[[list[_Ranked], list[Row]], list[_Ranked]]
+    ) -> tuple[list[_Ranked], int]:
+        """Return the best of all items in and below a namespace, and how many there are in all."""
+        # A thread ranks the rows that have come, while the store reads the next ones.
+        ranking: asyncio.Future[list[_Ranked]] | None = None
+        rows: list[Row] = []
+        item_count = 0
+        try:
+            async for row in scan(self._store, *prefix_range((KIND, *namespace))):
+                rows.append(row)
+                item_count += 1
+                if len(rows) == _RANKED_TOGETHER:
+                    ranking = to_thread(best_of, await ranking if ranking else [], rows)
+                    rows = []
+            return best_of(await ranking if ranking else [], rows), item_count
+        finally:
+            if ranking is not None:
+                ranking.cancel()
 
-    def _write_of(self, key: bytes, put: Any, row: Row | None, embeddings: dict[str, bytes]) -> Any:
+    def _write_of(self, key: bytes, put: Any, row: Row | None, embeddings: dict[str, bytes]) -> _Write:
         if put.value is None:
-            return raftstate.Delete(key)
+            return [raftstate.Delete(key), *lists.unlist(key, [lists.item_time(row)])]
         if not isinstance(put.value, Mapping):
             raise InvalidArgumentError(
                 f"an item is a dict, and this is a {type(put.value).__name__}; put it into one", field="value"
@@ -289,7 +324,12 @@ class RaftStore(WithClient, BaseStore):
         )
         owner = None if row is None else row.owner
         owner = owner if self._owner_of is None else self._owner_of(put.namespace)
-        return raftstate.Put(key, encode_row(value), owner=owner)
+        time_us = microseconds(now)
+        return [
+            raftstate.Put(key, encode_row(value), owner=owner),
+            *lists.list_rows(key, time_us, owner),
+            *lists.unlist(key, {lists.item_time(row)} - {time_us}),
+        ]
 
     def _is_expired(self, value: ItemValue) -> bool:
         """Return whether the deadline has passed by this machine's clock and by the store's."""
@@ -317,6 +357,10 @@ class RaftStore(WithClient, BaseStore):
 
 def _expires_s(row: Row) -> float:
     return value_in(row).expires_at
+
+
+def _unlist(row: Row) -> list[raftstate.Delete]:
+    return lists.unlist(row.key, [lists.item_time(row)])
 
 
 _NO_SCORE = -2.0

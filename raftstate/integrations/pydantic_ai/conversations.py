@@ -27,8 +27,8 @@ from raftstate.integrations._shared.chats.pydantic_rows import (
     key_of,
 )
 from raftstate.integrations._shared.clients import for_asyncio
-from raftstate.models.base.batched import batched
 from raftstate.models.base.change import unmoved
+from raftstate.models.base.merging import batched
 from raftstate.models.base.ownership import is_anothers, refusing_others
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store

@@ -1,23 +1,39 @@
-"""Commits the changes that are ready at the same time in one transaction.
+"""Merges the requests that are ready at the same time: changes into one transaction, and reads into one read.
 
 Each transaction costs every node some work, whatever it changes. Changes that touch no common key can share
 one, and the result is the same as committing them one after the other, except that they get the same
 revision. If the store refuses the shared transaction, each change is tried alone. So no change fails because
 of another.
+
+With merged reads, the code that reads one thing serves a whole page of a list, too. If it runs for all things
+at once, the page takes only as many requests as one thing does.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from functools import partial
+from typing import Any
 
-from raftstate.errors import DeadlineError, IndefiniteError, NoLeaderError, RaftstateError
+from raftstate._util.tasks import Tasks
+from raftstate.errors import (
+    DataLossError,
+    DeadlineError,
+    IndefiniteError,
+    InvalidArgumentError,
+    NoLeaderError,
+    PermissionDeniedError,
+    RaftstateError,
+)
 from raftstate.models.base.change import Change
+from raftstate.models.base.middleware import MiddlewareStore, send
+from raftstate.models.base.store import SHORT_RANGE_ROWS, Row, Store, range_many
 from raftstate.protocol.compare import Compare
 from raftstate.protocol.limits import ALL_KEYS
 from raftstate.protocol.operations import Delete, Put
+from raftstate.protocol.types import RangeResult
 
 Commit = Callable[[Change], Awaitable[int]]
 """Applies a change, and returns its revision; 0: it was refused."""
@@ -30,6 +46,12 @@ WAIT_S = 0.1
 """The longest time that a change waits for others. A busy store is slow, but gains most from merging."""
 _ALONE = -1
 """In place of a revision: nothing was applied, and the change must be tried alone."""
+_OF_ONE_READ = DataLossError, InvalidArgumentError, PermissionDeniedError
+"""The errors that one read of a batch can cause. They must not fail the others."""
+_PLAIN_RANGE = {"limit", "keys_only", "skip_count", "timeout"}
+
+_ReadMany = Callable[[Sequence[Any]], Awaitable[Sequence[Any]]]
+_Batch = list[tuple[Any, asyncio.Future[Any]]]
 
 
 class _Group:
@@ -172,3 +194,94 @@ def _writes_single_keys(change: Change) -> bool:
     return all(
         type(each) is Put or (type(each) is Delete and not each.range_end) for each in change.operations
     )
+
+
+def batched(store: Store) -> Store:
+    """Return a store that merges the gets of one turn of the loop, and also its ranges.
+
+    Nothing is cached, so reads stay linearizable.
+    """
+    return store if isinstance(store, _BatchedStore) else _BatchedStore(store)
+
+
+class _BatchedStore(MiddlewareStore):
+    def __init__(self, store: Store) -> None:
+        super().__init__(store, lambda change, otherwise, timeout: send(store, change, timeout, otherwise))
+        self._open: dict[Hashable, _Batch] = {}
+        self._sending = Tasks()
+
+    async def get(self, key: bytes, /, **named: Any) -> Row | None:
+        """See `Store.get`."""
+        [row] = await self.get_many([key], **named)
+        return row
+
+    async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> list[Row | None]:
+        """See `Store.get_many`."""
+        rows: list[Row | None] = await self._join(self._get_all, keys, named) if keys else []
+        return rows
+
+    async def _get_all(self, lists: Sequence[Sequence[bytes]], **named: Any) -> list[list[Row | None]]:
+        keys = [key for each in lists for key in each]
+        if len(keys) == 1:
+            return [[await self.inner.get(keys[0], **named)]]
+        rows = iter(await self.inner.get_many(keys, **named))
+        return [[next(rows) for _ in each] for each in lists]
+
+    async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
+        """See `Store.range`."""
+        given = {name for name, value in named.items() if value is not None}
+        if not named.get("skip_count") or not {"limit"} <= given <= _PLAIN_RANGE:
+            return await self.inner.range(start, end, **named)
+        page: RangeResult = await self._join(self._range_all, (start, end), named)
+        return page
+
+    async def _range_all(self, spans: Sequence[tuple[bytes, bytes]], **named: Any) -> list[RangeResult]:
+        """Read the first rows of all ranges together. Most have no more; the others are read again."""
+        if len(spans) == 1:
+            return [await self.inner.range(*spans[0], **named)]
+        limit = min(named["limit"], SHORT_RANGE_ROWS)
+        keys_only = named.get("keys_only", False)
+        pages = await range_many(
+            self.inner, spans, limit=limit, keys_only=keys_only, timeout=named.get("timeout")
+        )
+        cut = [at for at, page in enumerate(pages) if page.more and limit < named["limit"]]
+        whole = await asyncio.gather(*(self.inner.range(*spans[at], **named) for at in cut))
+        for at, page in zip(cut, whole, strict=True):
+            pages[at] = page
+        return pages
+
+    def _join(self, read: Callable[..., Any], wanted: object, named: dict[str, Any]) -> asyncio.Future[Any]:
+        kind = read, frozenset(each for each in named.items() if each[1] is not None)
+        if kind not in self._open:
+            batch: _Batch = []
+            self._open[kind] = batch
+            sending = self._sending.start(self._send(kind, partial(read, **named)))
+            sending.add_done_callback(lambda _: self._end(kind, batch))
+        answer = asyncio.get_running_loop().create_future()
+        self._open[kind].append((wanted, answer))
+        return answer
+
+    async def _send(self, kind: Hashable, read: _ReadMany) -> None:
+        await _answer(read, self._open.pop(kind))
+
+    def _end(self, kind: Hashable, batch: _Batch) -> None:
+        """If a batch's task was cancelled, even before it began, nobody may wait for it."""
+        if self._open.get(kind) is batch:
+            del self._open[kind]
+        for _, answer in batch:
+            answer.cancel()
+
+
+async def _answer(read: _ReadMany, batch: _Batch) -> None:
+    try:
+        results = await read([wanted for wanted, _ in batch])
+    except Exception as error:  # noqa: BLE001 (each reader raises it)
+        if isinstance(error, _OF_ONE_READ) and len(batch) > 1:
+            await asyncio.gather(*(_answer(read, [each]) for each in batch))
+        for _, answer in batch:
+            if not answer.done():
+                answer.set_exception(error)
+    else:
+        for (_, answer), result in zip(batch, results, strict=True):
+            if not answer.done():
+                answer.set_result(result)

@@ -12,9 +12,9 @@ import msgspec
 
 from raftstate.errors import ConflictError
 from raftstate.models.base.arguments import check_whole, owner_component
-from raftstate.models.base.batched import batched
 from raftstate.models.base.filters import Period, Selection, moment_of
 from raftstate.models.base.log.rows import OPEN, LogHead
+from raftstate.models.base.merging import batched
 from raftstate.models.base.names import map_in_batches
 from raftstate.models.base.scan import PAGE_ROWS, ListReader, scan, scan_pages
 from raftstate.models.base.store import Row, Store, Timeout, compare_clocks, is_moving, refuse_missing_keys

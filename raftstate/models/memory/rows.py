@@ -31,9 +31,9 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.models.base.arguments import owner_component, plain_owner, text_component
-from raftstate.models.base.batched import batched
 from raftstate.models.base.change import Change
 from raftstate.models.base.filters import Period, moment_of
+from raftstate.models.base.merging import batched
 from raftstate.models.base.names import map_in_batches, visible_names
 from raftstate.models.base.records import ListRow, Record, Records, id_component
 from raftstate.models.base.scan import ListReader, scan

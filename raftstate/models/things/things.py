@@ -14,6 +14,7 @@ from raftstate.models.base.scan import delete_in_batches, scan
 from raftstate.models.base.store import Store, load_keys
 from raftstate.models.base.tuples import prefix_range, unpack
 from raftstate.models.maintenance.langgraph_expiry import INDEX as THREAD_INDEX
+from raftstate.models.maintenance.langgraph_lists import PLACE as ITEM_LISTS
 from raftstate.models.queue.all_queues import queues
 from raftstate.models.things import kinds
 from raftstate.models.things.jobs import Jobs
@@ -143,7 +144,7 @@ class Things:
         await gather_in_batches(repair, list(found))
         async for queue in queues(self._store):
             await Jobs(self._store).repair_groups(queue)
-        for index in (WORKFLOW_INDEX, THREAD_INDEX):  # the next list builds it anew
+        for index in (WORKFLOW_INDEX, THREAD_INDEX, ITEM_LISTS):  # the next list builds it anew
             await delete_in_batches(self._store, *prefix_range((index,)))
         await self.repair_shared(found)
 

@@ -17,7 +17,6 @@ import msgspec
 
 from raftstate.errors import DataLossError, InvalidArgumentError, NotFoundError
 from raftstate.models.base.arguments import Choice, check_whole, name_component, owner_component, plain_owner
-from raftstate.models.base.batched import batched
 from raftstate.models.base.filters import (
     MICROSECOND,
     Period,
@@ -28,6 +27,7 @@ from raftstate.models.base.filters import (
 )
 from raftstate.models.base.index.lists import REFUSED_REPAIR, Index
 from raftstate.models.base.index.rows import CLAIMED, OUTCOME, TIME, IndexEntry
+from raftstate.models.base.merging import batched
 from raftstate.models.base.names import map_in_batches, names, visible_names
 from raftstate.models.base.store import Store, Timeout
 from raftstate.models.base.tuples import Element, pack

@@ -38,6 +38,7 @@ from raftstate.errors import (
 )
 from raftstate.models.base.store import Row, Store, load_keys
 from raftstate.models.base.tuples import pack
+from raftstate.models.maintenance.langgraph_lists import force_checks
 from raftstate.models.things.kinds import WebSessions
 from raftstate.models.things.things import PLACES, Things
 from raftstate.protocol import wrapped_keys
@@ -236,6 +237,7 @@ async def _write_all(
                 await SealedRestorer(saved, writer, endings).restore(prefix)
             else:
                 await _write_things(writer, saved, endings, client, prefix, choice)
+        await force_checks(client)
     except sqlite3.OperationalError as error:
         raise ResourceExhaustedError(
             f"the restore can't use its temporary file: {error}. Set TMPDIR to a folder with more room"

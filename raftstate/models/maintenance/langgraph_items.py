@@ -1,6 +1,6 @@
 """The rows of LangGraph's store. This needs no LangGraph.
 
-The row ("langgraph-item", *namespace, (key,)) holds an item.
+The row ("langgraph-item", *namespace, (key,)) holds an item. `langgraph_lists` lists them by time.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import msgspec
 from raftstate.errors import DataLossError
 from raftstate.models.base.search import packed
 from raftstate.models.base.store import Row
-from raftstate.models.base.tuples import pack, unpack
+from raftstate.models.base.tuples import pack, prefix_range, unpack
 
 KIND = "langgraph-item"
 
@@ -52,6 +52,16 @@ _EMBEDDINGS = msgspec.msgpack.Decoder(list[bytes] | dict[str, list[float]])
 def key_of(namespace: tuple[str, ...], key: str) -> bytes:
     """Return the key of an item's row."""
     return pack((KIND, *namespace, (key,)))
+
+
+def own_items(namespace: tuple[str, ...]) -> tuple[bytes, bytes]:
+    """Return [start, end) of the items of a namespace, without those below it."""
+    return key_of(namespace, ""), prefix_range((KIND, *namespace))[1]
+
+
+def namespace_of(key: bytes) -> tuple[str, ...]:
+    """Return the namespace in the key of an item's row."""
+    return cast("tuple[str, ...]", unpack(key)[1:-1])
 
 
 def names_in(row: Row) -> tuple[tuple[str, ...], str]:
