@@ -27,7 +27,6 @@ from langgraph.store.base import (
 import raftstate
 from raftstate._util.threads import to_thread
 from raftstate.client import Client
-from raftstate.client.connection.engine import ETCD, engine_of
 from raftstate.errors import ClockOffsetError, InvalidArgumentError
 from raftstate.integrations._shared.batches import parts
 from raftstate.integrations._shared.clients import WithClient
@@ -40,7 +39,7 @@ from raftstate.models.base.merging import batched
 from raftstate.models.base.middleware import send
 from raftstate.models.base.scan import scan
 from raftstate.models.base.search import NUMBER_BYTES, matches_all, nearest, packed
-from raftstate.models.base.store import Row, Store, clocks_of
+from raftstate.models.base.store import Row, Store, clocks_of, operations_max
 from raftstate.models.base.tuples import prefix_range
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import encode_row
@@ -54,12 +53,9 @@ from raftstate.models.maintenance.langgraph_items import (
     value_in,
 )
 from raftstate.protocol.effects import whole_call
-from raftstate.protocol.limits import TXN_OPERATIONS_MAX
 
 _RANKED_TOGETHER = 1_000
 """A search ranks rows in batches of this size, which is what a scan reads at once."""
-_ETCD_OPERATIONS_MAX = 120
-"""By default, an etcd takes 128 operations in a transaction, and the client needs some."""
 _Write = list[raftstate.Put | raftstate.Delete]
 """The put or the delete of an item, followed by the operations on its lists."""
 
@@ -239,11 +235,8 @@ class RaftStore(WithClient, BaseStore):
 
     def _parts(self, writes: list[_Write]) -> Iterator[list[_Write]]:
         """Split writes into transactions."""
-        operations_max = (
-            _ETCD_OPERATIONS_MAX if engine_of(self.client.endpoints) is ETCD else TXN_OPERATIONS_MAX
-        )
         for part in parts(writes, lambda write: sum(each.size_bytes for each in write)):
-            yield from batches(part, len(part), operations_max, len)
+            yield from batches(part, len(part), operations_max(self._store), len)
 
     async def _get(self, store: Store, operation: Any) -> Any:
         row = await store.get(key_of(operation.namespace, operation.key))
