@@ -44,7 +44,7 @@ class RetryingStore(MiddlewareStore):
 
     async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> list[Row | None]:
         """See `Store.get_many`."""
-        return await self.read(self.inner.get_many, keys, **named)
+        return await self.read(self.inner.get_many, keys, **named) if keys else []
 
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
         """See `Store.range`."""

@@ -121,6 +121,9 @@ class Counting:
         self.together[-1].append(0 if row is None else len(row.value))
         return row
 
+    async def get_many(self, keys: list[bytes], **options: Any) -> Any:
+        return await asyncio.gather(*(self.get(key, **options) for key in keys))
+
 
 async def test_many_messages_are_read_and_deleted_together(async_store: raftstate.AsyncClient) -> None:
     counting = Counting(async_store)
