@@ -12,8 +12,10 @@ import subprocess
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing
-from http.client import HTTPConnection
+from functools import partial
+from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
+from ssl import SSLContext
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
@@ -32,10 +34,11 @@ _GROWING = re.compile(r"(_total|_bucket|_(age|pending|oldest|follower_lag)_secon
 _STEPS = 40
 
 
-def page_of(address: str) -> str:
+def page_of(address: str, tls: SSLContext | None = None) -> str:
     """Return a node's metrics; empty: it is down."""
+    connect = partial(HTTPSConnection, context=tls) if tls else HTTPConnection
     try:
-        with closing(HTTPConnection(address, timeout=30)) as connection:
+        with closing(connect(address, timeout=30)) as connection:
             connection.request("GET", "/metrics")
             return connection.getresponse().read().decode()
     except ConnectionError:
