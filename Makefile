@@ -298,6 +298,13 @@ record-fleet: $(VENV)/.dev  ## [Measure] Measure only a fleet beside etcd (25 mi
 	@$(PY) -m bench.fleet.record out/fleet.json
 	@$(PY) docs/generate.py
 
+.PHONY: record-features
+record-features: $(VENV)/.all $(VENV)/.peers  ## [Measure] Measure only the single features (5 minutes); write their section of docs/evidence/performance.md.
+	@mkdir -p out
+	@$(PY) -m bench features $(ARGS) --json out/features.json
+	@$(PY) -m bench.features.record out/features.json
+	@$(PY) docs/generate.py
+
 $(VENV)/.release: $(VENV)/.run
 	@echo "installing what builds a release"
 	@$(INSTALL_TOOLS) -e '.[release]'

@@ -5,6 +5,8 @@
     python -m bench compare --workload put-unary --concurrency 1,64 --peers etcd
     python -m bench compare --workload put --concurrency 1 --runs 7 --against 9e859e1d
     python -m bench write --concurrency 1,64,256,1024 --seconds 5
+    python -m bench features --against 9e859e1d
+    python -m bench features --only queue,cache.set --seed 7
     python -m bench lone --peers etcd,redis
     python -m bench native
     python -m bench native --cases put,lone-get --peers etcd --runs 1 --seconds 0.5
@@ -55,6 +57,7 @@ from bench import (
     compare,
     durable,
     failover,
+    features,
     fleet,
     folder,
     follow,
@@ -82,6 +85,7 @@ from bench.systems import UnavailableError
 
 ALONE = {
     "all": suite,
+    "features": features,
     "lone": lone,
     "native": native,
     "idle": idle,

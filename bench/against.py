@@ -82,9 +82,24 @@ def run_with(
     The arguments and the result pass as JSON. `name`: of the system, for errors. Raises `UnavailableError` if
     the process fails, or takes longer than `limit_s`.
     """
+    with process_with(code, "bench.against", function.__module__, function.__name__) as process:
+        try:
+            printed, _ = process.communicate(json.dumps(arguments), limit_s)
+        except subprocess.TimeoutExpired:
+            raise UnavailableError(f"a run of {name} has not ended within {limit_s:g} s") from None
+    if process.returncode:
+        raise UnavailableError(
+            f"a run of {name} ended with exit code {process.returncode}; its error is above"
+        )
+    return result_in(printed)
+
+
+@contextmanager
+def process_with(code: Code, module: str, *arguments: str) -> Iterator[subprocess.Popen[str]]:
+    """Run a module with the raftstate of `code`, with pipes for its stdin and stdout. Stop it at the end."""
     with subprocess.Popen(
-        [sys.executable, "-m", "bench.against", function.__module__, function.__name__],
-        stdin=subprocess.PIPE,  # not as arguments, because a URL may have a password
+        [sys.executable, "-m", module, *arguments],
+        stdin=subprocess.PIPE,  # for its input, because a URL may have a password
         stdout=subprocess.PIPE,
         cwd=code.folder,  # -m puts the current folder first on the path
         env=os.environ | {"PYTHONPATH": f"{code.folder}{os.pathsep}{ROOT}"},
@@ -92,19 +107,17 @@ def run_with(
         start_new_session=True,  # after Ctrl-C, it gets one signal, and can stop its servers undisturbed
     ) as process:
         try:
-            printed, _ = process.communicate(json.dumps(arguments), limit_s)
-        except subprocess.TimeoutExpired:
-            raise UnavailableError(f"a run of {name} has not ended within {limit_s:g} s") from None
+            yield process
         finally:
             process.terminate()
             try:
                 process.wait(_STOP_TIMEOUT_S)
             except subprocess.TimeoutExpired:
                 process.kill()
-    if process.returncode:
-        raise UnavailableError(
-            f"a run of {name} ended with exit code {process.returncode}; its error is above"
-        )
+
+
+def result_in(printed: str) -> Any:
+    """Return the result in the answer of such a process. Raises `UnavailableError` if it has none."""
     answer = json.loads(printed)
     if "unavailable" in answer:
         raise UnavailableError(answer["unavailable"])
@@ -155,9 +168,14 @@ def _ratio(ratio: float | None) -> str:
     return "-" if ratio is None else f"{ratio:.2f}"
 
 
-def _serve(module: str, function: str) -> None:
+def require_own_code() -> None:
+    """In a process of `process_with`: raise if it has imported another raftstate than that of its code."""
     if Path(raftstate.__file__).resolve().parents[1] != Path.cwd():
         raise RuntimeError(f"this process imported {raftstate.__file__}, not the code in {Path.cwd()}")
+
+
+def _serve(module: str, function: str) -> None:
+    require_own_code()
     # A system may print, and so may its children. Only the answer goes to the parent.
     to_parent = os.dup(1)
     os.dup2(2, 1)

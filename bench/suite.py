@@ -3,7 +3,7 @@ r"""Measures everything that docs/evidence/performance.md shows, in one run of o
 Run nothing else on the machine during that time. This only checks that all parts work:
 
     python -m bench all --seconds 0.2 --runs 1 --times 1 --jobs 100 --memories 200 --large-keys 2000 \
-        --programs 20
+        --programs 20 --factor 2
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from bench import (
     compare,
     durable,
     failover,
+    features,
     fleet,
     idle,
     jobs,
@@ -69,6 +70,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--memories", type=positive_int, default=10_000, help="how many `memory` searches")
     parser.add_argument("--large-keys", type=positive_int, default=KEYS_DEFAULT, help="the keys of `large`")
     parser.add_argument("--programs", type=positive_int, default=fleet.PROGRAMS_DEFAULT, help="of `fleet`")
+    parser.add_argument("--factor", type=positive_int, default=features.FACTOR_DEFAULT, help="of `features`")
 
 
 def _parts(args: argparse.Namespace) -> Parts:
@@ -92,6 +94,7 @@ def _parts(args: argparse.Namespace) -> Parts:
             large, keys=args.large_keys, runs=runs, samples=math.ceil(large.SAMPLES_DEFAULT * seconds / 1.5)
         ),
         "fleet": _part(fleet, programs=args.programs, runs=runs, parts="all"),
+        "features": _part(features, runs=2 * runs - 1, factor=args.factor),
         # Last, because LangGraph, Django and the sync client stay in this process, and would slow the rest.
         "agents": _part(agents, seconds=seconds / 2, runs=runs),
         "sessions": _part(sessions, seconds=3 * seconds),
@@ -114,6 +117,7 @@ def _require_peers(parts: Parts) -> None:
     durable.available_peers(parts["durable"][1])
     fleet.available_peers(parts["fleet"][1])
     native.available_peers(parts["native"][1])
+    features.require_peers([])
     sessions.require_peers()
     memory.require_peers(parts["memory"][1])
     large.systems(parts["large"][1].systems)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+from features_section import features
 from figures import compared, exactly, failover_ms, lag_ms, lag_rate, ratio, short
 from fleet_section import fleet
 from large_sections import describe_runs, further_trials, large_store
@@ -198,6 +199,8 @@ def measurements(results: dict[str, Any]) -> str:
     blocks += ["## How far followers are behind", *_lag(results["lag"], results["lag_one_core"])]
     for heading, part, blocks_of in sections:
         blocks += [f"## {heading}", *blocks_of(results[part])]
+    if "features" in results:
+        blocks += ["## Single features", *_own_run(results["features"]), *features(results["features"])]
     if "fleet" in results:
         blocks += ["## A fleet of programs", *_own_run(results["fleet"]), *fleet(results["fleet"])]
     if "large" in results:
