@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from raftstate.models.base.merging import batched
 from raftstate.models.queue import inbox
 from raftstate.models.queue.definition import Definition
 from raftstate.models.queue.diagnosis.dead import DeadGroup, dead_groups, signatures_of
@@ -17,7 +18,7 @@ from raftstate.models.queue.stats import count_waits, count_warned
 from raftstate.models.queue.stored.adding import encode_data
 from raftstate.models.queue.stored.limits import StoredLimits, cut_starts
 from raftstate.models.queue.stored.rounds import in_round
-from raftstate.models.queue.stored.rows import Listed
+from raftstate.models.queue.stored.rows import JobRows, Listed
 
 
 def needs_asyncio(definition: Definition) -> bool:
@@ -32,7 +33,12 @@ async def job_hints(job: AsyncJob, limit_s: float) -> list[Hint]:
 
 async def queue_hints(queue: AsyncQueue, sample: int, limit_s: float) -> list[Hint]:
     """Return why a queue's jobs don't move; see `hints_for_queue`."""
-    return await hints_for_queue(queue._rows, sample, limit_s)
+    return await hints_for_queue(_batched_rows(queue), sample, limit_s)
+
+
+def _batched_rows(queue: AsyncQueue) -> JobRows:
+    """Return a queue's rows for code that reads something for each of many jobs."""
+    return queue._rows.on(batched(queue._rows.store))
 
 
 async def queue_stall(queue: AsyncQueue) -> Stall | None:
@@ -66,7 +72,7 @@ async def answer_wait(job: AsyncJob, name: str, data: object) -> bool:
 
 async def dead_by_error(queue: AsyncQueue) -> list[DeadGroup]:
     """Return the groups of a queue's newest dead jobs, the largest first."""
-    return await dead_groups(queue._rows)
+    return await dead_groups(_batched_rows(queue))
 
 
 async def dead_like(queue: AsyncQueue, example: AsyncJob) -> list[AsyncJob]:

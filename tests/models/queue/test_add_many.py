@@ -6,7 +6,6 @@ import pydantic
 import pytest
 
 import raftstate
-from raftstate.models.base.middleware import MiddlewareStore, send
 from tests.migrations.stopping import stopping_after
 from tests.models.memory_store import StoppedError
 from tests.models.queue import encrypted, queues
@@ -102,14 +101,10 @@ async def test_a_wrong_argument_adds_nothing(queue, data, options, text):
     assert await ids(queue) == []
 
 
-async def test_commits_shrink_until_the_store_takes_them(store, queue):
-    async def commit(change, otherwise, timeout):
-        if len(change.operations) > 40:
-            raise raftstate.InvalidArgumentError("too many operations")
-        return await send(store, change, timeout, otherwise)
-
-    await queue_on(MiddlewareStore(store, commit), "q").add_many(range(50), ids=IDS[:50])
-    assert await ids(queue) == IDS[:50]
+async def test_large_jobs_take_more_commits(store):
+    counting = Counting(store)
+    await queue_on(counting, "q").add_many([bytes(900_000)] * 10)
+    assert counting.requests == 2
 
 
 async def test_jobs_are_listed_by_key_under_limits_that_the_caller_has_not_read(store, queue):

@@ -17,13 +17,13 @@ from raftstate.models.base.arguments import check_bytes, check_length, duration_
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import send
 from raftstate.models.base.records import ID_BYTES_MAX, id_component, now_ms
-from raftstate.models.base.store import Timeout, as_one_commit
+from raftstate.models.base.store import Timeout, as_one_commit, operations_max
 from raftstate.models.codec.shapes import PLAIN, Shape
 from raftstate.models.queue.stored.identity import RANDOM_ID
 from raftstate.models.queue.stored.labels import LABELS_ROW, Labels, prepare_labels, unlist
 from raftstate.models.queue.stored.limits import takes_turns
 from raftstate.models.queue.stored.record import JobRecord, queued_us
-from raftstate.models.queue.stored.rows import WEIGHT_MAX, JobRows, weight_of
+from raftstate.models.queue.stored.rows import JobRows, weight_of
 from raftstate.models.queue.stored.wait_keys import below
 from raftstate.protocol.limits import check_count
 from raftstate.protocol.operations import Delete
@@ -34,6 +34,8 @@ DATA_BYTES_MAX = 1_000_000
 """A job must fit into a transaction of any store."""
 _SECONDS_MAX = 100 * 365 * 86_400
 """Longer times count as this long."""
+_WEIGHT_MAX = 480
+"""The most operations in a commit that adds jobs. More would save little, and hold up other writes."""
 _PRIORITY_MAX = 1 << 31
 _NAME_LENGTH_MAX = 50_000
 """The limit for an id, group, key or owner. The record holds them in full, and needs room for a result."""
@@ -162,8 +164,6 @@ class Adder:
         self._labels = labels
         self._replaces = replaces
         self._timeout = timeout
-        self._weight_max = 4 * WEIGHT_MAX
-        """Larger commits would save little, and hold up the store's other writes."""
         self._missing: deque[Added] = deque()
         self._older: dict[str, JobRecord | None] = {}
         """The jobs that had the ids, as far as they were read."""
@@ -177,24 +177,12 @@ class Adder:
             await self._read_older(wanted)
         while self._missing:
             batch, change = await self._prepare_batch()
-            if batch and not await self._commit(batch, change):
+            if batch and not (await send(self._rows.store, change, self._timeout)).succeeded:
                 self._missing.extendleft(reversed(batch))
+                if not await self._read_older(batch) or self._replaces:
+                    await self._rows.read_limits(self._timeout)
         outcomes = ((self._outcomes[each.job.id], first[each.job.id] is each) for each in wanted)
         return [each if is_first else each._replace(is_new=False) for each, is_first in outcomes]
-
-    async def _commit(self, batch: list[Added], change: Change) -> bool:
-        """Return whether a batch was added. If not, find out what the next try must do differently."""
-        try:
-            if (await send(self._rows.store, change, self._timeout)).succeeded:
-                return True
-        except InvalidArgumentError:
-            if len(batch) == 1:
-                raise
-            self._weight_max = max(1, self._weight_max // 4)  # an etcd's limits are its own settings
-            return False
-        if not await self._read_older(batch) or self._replaces:
-            await self._rows.read_limits(self._timeout)
-        return False
 
     async def _read_older(self, batch: Sequence[Added]) -> bool:
         """Read the jobs that have these ids. Return whether there are any."""
@@ -213,7 +201,7 @@ class Adder:
             each = self._missing[0]
             self._outcomes[each.job.id], own = await self._prepare(fit(each.job), each.data)
             weight += weight_of(own)
-            if batch and weight > self._weight_max:
+            if batch and weight > min(_WEIGHT_MAX, operations_max(self._rows.store)):
                 break
             self._missing.popleft()
             if own.operations:

@@ -102,8 +102,6 @@ _CLEARED_AT_ONCE = 10 * JOBS_AT_ONCE
 workers would end jobs faster than expired ones are deleted.
 """
 _REWRITTEN_AT_ONCE = 8 * JOBS_AT_ONCE
-WEIGHT_MAX = 120
-"""The most operations of a transaction that changes several jobs; see `weight_of`."""
 _BYTES_PER_OPERATION = 10_000
 """Larger values count as several operations, so that a transaction stays below etcd's 1.5 MB."""
 COPIED = (*WAITING, *former_lists.BY_KEY)
@@ -572,13 +570,14 @@ def recent_queues(store: Store) -> Callable[[Element], JobRows]:
 
 def in_batches(changes: list[Change]) -> list[Change]:
     """Combine changes into transactions that are small enough for etcd."""
-    return [sum(batch, Change()) for batch in batches(changes, len(changes), WEIGHT_MAX, weight_of)]
+    return [sum(batch, Change()) for batch in batches(changes, len(changes), 4 * JOBS_AT_ONCE, weight_of)]
 
 
 def weight_of(change: Change) -> int:
     """Return how much of a transaction a change takes. A job with waits or labels has more operations."""
     size_bytes = sum([len(each.value) for each in change.operations if isinstance(each, Put)])
-    return max(len(change.operations), len(change.compares), size_bytes // _BYTES_PER_OPERATION)
+    compares = len(change.compares) + 1  # on an etcd, an owner's key takes one
+    return max(len(change.operations), compares, size_bytes // _BYTES_PER_OPERATION)
 
 
 async def are_empty(queues: Sequence[JobRows]) -> bool:
