@@ -10,14 +10,13 @@ from contextlib import suppress
 
 from raftstate.errors import OutOfRangeError, PermissionDeniedError
 from raftstate.models.base import records
-from raftstate.models.base.change import Change, commit_all, unmoved
+from raftstate.models.base.change import commit_all
 from raftstate.models.base.names import gather_in_batches
 from raftstate.models.base.scan import PAGE_ROWS, read_keys, scan
 from raftstate.models.base.store import Row, Store, Timeout
 from raftstate.models.base.tuples import prefix_range
 from raftstate.models.maintenance import langgraph_lists as lists
 from raftstate.models.maintenance.langgraph_items import KIND
-from raftstate.protocol.operations import Delete
 
 _QUIET_MS = 86_400_000
 """A list counts as kept when no put has left it out for this long. Until then, more such puts are likely."""
@@ -27,9 +26,7 @@ async def migrate_items(store: Store, timeout: Timeout) -> None:
     """Make all lists fit the items, and delete the checks that no longer hold."""
     with suppress(PermissionDeniedError):  # a role for the other models; searches check their lists
         await check_list(store, (), timeout)
-        old = [row async for row in scan(store, *lists.CHECKS, timeout=timeout) if not lists.valid_check(row)]
-        deletes = [Change((unmoved(row.key, row),), (Delete(row.key),)) for row in old]
-        await gather_in_batches(lambda each: commit_all(store, [each], timeout=timeout), deletes)
+        await lists.delete_checks(store, lambda row: lists.valid_check(row) is None, timeout)
 
 
 async def check_list(store: Store, namespace: lists.Namespace, timeout: Timeout) -> lists.Checked:
@@ -47,10 +44,9 @@ async def _check(store: Store, namespace: lists.Namespace, timeout: Timeout) -> 
     late_us = 0
     async for row in scan(store, *lists.list_span(namespace), revision=revision, timeout=timeout):
         entry = lists.listed_in(row)
-        time_us = lists.listed_time(row)
-        listed.setdefault(entry.key, {})[time_us] = row.mod_revision
+        listed.setdefault(entry.key, {})[entry.time_us] = row.mod_revision
         if entry.is_late:
-            late_us = max(late_us, time_us)
+            late_us = max(late_us, entry.time_us)
     count = 0
     async for row in scan(store, *items, keys_only=True, revision=revision, timeout=timeout):
         count += 1

@@ -1,7 +1,7 @@
 """One request for many gets or ranges.
 
 It is no method of the wire contract. Its reads are issued together, which nodes and PostgreSQL get as
-batches. A transport that doesn't batch reads implements `ReadingMany`.
+batches. A transport that can do better than one call for each read implements `ReadingMany`.
 """
 
 from __future__ import annotations

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from contextlib import suppress
 
 from raftstate._util.loop_calls import Call, Outcome
 from raftstate._util.threads import Workers
 from raftstate.client.batching.shared_reads import SharedReads
 from raftstate.client.connection.errors import RpcFailure, StatusCode
+from raftstate.client.connection.many_reads import ReadMany, Replies
 from raftstate.client.connection.methods import STATUS
 from raftstate.client.connection.transport import Method, Request, Response, Stream
 from raftstate.engines.embedded import local
@@ -70,13 +72,16 @@ class EmbeddedTransport:
         node = await self.opened()
         if node.methods:  # this process is the host
             return await local.unary(node, address, method, request, timeout_s)
-        try:
-            return await self._guest.unary(address, method, request, timeout_s, silent_s)
-        except RpcFailure as failure:
-            if failure.error is None and failure.status is StatusCode.DEADLINE_EXCEEDED:
-                failure.advice = node.why_silent()
-                failure.text += f": {failure.advice}"
-            raise
+        return await _explaining_silence(
+            node, self._guest.unary(address, method, request, timeout_s, silent_s)
+        )
+
+    async def read_many(self, address: str, request: ReadMany, timeout_s: float, silent_s: float) -> Replies:
+        """See `many_reads.ReadingMany.read_many`. The host sends batches, too, so that its gets share a read
+        transaction.
+        """
+        node = await self.opened()
+        return await _explaining_silence(node, self._guest.read_many(address, request, timeout_s, silent_s))
 
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
         """See `connection.transport.Transport.stream`."""
@@ -134,3 +139,13 @@ class EmbeddedTransport:
             with suppress(ClosedError):  # the node has already stopped
                 if await release.shielded():  # this was the last user, so the node stops
                     await node.ended  # after `close`, others must be able to open the directory
+
+
+async def _explaining_silence(node: EmbeddedNode, call: Awaitable[Response]) -> Response:
+    try:
+        return await call
+    except RpcFailure as failure:
+        if failure.error is None and failure.status is StatusCode.DEADLINE_EXCEEDED:
+            failure.advice = node.why_silent()
+            failure.text += f": {failure.advice}"
+        raise

@@ -21,7 +21,6 @@ from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.scan import ListReader, read_keys
 from raftstate.models.base.store import Committed, Row, Store, Timeout, range_many
 from raftstate.models.base.tuples import prefix_range
-from raftstate.models.codec.codec import encode_row
 from raftstate.models.maintenance import langgraph_lists as lists
 from raftstate.models.maintenance.langgraph_items import KIND, namespace_of, own_items
 from raftstate.protocol.types import RangeResult
@@ -81,31 +80,33 @@ class Newest:
         if not has_list or was_refused(store, _READING) or was_refused(store, _WRITING):
             return None
         key = lists.checked_key(self._namespace)
-        spans = [(key, key + b"\x00"), lists.list_span(self._namespace)]
+        _, end = lists.list_span(self._namespace)
         try:
-            check, page = await range_many(store, spans, limit=min(self._count + 1, _PAGE_ROWS_MAX))
+            # The check comes first. One more item shows that no other has the time of the last.
+            page = await store.range(key, end, limit=min(self._count + 2, _PAGE_ROWS_MAX), skip_count=True)
         except PermissionDeniedError:
             note_refusal(store, _READING)
             return None
-        checked = lists.valid_check(check.kvs[0] if check.kvs else None)
+        checked = lists.valid_check(page.kvs[0] if page.kvs and page.kvs[0].key == key else None)
         self._needs_check = checked is None
         if checked is None or not checked.is_kept:
             return None
-        return await self._read_on(page, checked.count // _LISTED_SHARE)
+        return await self._read_on(page, page.kvs[1:], checked.count // _LISTED_SHARE)
 
-    async def _read_on(self, page: RangeResult, rows_left: int) -> list[Row] | None:
-        """Read the list from its first page on. Give up after `rows_left` rows, when a scan is quicker."""
+    async def _read_on(self, page: RangeResult, rows: Sequence[Row], rows_left: int) -> list[Row] | None:
+        """Read the list from the `rows` of its first page on. After `rows_left` rows, a scan is quicker."""
         reader = ListReader(self._store)
         reader.revision = page.revision
         _, end = lists.list_span(self._namespace)
-        while self._count - len(self._found) <= rows_left and await self._take(page.kvs, reader.revision):
-            if not page.more or self._has_newest(lists.listed_time(page.kvs[-1])):
+        while self._count - len(self._found) <= rows_left and await self._take(rows, reader.revision):
+            if not page.more or (rows and self._has_newest(lists.listed_in(rows[-1]).time_us)):
                 return [row for _, row in self._found.values()]
             rows_left -= len(page.kvs)
             if rows_left <= 0:
                 break
             size = min(4 * len(page.kvs), _PAGE_ROWS_MAX, rows_left)
             page = await reader.page(page.kvs[-1].key + b"\x00", end, size)
+            rows = page.kvs
         return None
 
     def _has_newest(self, reached_us: int) -> bool:
@@ -115,14 +116,15 @@ class Newest:
 
     async def _take(self, rows: Sequence[Row], revision: int) -> bool:
         """Read the items of some list rows. Return False if the list turns out to be incomplete."""
-        keys = [lists.listed_in(row).key for row in rows]
+        entries = [*map(lists.listed_in, rows)]
+        items = await self._store.get_many([entry.key for entry in entries])
         stale = []
-        for row, key, item in zip(rows, keys, await self._store.get_many(keys), strict=True):
+        for entry, item in zip(entries, items, strict=True):
             time_us = lists.item_time(item)
             if item is not None and self._is_wanted(item):
-                self._found[key] = time_us or 0, item
-            if time_us != lists.listed_time(row) and (item is None or item.mod_revision <= revision):
-                stale.append((key, item, lists.listed_time(row)))
+                self._found[entry.key] = time_us or 0, item
+            if time_us != entry.time_us and (item is None or item.mod_revision <= revision):
+                stale.append((entry.key, item, entry.time_us))
         return all(await asyncio.gather(*(self._repair(*each) for each in stale)))
 
     async def _repair(self, key: bytes, item: Row | None, stale_us: int) -> bool:
@@ -139,7 +141,7 @@ class Newest:
 
         async def check() -> None:
             checked = await check_list(self._store, self._namespace, None)
-            await self._store.put(lists.checked_key(self._namespace), encode_row(checked))
+            await send(self._store, lists.store_check(self._namespace, checked), None)
 
         if self._needs_check and item_count > SMALL_ITEMS_MAX:
             await self._if_allowed(check)

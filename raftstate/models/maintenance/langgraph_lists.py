@@ -1,7 +1,8 @@
 """The lists of LangGraph's store, which have the newest items first; `langgraph_items` has the items.
 
+    ("langgraph-newest", "list", namespace, None)           the list's last check, which its first page brings
     ("langgraph-newest", "list", namespace, -time, item)    lists an item in a namespace, or in one above it
-    ("langgraph-newest", "checked", namespace)              the last check of that list
+    ("langgraph-newest", "checked", namespace)              a copy of the check, by which all are found
 
 `namespace` and `item` are hashes, so a key fits however long those are. A row holds the key of its item, and
 has its owner. All rows of an item change in the transaction that puts or deletes it.
@@ -12,19 +13,18 @@ a search uses a list only for an hour after a check has found it complete; see `
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from hashlib import blake2b
-from typing import cast
 
 import msgspec
 
 from raftstate.errors import DataLossError, PermissionDeniedError
 from raftstate.models.base import records
-from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.change import Change, commit_all, unmoved
 from raftstate.models.base.filters import microseconds
-from raftstate.models.base.scan import delete_in_batches
-from raftstate.models.base.store import Row, Store
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Row, Store, Timeout
 from raftstate.models.base.tuples import pack, prefix_range, unpack
 from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.maintenance.langgraph_items import namespace_of, value_in
@@ -32,7 +32,6 @@ from raftstate.protocol.operations import Delete, Put
 
 PLACE = "langgraph-newest"
 PREFIX = pack((PLACE,))
-CHECKS = prefix_range((PLACE, "checked"))
 DEPTH_MAX = 4
 """Namespaces with more parts have no lists of their own. Each list costs a put two operations."""
 _CHECKED_MS = 3_600_000
@@ -42,9 +41,12 @@ Namespace = tuple[str, ...]
 
 
 class Listed(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """The value of a list's row. `key`: the item's. `is_late`: its put has left the lists out."""
+    """The value of a list's row. `key`: the item's. `time_us`: as in the row's key. `is_late`: the item's put
+    has left the lists out.
+    """
 
     key: bytes
+    time_us: int
     is_late: bool = False
 
 
@@ -57,8 +59,9 @@ class Checked(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
 
 def list_span(namespace: Namespace) -> tuple[bytes, bytes]:
-    """Return [start, end) of the list of the items in and below a namespace."""
-    return prefix_range((PLACE, "list", _hash(pack(namespace))))
+    """Return [start, end) of the list of the items in and below a namespace, behind its check."""
+    key = checked_key(namespace)
+    return key + b"\x00", key[:-1] + b"\xff"
 
 
 def list_key(namespace: Namespace, key: bytes, time_us: int) -> bytes:
@@ -68,17 +71,28 @@ def list_key(namespace: Namespace, key: bytes, time_us: int) -> bytes:
 
 def checked_key(namespace: Namespace) -> bytes:
     """Return the key of a list's last check."""
-    return pack((PLACE, "checked", _hash(pack(namespace))))
+    return pack((PLACE, "list", _hash(pack(namespace)), None))
+
+
+def store_check(namespace: Namespace, checked: Checked) -> Change:
+    """Return the change that stores a list's check."""
+    keys = checked_key(namespace), pack((PLACE, "checked", _hash(pack(namespace))))
+    return Change((), tuple(Put(key, encode_row(checked)) for key in keys))
+
+
+async def delete_checks(store: Store, is_chosen: Callable[[Row], bool], timeout: Timeout) -> None:
+    """Delete some of the checks. The next search in such a list checks it again."""
+    changes = [
+        Change((), (Delete(row.key), Delete(pack((PLACE, "list", unpack(row.key)[-1], None)))))
+        async for row in scan(store, *prefix_range((PLACE, "checked")), timeout=timeout)
+        if is_chosen(row)
+    ]
+    await commit_all(store, changes, timeout=timeout)
 
 
 def listed_in(row: Row) -> Listed:
     """Decode a list's row. Raises DataLossError."""
     return decode_row(row.value, Listed, "a list of LangGraph's store")
-
-
-def listed_time(row: Row) -> int:
-    """Return the time at which a list's row has its item, in microseconds since 1970."""
-    return -cast(int, unpack(row.key)[-2])
 
 
 def item_time(row: Row | None) -> int | None:
@@ -97,7 +111,7 @@ def valid_check(row: Row | None) -> Checked | None:
 
 def list_rows(key: bytes, time_us: int, owner: str | None, *, is_late: bool = False) -> list[Put]:
     """Return the puts that list an item."""
-    value = encode_row(Listed(key, is_late))
+    value = encode_row(Listed(key, time_us, is_late))
     return [Put(list_key(each, key, time_us), value, owner=owner) for each in _lists_of(key)]
 
 
@@ -124,7 +138,7 @@ def repairs(key: bytes, row: Row | None, times_us: Collection[int]) -> list[Chan
 async def force_checks(store: Store) -> None:
     """Make the next searches check their lists. Call this after writing items without their rows."""
     with suppress(PermissionDeniedError):  # then the checks run out, or `upkeep` lists the items
-        await delete_in_batches(store, *CHECKS)
+        await delete_checks(store, lambda _: True, None)
 
 
 def _lists_of(key: bytes) -> list[Namespace]:

@@ -15,6 +15,7 @@ import raftstate
 pytest.importorskip("langgraph.graph", reason="pip install '.[langgraph]'")
 
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.store.base import PutOp
 from langgraph.types import Command, interrupt
 
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
@@ -104,3 +105,14 @@ def test_items_come_back_with_their_times_embeddings_and_owners(
         assert [(each.value, each.score) for each in new.search(("users",), query="x")] == [
             ({"text": "wine"}, None)
         ]
+
+
+def test_a_search_in_a_checked_list_finds_imported_items_at_once(tmp_path: Path, run: Run) -> None:
+    urls = [f"sqlite:///{tmp_path / name}" for name in "ab"]
+    with raftstate.connect(urls[0], timeout=60) as first, raftstate.connect(urls[1], timeout=60) as second:
+        old, new = RaftStore(first), RaftStore(second)
+        new.batch([PutOp(("ann",), str(number), {}) for number in range(201)])
+        new.search(("ann",))
+        old.put(("ann",), "imported", {})
+        Place(urls[1], second, run, tmp_path).take(Place(urls[0], first, run, tmp_path).export())
+        assert [item.key for item in new.search(("ann",), limit=1)] == ["imported"]

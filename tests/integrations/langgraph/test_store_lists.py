@@ -18,6 +18,7 @@ from langgraph.store.memory import InMemoryStore
 import raftstate
 from raftstate.integrations.langgraph import RaftStore, store_lists
 from raftstate.models.base import records
+from raftstate.models.base.tuples import unpack
 from raftstate.models.codec import codec
 from raftstate.models.maintenance import langgraph_lists as lists
 from raftstate.models.maintenance.langgraph_items import ItemValue, key_of
@@ -68,7 +69,7 @@ def put_unlisted(store: raftstate.Client, key: str, at_s: float) -> None:
 
 
 def list_rows(store: raftstate.Client) -> int:
-    return len(store.range(prefix=lists.PREFIX)) - len(store.range(*lists.CHECKS))
+    return sum(len(unpack(pair.key)) == 5 for pair in store.range(prefix=lists.PREFIX))
 
 
 def test_a_page_costs_the_same_among_more_items(store: raftstate.Client) -> None:
@@ -186,7 +187,7 @@ def test_left_rows_are_passed_over_and_deleted(store: raftstate.Client, memory: 
     assert (newest(memory, 2), list_rows(store)) == (["18", "17"], 3 * 19)
     store.upkeep()
     assert list_rows(store) == 3 * 18
-    assert len(store.range(*lists.CHECKS)) == 1
+    assert store.get(lists.checked_key(ANN)) is not None
 
 
 def test_a_damaged_item_does_not_end_upkeep(store: raftstate.Client, memory: RaftStore) -> None:

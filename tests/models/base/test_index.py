@@ -37,6 +37,11 @@ class Store(MemoryStore, ModelCalls):
         self._allow("r", key)
         return await super().get(key, **named)
 
+    async def get_many(self, keys: Any, /, **named: Any) -> Any:
+        for key in keys:
+            self._allow("r", key)
+        return await super().get_many(keys, **named)
+
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> Any:
         self._allow("r", start)
         page = await super().range(start, end, **named)

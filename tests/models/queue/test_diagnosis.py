@@ -58,6 +58,12 @@ class Reads(MiddlewareStore):
         self.rows += 1
         return await self.inner.get(key, **named)
 
+    async def get_many(self, keys: Any, /, **named: Any) -> Any:
+        for key in keys:
+            await self._check(key)
+        self.rows += len(keys)
+        return await self.inner.get_many(keys, **named)
+
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> Any:
         await self._check(start)
         page = await self.inner.range(start, end, **named)

@@ -30,6 +30,9 @@ class FaultyStore(MiddlewareStore):
     async def get(self, key: bytes, /, **named: Any) -> Any:
         return await self._request(lambda: self.inner.get(key, **named), _OF_READS)
 
+    async def get_many(self, keys: Any, /, **named: Any) -> Any:
+        return await self._request(lambda: self.inner.get_many(keys, **named), _OF_READS)
+
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> Any:
         return await self._request(lambda: self.inner.range(start, end, **named), _OF_READS)
 

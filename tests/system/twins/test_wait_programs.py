@@ -179,6 +179,9 @@ class FaultyStore(MiddlewareStore):
     async def get(self, key: bytes, /, **named: Any) -> Any:
         return await self._faulty(lambda: self.inner.get(key, **named), raftstate.DeadlineError)
 
+    async def get_many(self, keys: Any, /, **named: Any) -> Any:
+        return await self._faulty(lambda: self.inner.get_many(keys, **named), raftstate.DeadlineError)
+
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> Any:
         return await self._faulty(lambda: self.inner.range(start, end, **named), raftstate.DeadlineError)
 
