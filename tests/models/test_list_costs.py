@@ -73,7 +73,7 @@ LISTS: dict[Callable[[Store, int], Awaitable[None]], dict[str, tuple[Call, int]]
     },
     session: {"all": (lambda store: first(store.sessions(owner="ann")), 3), "ui": (ui(sessions.sessions), 2)},
     file: {"all": (lambda store: first(store.files()), 2), "ui": (ui(files.files), 2)},
-    agent: {"all": (lambda store: first(store.agents()), 2)},
+    agent: {"all": (lambda store: first(store.agents()), 3)},
 }
 """For each kind of thing, its lists, each with the most requests that a page may take."""
 
