@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import sys
@@ -74,6 +75,7 @@ KINDS = tuple(kind for kinds in MODELS.values() for kind in kinds)
 Model = StrEnum("Model", list(MODELS))  # type: ignore[misc]
 
 _OUTCOMES = "imported", "replaced", "present", "expired"
+_OBJECTS_PER_COLLECTION = 100_000
 
 
 def export(
@@ -207,6 +209,17 @@ def _kinds_of(models: list[str], wanted: Wanted, chats: bool | None) -> list[typ
 
 
 @contextmanager
+def _rare_collections() -> Iterator[None]:
+    """Collect garbage less often. Each collection looks at a whole batch of lines, and frees next to none."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(_OBJECTS_PER_COLLECTION)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
+
+
+@contextmanager
 def _output(file: str, overwrite: bool) -> Iterator[Callable[[bytes], object]]:
     """Yield a function that writes to a file. The file appears only when it is complete and on disk."""
     if file == "-":
@@ -279,7 +292,13 @@ def import_(
                 {"line": entry.number, "type": thing.kind(), "name": thing.identity, "outcome": outcome}
             )
 
-    with interrupted_once(), deep_stack(max_levels), _input(file) as path, options.client() as client:
+    with (
+        interrupted_once(),
+        deep_stack(max_levels),
+        _rare_collections(),
+        _input(file) as path,
+        options.client() as client,
+    ):
         work = transfer.Import(client._async, path, KINDS, replaces=replace, renews=renew)
         with _adding_to_errors("Nothing was imported"):
             client._run(work.check(lambda entry: report(entry, "checked")))

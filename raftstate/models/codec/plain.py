@@ -100,8 +100,10 @@ def is_plain(value: object) -> bool:
     This looks at all parts of one depth together, which takes a fraction of the time that `_to_plain` takes.
     A large state must not stop the event loop for long.
     """
-    if type(value) is list and DIRECT.issuperset(map(type, value)):
+    if type(value) in DIRECT or (type(value) is list and DIRECT.issuperset(map(type, value))):
         return True
+    if type(value) is dict and DIRECT.issuperset(map(type, value.values())):
+        return _KEYS.issuperset(map(type, value))
     level = [value]
     kinds = {type(value)}
     count = 0
