@@ -377,3 +377,28 @@ def test_a_worker_without_rights_to_events_can_t_delete_a_workflow_that_has_some
             store.workflow("ingest").delete()
     assert len(closed.root.workflow("ingest").list()) == 1
     closed.root.workflow("ingest").delete()
+
+
+@pytest.mark.gate
+async def test_get_many_needs_the_right_to_each_key(closed: Closed) -> None:
+    token = closed.token_for("some_keys", ["rw mine/"])
+    async with raftstate.connect_async(closed.address, token=token) as store:
+        await store.put("mine/a", b"1")
+        assert [pair and pair.value for pair in await store.get_many(["mine/a", "mine/b"])] == [b"1", None]
+        with pytest.raises(raftstate.PermissionDeniedError):
+            await store.get_many(["mine/a", "theirs/a"])
+
+
+@pytest.mark.gate
+def test_the_right_to_one_namespace_is_enough_for_its_items(closed: Closed) -> None:
+    pytest.importorskip("langgraph.graph")
+    from raftstate.integrations.langgraph import RaftStore
+
+    token = closed.token_for("one_namespace", [r"rw \x07langgraph-item\x00\x07ann\x00"])
+    with raftstate.connect(closed.address, token=token) as store:
+        memory = RaftStore(store)
+        for key in "abc":
+            memory.put(("ann", "notes"), key, {})
+        memory.delete(("ann", "notes"), "b")
+        assert [item.key for item in memory.search(("ann",))] == ["c", "a"]
+        assert memory.list_namespaces(prefix=("ann",)) == [("ann", "notes")]
