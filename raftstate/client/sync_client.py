@@ -193,7 +193,7 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
     set_role = blocking(AsyncClient.set_role)
     remove_role = blocking(AsyncClient.remove_role)
 
-    forget = reading(AsyncClient.forget)
+    forget = blocking(AsyncClient.forget)
     upkeep = blocking(AsyncClient.upkeep)
 
     def together(
