@@ -65,7 +65,7 @@ class CacheRows(Records[CacheEntry]):
 
     async def get_many(self, keys: Iterable[str]) -> list[CacheEntry | None]:
         """Return the entry of each key; None: it has no valid one."""
-        found = await self._read_entries([*map(self.key_of, keys)])
+        found = await self._stored_entries([*map(self.key_of, keys)])
         return [None if entry is None or entry.is_overdue else entry for entry in found]
 
     async def set_many(self, entries: Collection[CacheEntry]) -> None:
@@ -100,7 +100,7 @@ class CacheRows(Records[CacheEntry]):
         count = 0
         left = [*{*keys}]
         while left:
-            found = [*filter(None, await self._read_entries([*map(self.key_of, left)]))]
+            found = [*filter(None, await self._stored_entries([*map(self.key_of, left)]))]
             revisions = await self._commit_each(self.change(entry, None) for entry in found)
             outcomes = [*zip(found, revisions, strict=True)]
             count += sum(not entry.is_overdue for entry, revision in outcomes if revision)
@@ -135,7 +135,7 @@ class CacheRows(Records[CacheEntry]):
 
     async def _clear_rows(self, rows: Sequence[Row]) -> int:
         keys = [self.key("record", self.elements(row.key)[-1]) for row in rows]
-        found = filter(None, await self._read_entries(keys))
+        found = filter(None, await self._stored_entries(keys))
         expired = {entry.id: entry for entry in found if entry.is_expired(self.store)}
         removals = [self.change(entry, None) for entry in expired.values()]
         removed = {operation.key for removal in removals for operation in removal.operations}
@@ -145,7 +145,7 @@ class CacheRows(Records[CacheEntry]):
         revisions = await self._commit_each([*removals, *stale])
         return sum(map(bool, revisions[: len(removals)]))
 
-    async def _read_entries(self, keys: Sequence[bytes]) -> list[CacheEntry | None]:
+    async def _stored_entries(self, keys: Sequence[bytes]) -> list[CacheEntry | None]:
         rows = await self.store.get_many(keys, timeout=self.timeout)
         return [None if row is None else self.decode(row.value, row.mod_revision) for row in rows]
 
