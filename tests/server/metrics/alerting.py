@@ -7,21 +7,26 @@ promtool gets series that go on like that: counters and ages keep their pace, an
 from __future__ import annotations
 
 import json
+import os
 import re
+import shutil
 import subprocess
 import time
-from collections.abc import Callable, Mapping
-from contextlib import closing
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
 from functools import partial
 from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 from ssl import SSLContext
 from tempfile import TemporaryDirectory
-from typing import NamedTuple
+from typing import Any, NamedTuple
+from unittest.mock import patch
 
+import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
+from raftstate import Client, connect
 from tests.support.waiting import until
 
 _FILE = Path(__file__).resolve().parents[3] / "docs" / "alerts.yml"
@@ -32,6 +37,15 @@ RULES = {
 }
 _GROWING = re.compile(r"(_total|_bucket|_(age|pending|oldest|follower_lag)_seconds)\{")
 _STEPS = 40
+MARKS = [
+    pytest.mark.slow,
+    pytest.mark.in_clear,
+    pytest.mark.skipif(
+        shutil.which("promtool") is None,
+        reason="promtool is not installed (Debian: apt-get install prometheus)",
+    ),
+]
+MB = 1 << 20
 
 
 def page_of(address: str, tls: SSLContext | None = None) -> str:
@@ -127,3 +141,31 @@ def _series(name: str, labels: Mapping[str, str]) -> str:
 
 def _hours(duration: str) -> float:
     return int(duration[:-1]) * {"s": 1 / 3_600, "m": 1 / 60, "h": 1, "d": 24}[duration[-1]]
+
+
+def alerts_of(store: Client) -> Alerts:
+    return Alerts({each.name: partial(page_of, each.metrics_address) for each in store.status()})
+
+
+@contextmanager
+def node(folder: Path, **settings: int) -> Iterator[tuple[Client, Alerts]]:
+    """Run a node in this process, so that a test can slow down its disk."""
+    variables = {f"RAFTSTATE_{name.upper()}": str(value) for name, value in settings.items()}
+    with (
+        patch.dict(os.environ, variables, RAFTSTATE_LISTEN_METRICS="127.0.0.1:0"),
+        connect(f"embedded:{folder}", timeout=60) as store,
+    ):
+        store.put("first", b"")
+        yield store, alerts_of(store)
+
+
+@contextmanager
+def before_each(kind: type, method: str, delay: Callable[[], object]) -> Iterator[None]:
+    real = getattr(kind, method)
+
+    def delayed(*arguments: Any, **options: Any) -> Any:
+        delay()
+        return real(*arguments, **options)
+
+    with patch.object(kind, method, delayed):
+        yield

@@ -6,11 +6,10 @@ import os
 import shutil
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
 from unittest.mock import patch
 
 import psutil
@@ -22,48 +21,22 @@ from raftstate.errors import RaftstateError, ResourceExhaustedError
 from raftstate.server.storage.log.log import LogStore
 from raftstate.server.storage.state.checkpoint import Checkpoint
 from raftstate.supervisor import LocalCluster
-from tests.server.metrics.alerting import RULES, Alerts, evaluate, page_of
+from tests.server.metrics.alerting import (
+    MARKS,
+    MB,
+    RULES,
+    Alerts,
+    alerts_of,
+    before_each,
+    evaluate,
+    node,
+    page_of,
+)
 from tests.support.commands import Run
 from tests.support.waiting import until
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.in_clear,
-    pytest.mark.skipif(
-        shutil.which("promtool") is None,
-        reason="promtool is not installed (Debian: apt-get install prometheus)",
-    ),
-]
-MB = 1 << 20
+pytestmark = MARKS
 GB = 1 << 30
-
-
-def alerts_of(store: Client) -> Alerts:
-    return Alerts({each.name: partial(page_of, each.metrics_address) for each in store.status()})
-
-
-@contextmanager
-def node(folder: Path, **settings: int) -> Iterator[tuple[Client, Alerts]]:
-    """Run a node in this process, so that a test can slow down its disk."""
-    variables = {f"RAFTSTATE_{name.upper()}": str(value) for name, value in settings.items()}
-    with (
-        patch.dict(os.environ, variables, RAFTSTATE_LISTEN_METRICS="127.0.0.1:0"),
-        connect(f"embedded:{folder}", timeout=60) as store,
-    ):
-        store.put("first", b"")
-        yield store, alerts_of(store)
-
-
-@contextmanager
-def before_each(kind: type, method: str, delay: Callable[[], object]) -> Iterator[None]:
-    real = getattr(kind, method)
-
-    def delayed(*arguments: Any, **options: Any) -> Any:
-        delay()
-        return real(*arguments, **options)
-
-    with patch.object(kind, method, delayed):
-        yield
 
 
 def fill(store: Client, is_full: Callable[[], bool]) -> None:

@@ -18,17 +18,16 @@ import pytest
 from raftstate import connect
 from raftstate.pb.v1 import kv_pb2, kv_pb2_grpc
 from raftstate.server.machine.machine import Machine
+from raftstate.server.storage.state.generation import current_generation
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster
 from tests.models.queue.concerns import add_held, add_warned, new_invoice
-from tests.server.metrics import test_alerts
-from tests.server.metrics.alerting import Alerts, evaluate, page_of
-from tests.server.metrics.test_alerts import MB, before_each, node
+from tests.server.metrics.alerting import MARKS, MB, Alerts, before_each, evaluate, node, page_of
+from tests.server.storage import log_regions, state_regions
 from tests.support.commands import Run
 from tests.support.waiting import until
-from tests.system.processes import test_log_damage, test_state_damage
 from tests.system.processes.tuning import scrub_fast
 
-pytestmark = [*test_alerts.pytestmark, pytest.mark.processes]
+pytestmark = [*MARKS, pytest.mark.processes]
 
 
 def serving_after(program: str) -> tuple[str, ...]:
@@ -187,9 +186,11 @@ def test_damage_that_only_the_others_can_repair(tmp_path: Path, names: tuple[str
         cluster.kill(victim)
         data = cluster.node(victim).data / "data"
         if names == ("LogDamaged",):
-            test_log_damage.damage(data / "log", "last record")
+            file = data / "log" / "data.mdb"
+            log_regions.flip(file, log_regions.regions(file)["record"][-1])
         else:
-            test_state_damage.damage(data, "row")
+            rows = state_regions.state_regions(data)["row"]
+            state_regions.flip(current_generation(data).data_file, [rows[len(rows) // 3]])
         cluster.restart(victim)
         alerts = alerts_of(cluster)
         alerts.expect(*names, fire=True)

@@ -168,7 +168,8 @@ class Gathering:
             return 0
         clock_ms = self._lease_clock.step(self._clock.monotonic_ns())
         spare_ms = (request.deadline_ns - request.arrived_ns) // 1_000_000
-        wait_ns_max, weight = (UNHURRIED_NS_MAX, 2) if _is_unhurried(request.item) else (GATHER_NS_MAX, 1)
+        is_unhurried = request.item is not None and _is_unhurried(request.item)
+        wait_ns_max, weight = (UNHURRIED_NS_MAX, 2) if is_unhurried else (GATHER_NS_MAX, 1)
         for id in leases:
             lease = self._machine.lease(id)
             if lease is None:
