@@ -24,7 +24,7 @@ from raftstate.client.runtime import fork
 from raftstate.client.runtime.borrowing import Read, borrowed_read
 from raftstate.client.runtime.event_loops import require_fitting_loop
 from raftstate.client.runtime.greenlets import require_threads
-from raftstate.client.runtime.in_place import ReadsInPlace, has_loop
+from raftstate.client.runtime.in_place import NeedsLoopError, ReadsInPlace, has_loop
 from raftstate.client.runtime.pickling import HoldsClient
 from raftstate.client.txn import TxnCommand
 from raftstate.errors import ClosedError, NoLeaderError, RaftstateError, WrongClusterError
@@ -175,7 +175,7 @@ class BaseClient(HoldsClient):
         """Return the reply to a read."""
         timeout_s = self._timeout_s(timeout)
         if self._in_place is not None and not has_loop():
-            return self._in_place.read_in_place(method, request)
+            return self._read_in_place(self._in_place, method, request)
         connections = self._connected()
         if isinstance(request, kv_pb2.GetRequest | kv_pb2.RangeRequest | ReadMany):
             if (borrowed := borrowed_read(self)) is not None:
@@ -185,6 +185,17 @@ class BaseClient(HoldsClient):
                     return self._compare_and_read(method, request, timeout, if_stale)
                 connections.clock_check.refresh()
         return connections.reads.read(method, request, timeout_s, extends=timeout is None, if_stale=if_stale)
+
+    async def _read_in_place(
+        self, store: ReadsInPlace, method: Method[ReadRequest, ReadReply], request: ReadRequest
+    ) -> ReadReply:
+        for connections in list(self._connections.values()):  # a sync client has one at most
+            tracker = connections.tracker
+            seen_index = tracker.applied_index
+            reply = await store.read_in_place(method, request)
+            if tracker.accepts(reply.header, seen_index):
+                return reply
+        raise NeedsLoopError
 
     async def _compare_and_read(
         self,

@@ -2,10 +2,12 @@
 
 import asyncio
 import os
+import sqlite3
 import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from itertools import count
 
 import psutil
@@ -75,6 +77,24 @@ def test_errors_are_those_of_the_loop(store, tmp_path):
     with pytest.raises(raftstate.ClosedError):
         store.get("k")
     assert [file.path for file in psutil.Process().open_files() if str(tmp_path) in file.path] == []
+
+
+def test_a_client_of_another_store_reads_nothing(store, tmp_path):
+    with raftstate.connect(f"sqlite:///{tmp_path}/state.db", cluster=1, keys=False) as other:
+        for _ in range(3):
+            with pytest.raises(raftstate.WrongClusterError):
+                other.get("k")
+
+
+def test_a_store_that_has_gone_back_is_not_read(store, tmp_path):
+    with closing(sqlite3.connect(tmp_path / "state.db")) as live, closing(sqlite3.connect("")) as copy:
+        live.backup(copy)
+        with raftstate.connect(f"sqlite:///{tmp_path}/state.db", keys=False) as other:
+            other.put("k", b"2")
+        assert store.get("k").value == b"2"
+        copy.backup(live)
+    with pytest.raises(raftstate.NoLeaderError, match="lacks what this client has seen"):
+        store.get("k", timeout=0.1)
 
 
 def test_a_coroutine_can_use_a_sync_client(store):
