@@ -491,6 +491,7 @@ class Ledger:
         """Forget a write whose caller is gone. After the next batch, late copies of it don't run."""
         if write.serial and self._open.pop(write.serial, None) is not None:
             self._given_up.add(write.serial)
+            self._session_used_at = float("-inf")  # a floor counts only with its session
             self._leave_batch(write)
         if not write.future.cancelled() and write.future.done():
             # The caller left just when this arrived, and nobody else will look at it.

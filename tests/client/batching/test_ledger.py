@@ -462,3 +462,11 @@ async def test_all_other_batches_have_the_session(has_nodes, others) -> None:
     ledger = Ledger(has_nodes=has_nodes)
     renews_in_session(ledger, RenewLease(1))
     assert renews_in_session(ledger, RenewLease(1, slack_s=1.0), *others)
+
+
+async def test_the_next_renewal_stops_late_copies_of_a_write_that_was_given_up() -> None:
+    ledger, background = Ledger(), RenewLease(1, slack_s=1.0)
+    ledger.add(late := write(Put("k", b"")))
+    ledger.next_batch(SESSION, 5, NOW)
+    ledger.give_up(late)
+    assert [renews_in_session(ledger, background) for _ in range(2)] == [True, False]
