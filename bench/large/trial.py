@@ -230,7 +230,8 @@ class Trial:
         for load in self._rounds("restart"):
             await self._cluster.connect()
             async with load.running():
-                self._cluster.kill(self._cluster.victim)
+                # This waits for the process to end. On the loop, it would hold up the probe, too.
+                await asyncio.to_thread(self._cluster.kill, self._cluster.victim)
                 await self._start_victim()
 
     async def _compact_under_load(self) -> None:
