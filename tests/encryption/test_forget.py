@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 
+import msgspec
 import pytest
 
 import raftstate
@@ -11,6 +12,7 @@ from raftstate.encryption import forgetting, keys
 from raftstate.encryption.key_rows import KEYS
 from raftstate.models.base import records
 from raftstate.models.base.chunks import CHUNK_BYTES
+from raftstate.models.base.tuples import pack
 from tests.encryption.conftest import data_keys, stored
 from tests.encryption.things import STATES, add_without_owner, fill, seen
 
@@ -286,3 +288,13 @@ def test_a_restore_into_the_store_leaves_out_the_rows_of_forgotten_owners(url, s
     assert store.txn().when(raftstate.where("hers").missing()).commit().succeeded
     assert (store.get("his").value, raw.get("hers")) == (b"1", None)
     assert b"left out 1 key of forgotten owners" in done.out
+
+
+@pytest.mark.parametrize("newest_first", [False, True])
+def test_a_file_whose_key_alone_names_its_owner_is_in_her_list(store, newest_first):
+    store.file("f", "w", owner=ANN).close()
+    key = pack(("file", "record", "f"))
+    head = msgspec.msgpack.decode(store.get(key).value)
+    del head["owner"]
+    store.put(key, msgspec.msgpack.encode(head), owner=ANN)
+    assert [each.owner for each in store.files(owner=ANN, newest_first=newest_first)] == [ANN]

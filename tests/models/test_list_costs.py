@@ -105,6 +105,41 @@ async def test_twenty_chats_and_a_prompt_take_few_requests(store: Store) -> None
     assert await cost_of(store, lambda _: store.memory("ann").text()) == Cost(reads=2, rows=40)
 
 
+async def of_owner(store: Store, name: str, owner: str) -> None:
+    await store.workflow(name, owner=owner).checkpoint({})
+    await store.agent(name, states={"idle": {"go": "busy"}, "busy": {}}, owner=owner).send("go")
+    await store.conversation(name, owner=owner).append("hello")
+    async with store.session() as opened:
+        opened.log_in(owner)
+
+
+async def test_an_owners_lists_read_nothing_of_others(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(index_lists, "SMALL_KEYS_MAX", 0)
+    await of_owner(store, "hers", "ann")
+    lists = store.workflows, store.agents, store.conversations, store.sessions
+
+    async def read_all(_: Store) -> None:
+        for listed in lists:
+            assert len([each async for each in listed(owner="ann", newest_first=True)]) == 1
+
+    before = await cost_of(store, read_all)
+    await asyncio.gather(*(of_owner(store, f"his {number}", "bob") for number in range(5)))
+    assert await cost_of(store, read_all) == before
+
+
+@pytest.mark.in_clear
+async def test_the_newest_files_and_a_plain_forget_read_one_row_of_each_file(store: Store) -> None:
+    calls: list[Call] = [
+        lambda _: anext(store.files(owner="ann", newest_first=True), None),
+        lambda _: store.forget("ann", plain=True),
+    ]
+    await file(store, 0)
+    before = [await cost_of(store, call) for call in calls]
+    await asyncio.gather(*(file(store, number) for number in range(1, 11)))
+    after = [await cost_of(store, call) for call in calls]
+    assert after == [Cost(reads=each.reads, writes=each.writes, rows=each.rows + 10) for each in before]
+
+
 async def others(store: Store, number: int) -> None:
     await store.conversation(f"c{number}", owner=f"o{number}", keep=3_600).append("hello")
     await store.memory(f"o{number}").add("a fact")

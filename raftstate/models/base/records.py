@@ -151,6 +151,10 @@ class Records(Generic[R]):
         msgspec.structs.force_setattr(record, "revision", revision)
         return record
 
+    def of_row(self, row: Row) -> R:
+        """Return the record in its own row. Raises DataLossError."""
+        return self.decode(row.value, row.mod_revision)
+
     async def get(self, id: str, *, timeout: Timeout = None) -> R | None:
         """Return a record; None: there is none, or it has expired."""
         record = await self.stored(id, timeout=timeout)
@@ -162,7 +166,7 @@ class Records(Generic[R]):
 
     async def _read(self, key: bytes, timeout: Timeout) -> R | None:
         row = await self._store.get(key, timeout=timeout)
-        return None if row is None else self.decode(row.value, row.mod_revision)
+        return None if row is None else self.of_row(row)
 
     async def stored_many(self, ids: Iterable[str], *, timeout: Timeout = None) -> list[R | None]:
         """Do the same as `stored` for each id, with few requests."""
@@ -170,7 +174,7 @@ class Records(Generic[R]):
 
     async def _read_many(self, keys: Sequence[bytes], timeout: Timeout) -> list[R | None]:
         rows = await self._store.get_many(keys, timeout=timeout)
-        return [None if row is None else self.decode(row.value, row.mod_revision) for row in rows]
+        return [None if row is None else self.of_row(row) for row in rows]
 
     def change(self, old: R | None, new: R | None) -> Change:
         """Return the change that makes `old` into `new`; None: no record. It is refused if the record was

@@ -29,7 +29,7 @@ from raftstate.models.base.chunks import CHUNK_BYTES, ID_BYTES, Chunks, ChunkWri
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.ownership import check_owner, owned, unowned
 from raftstate.models.base.records import ListRow, Record, Records
-from raftstate.models.base.scan import get_with_revision
+from raftstate.models.base.scan import get_with_revision, scan
 from raftstate.models.base.store import Row, Store, Timeout, compare_clocks
 from raftstate.protocol.operations import Delete
 
@@ -105,10 +105,6 @@ class _Heads(Records[FileRecord]):
         head = self.decode(row.value, row.mod_revision)
         return replace(head, owner=str(row.owner)) if row.owner else head
 
-    async def _read(self, key: bytes, timeout: Timeout) -> FileRecord | None:
-        row = await self._store.get(key, timeout=timeout)
-        return None if row is None else self.of_row(row)
-
 
 class Files:
     """The files of a store. `timeout`: seconds for each request to it. `owner`: only this owner's files."""
@@ -161,13 +157,18 @@ class Files:
                 return head, revision
         raise FileNotFoundError(errno.ENOENT, "the store has no such file", name)
 
-    async def listed(self, prefix: str) -> AsyncIterator[FileInfo]:
-        """Yield the files whose names begin with a prefix, in the order of their names."""
-        async for head in self.heads.listed(*self.span(prefix), timeout=self.timeout):
+    async def listed(self, prefix: str, *, in_order: bool = True) -> AsyncIterator[FileInfo]:
+        """Yield the files whose names begin with a prefix. `in_order`: of their names."""
+        if in_order or prefix != "":
+            heads = self.heads.listed(*self.span(prefix), timeout=self.timeout)
+        else:  # the list would only add a read for each file
+            rows = scan(self._store, *self.heads.span("record"), timeout=self.timeout)
+            heads = (self.heads.of_row(row) async for row in rows)
+        async for head in heads:
             if (
-                head.id.startswith(prefix)
+                self._owner in (None, head.owner)
+                and head.id.startswith(prefix)
                 and not head.is_expired(self._store)
-                and self._owner in (None, head.owner)
             ):
                 yield info_of(head)
 

@@ -191,7 +191,7 @@ class Files(RecordModel):
 
     async def forget(self, owner: str, timeout: Timeout) -> int:
         owned = files.Files(self.store, timeout, owner)
-        return sum([await owned.delete(each.name) async for each in owned.listed("")])
+        return sum([await owned.delete(each.name) async for each in owned.listed("", in_order=False)])
 
     async def delete(self, path: Names) -> None:
         contents = await self.held(path)

@@ -103,7 +103,7 @@ class FileCalls:
         from raftstate.models.base.filters import Selection
         from raftstate.models.files.files import Files
 
-        found = Files(self, timeout, owner).listed(prefix)
+        found = Files(self, timeout, owner).listed(prefix, in_order=not newest_first)
         return Selection.of(since, until, newest_first).among((each, each.changed_at) async for each in found)
 
     def follow_file(
