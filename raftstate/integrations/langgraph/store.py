@@ -198,7 +198,8 @@ class RaftStore(WithClient, BaseStore):
     async def _run_all(
         self, operations: list[Any], embeddings: dict[str, bytes], queries: dict[str, bytes]
     ) -> list[Any]:
-        shared = batched(self._store) if len(operations) > 1 else self._store
+        is_single = len(operations) == 1
+        shared = self._store if is_single else batched(self._store)
 
         async def read(operation: Any) -> Any:
             if isinstance(operation, GetOp):
@@ -209,7 +210,7 @@ class RaftStore(WithClient, BaseStore):
                 await namespaces(self._store, operation) if isinstance(operation, ListNamespacesOp) else None
             )
 
-        results = await asyncio.gather(*map(read, operations))
+        results = [await read(operations[0])] if is_single else await asyncio.gather(*map(read, operations))
         puts = _last_puts(operations)
         while puts:
             puts = await self._try_puts(puts, embeddings)
@@ -326,8 +327,9 @@ class RaftStore(WithClient, BaseStore):
 
     def _is_expired(self, value: ItemValue) -> bool:
         """Return whether the deadline has passed by this machine's clock and by the store's."""
-        earlier_s = self._now() + min(clocks_of(self._store).apart_ms, 0) / 1_000
-        return bool(value.expires_at) and value.expires_at <= earlier_s
+        if not value.expires_at:
+            return False
+        return value.expires_at <= self._now() + min(clocks_of(self._store).apart_ms, 0) / 1_000
 
     def _deadline(self, ttl_minutes: float) -> float:
         """Count from the later of the two clocks, so that a wrong one shortens no TTL."""

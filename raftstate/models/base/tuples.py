@@ -28,6 +28,7 @@ _INT_ZERO = 0x20
 _TUPLE = 0x30
 _END = 0x00
 _INT_BYTES_MAX = 8
+_STR_START = bytes([_STR])
 
 
 def pack(elements: tuple[Element, ...]) -> bytes:
@@ -74,7 +75,7 @@ def _packed(element: Element) -> bytes:
     """Return the encoding of one element. Models spend much of their time here."""
     if isinstance(element, str):
         try:
-            return b"%c%b\x00" % (_STR, element.encode().replace(b"\x00", b"\x00\xff"))
+            return _STR_START + element.encode().replace(b"\x00", b"\x00\xff") + b"\x00"
         except UnicodeEncodeError:
             raise InvalidArgumentError(
                 f"a key can't hold {element!r}: it is not valid Unicode; use bytes"
@@ -106,14 +107,17 @@ def _packed_int(number: int) -> bytes:
 def _unpack_element(key: bytes, at: int) -> tuple[Element, int]:
     kind = key[at]
     at += 1
+    if _BYTES <= kind <= _STR:
+        end = key.find(0, at)
+        raw = key[at:end]
+        if end < 0 or key[end + 1 : end + 2] == b"\xff":
+            raw, end = _unpack_escaped(key, at)
+        try:
+            return (raw if kind == _BYTES else raw.decode()), end + 1
+        except UnicodeDecodeError:
+            raise _malformed(key, end + 1) from None
     if kind == _NONE:
         return None, at
-    if kind in (_BYTES, _STR):
-        raw, at = _unpack_terminated(key, at)
-        try:
-            return (raw if kind == _BYTES else raw.decode()), at
-        except UnicodeDecodeError:
-            raise _malformed(key, at) from None
     if abs(kind - _INT_ZERO) <= _INT_BYTES_MAX:
         return _unpack_int(key, at, kind - _INT_ZERO)
     if kind == _TUPLE:
@@ -127,13 +131,14 @@ def _unpack_element(key: bytes, at: int) -> tuple[Element, int]:
     raise _malformed(key, at - 1)
 
 
-def _unpack_terminated(key: bytes, at: int) -> tuple[bytes, int]:
+def _unpack_escaped(key: bytes, at: int) -> tuple[bytes, int]:
+    """Return bytes that may have zeros, and the position of their terminator."""
     end = key.find(b"\x00", at)
     while end >= 0 and key[end + 1 : end + 2] == b"\xff":
         end = key.find(b"\x00", end + 2)
     if end < 0:
         raise _malformed(key, at)
-    return key[at:end].replace(b"\x00\xff", b"\x00"), end + 1
+    return key[at:end].replace(b"\x00\xff", b"\x00"), end
 
 
 def _unpack_int(key: bytes, at: int, signed_size: int) -> tuple[int, int]:
