@@ -226,7 +226,7 @@ def _parse(text: str, types: dict[str, type[Line]]) -> Line:
     if not isinstance(kind, str) or kind not in types:
         raise ValueError(f'"type" must be one of {", ".join(types)}; got {kind!r:.80}')
     msgspec.msgpack.encode(fields)  # this refuses lone surrogates and huge numbers
-    notes = msgspec.convert(fields.pop("notes", {}), dict[str, bytes])
+    notes = msgspec.convert(fields.pop("notes"), dict[str, bytes]) if "notes" in fields else {}
     try:
         line = msgspec.convert(fields, types[kind], dec_hook=_decode_data)
     except msgspec.ValidationError as error:

@@ -40,10 +40,12 @@ from raftstate.cli._shared.common import (
     print_json,
     write_out,
 )
+from raftstate.cli._shared.loading import loading_modules
 from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.periods import SinceOption, period_of
 from raftstate.cli._shared.private import make_stdout_private
 from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.client import Client
 from raftstate.errors import (
     DataLossError,
     FailedPreconditionError,
@@ -208,6 +210,11 @@ def _kinds_of(models: list[str], wanted: Wanted, chats: bool | None) -> list[typ
     return [kind for name, kinds in MODELS.items() if name in chosen for kind in kinds]
 
 
+def _loaded_client(options: ClusterOptions) -> Client:
+    with loading_modules():  # for a folder, those of a whole node
+        return options.client()
+
+
 @contextmanager
 def _rare_collections() -> Iterator[None]:
     """Collect garbage less often. Each collection looks at a whole batch of lines, and frees next to none."""
@@ -297,7 +304,7 @@ def import_(
         deep_stack(max_levels),
         _rare_collections(),
         _input(file) as path,
-        options.client() as client,
+        _loaded_client(options) as client,
     ):
         work = transfer.Import(client._async, path, KINDS, replaces=replace, renews=renew)
         with _adding_to_errors("Nothing was imported"):

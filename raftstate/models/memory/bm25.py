@@ -15,8 +15,6 @@ from itertools import accumulate
 from math import log
 from typing import Literal
 
-from snowballstemmer import stemmer
-
 _ENGLISH_LETTERS_MAX = 50
 """No English word is longer, and the stemmer's time grows with the square of the length."""
 _SYLLABLES = "\u3005\u3400-\u4dbf\u4e00-\u9fff\uac00-\ud7a3\U00020000-\U0003ffff"
@@ -82,6 +80,8 @@ def stems_of(word: str) -> set[str]:
     letters are attached, so all count.
     """
     if word.isascii() and word.isalpha() and len(word) <= _ENGLISH_LETTERS_MAX:
+        from snowballstemmer import stemmer  # it loads thirty languages
+
         # A new stemmer each time, and without a cache: threads can't share one, and words may be forgotten.
         return {stem_of(word), stemmer("english").stemWord(word)}
     if not "\u05d0" <= word[0] <= "\u064a":

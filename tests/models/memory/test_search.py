@@ -85,7 +85,7 @@ def test_english_forms_find_each_other(pair: str) -> None:
 
 
 def test_a_very_long_word_is_found_without_the_slow_stemmer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr("raftstate.models.memory.bm25.stemmer")
+    monkeypatch.delattr("snowballstemmer.stemmer")
     word = "ay" * 49_000
     assert {*WordIndex([("long", word), ("other", "12")]).scores(word, 9)} == {"long"}
 
