@@ -235,9 +235,10 @@ class RaftStore(WithClient, BaseStore):
         return refused
 
     def _parts(self, writes: list[_Write]) -> Iterator[list[_Write]]:
-        """Split writes into transactions."""
+        """Split writes into transactions. An etcd counts each item's encryption key as an operation."""
+        has_key = self._store.encryption is not None
         for part in parts(writes, lambda write: sum(each.size_bytes for each in write)):
-            yield from batches(part, len(part), operations_max(self._store), len)
+            yield from batches(part, len(part), operations_max(self._store), lambda each: len(each) + has_key)
 
     async def _get(self, store: Store, operation: Any) -> Any:
         row = await store.get(key_of(operation.namespace, operation.key))

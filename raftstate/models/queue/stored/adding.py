@@ -196,12 +196,13 @@ class Adder:
         fit, change = await _limits_for_adds(self._rows, self._timeout)
         batch: list[Added] = []
         weight = 0
+        weight_max = min(_WEIGHT_MAX, operations_max(self._rows.store) - 1)  # the store's key may count, too
         # Each job of a group takes its turn from the group's row, so they can't share a commit.
         while self._missing and not (batch and batch[0].job.group is not None):
             each = self._missing[0]
             self._outcomes[each.job.id], own = await self._prepare(fit(each.job), each.data)
             weight += weight_of(own)
-            if batch and weight > min(_WEIGHT_MAX, operations_max(self._rows.store)):
+            if batch and weight > weight_max:
                 break
             self._missing.popleft()
             if own.operations:

@@ -575,9 +575,11 @@ def in_batches(changes: list[Change]) -> list[Change]:
 
 def weight_of(change: Change) -> int:
     """Return how much of a transaction a change takes. A job with waits or labels has more operations."""
-    size_bytes = sum([len(each.value) for each in change.operations if isinstance(each, Put)])
-    compares = len(change.compares) + 1  # on an etcd, an owner's key takes one
-    return max(len(change.operations), compares, size_bytes // _BYTES_PER_OPERATION)
+    puts = [each for each in change.operations if isinstance(each, Put)]
+    has_key = any(each.owner for each in puts)  # an etcd counts an owner's key against both lists
+    size_bytes = sum([len(each.value) for each in puts])
+    count = max(len(change.operations), len(change.compares)) + has_key
+    return max(count, math.ceil(size_bytes / _BYTES_PER_OPERATION))
 
 
 async def are_empty(queues: Sequence[JobRows]) -> bool:
