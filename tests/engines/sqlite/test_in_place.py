@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 import raftstate
-from raftstate.engines.sqlite import cleanup, commands
+from raftstate.engines.sqlite import cleanup, commands, transport
 from raftstate.engines.sqlite.snapshot import Snapshot
 
 pytestmark = pytest.mark.sqlite
@@ -95,6 +95,13 @@ def test_a_store_that_has_gone_back_is_not_read(store, tmp_path):
         copy.backup(live)
     with pytest.raises(raftstate.NoLeaderError, match="lacks what this client has seen"):
         store.get("k", timeout=0.1)
+
+
+def test_a_range_of_several_pages_ends_at_its_timeout(store, monkeypatch):
+    store.put_many((f"page/{number}", b"") for number in range(3))
+    monkeypatch.setattr(transport, "PAGE_PAIRS_MAX", 1)
+    with pytest.raises(raftstate.DeadlineError, match="not read within"):
+        store.range(prefix="page/", timeout=1e-6)
 
 
 def test_a_coroutine_can_use_a_sync_client(store):
