@@ -204,8 +204,12 @@ class Contents(dict[str, Any]):
         self._saved = rows
         self._is_open = True
 
-    def _forget_saved(self) -> None:
-        """Count all values as new."""
+    def _forget_saved(self, *, keeps_values: bool) -> None:
+        """Count all values as new. Without `keeps_values`, drop stored ones that were not replaced."""
+        if not keeps_values:
+            replaced = {key for key, write in self._writes().items() if write.start is None}
+            for key in self._saved.keys() - replaced:
+                super().pop(key, None)
         self._saved = {}
         self._starts = {}
 

@@ -77,6 +77,8 @@ class SessionRequest:
         """The keys that this request must not write, because another request has emptied the session: those
         that it removed, and those set since. None: nobody has emptied it.
         """
+        self._has_ended = False
+        """Whether the last attempt to save has found the session gone, as after another request's logout."""
         self.is_logging_out = False
         """Whether the store has yet to learn of a logout."""
         self.is_reissued = False
@@ -200,13 +202,14 @@ class SessionRequest:
         if not await self._has_lost_a_race_for_the_id():
             return False
         self._take_new_id()
-        contents._forget_saved()
+        contents._forget_saved(keeps_values=not self._has_ended)
         return await self.save(contents, even_empty=even_empty)
 
     async def _has_lost_a_race_for_the_id(self) -> bool:
         """Return whether a failed save has a login that is still valid, as when a form was sent twice.
 
-        The browser may keep the cookie of either request. So the loser gets a copy of the session.
+        The browser may keep the cookie of either request. So the loser gets a copy of the session. If that
+        has ended, it gets only the values that it has set itself.
         """
         old = self.record
         if not self.has_new_secret or self._is_emptied:
@@ -290,6 +293,7 @@ class SessionRequest:
 
     def _catch_up(self, old: SessionRecord, fresh: SessionRecord | None, known: Collection[str]) -> bool:
         """Go on with a newer record, unless it shows a logout or a login. `known`: the keys seen so far."""
+        self._has_ended = fresh is None
         if fresh is None or fresh.id != self.handle:
             return False
         if fresh.secret_hash != old.secret_hash:

@@ -103,6 +103,17 @@ async def test_a_login_form_that_is_sent_twice_logs_in_twice(in_memory: Store) -
     assert [await opened(in_memory, session.id) for session in both] == [{"cart": ["book"]}] * 2
 
 
+async def test_a_late_login_brings_back_nothing_that_a_logout_has_removed(in_memory: Store) -> None:
+    old = await stored(in_memory, {"user": "ann", "cart": ["book"]})
+    late = await opened(in_memory, old)
+    await (await opened(in_memory, old)).end()
+    late["cart"].append("pen")
+    late["theme"] = "dark"
+    late.log_in("bob")
+    assert await late.save()
+    assert await opened(in_memory, late.id) == {"theme": "dark"}
+
+
 async def test_a_request_with_an_old_id_does_not_outlive_a_new_one(in_memory: Store) -> None:
     old = await stored(in_memory, {"cart": ["book"]}, "ann")
     ann, thief, writer = [await opened(in_memory, old) for _ in range(3)]
