@@ -45,7 +45,7 @@ REQUESTS = {
     "things.conversations": [(4, 0), (4, 0)],
     "things.workflows": [(11, 0), (11, 0)],
     "things.agents": [(3, 0), (3, 0)],
-    "things.files": [(2, 0), (2, 0)],
+    "things.files": [(1, 0), (1, 0)],
     "things.sessions": [(3, 0), (3, 0)],
     "things.upkeep": [(35, 0), (35, 0)],
     "things.forget": [(128, 11), (128, 11)],
