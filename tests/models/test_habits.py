@@ -15,11 +15,13 @@ from raftstate.models.base import records
 from raftstate.models.base.tuples import pack
 from raftstate.models.conversation.keys import NOTES
 from raftstate.models.things import forget_plain, kinds, things
+from tests.migrations.stopping import stopping_after
 from tests.models.catalog import (
     MODELS,
     SECRET,
     write_file,
 )
+from tests.models.memory_store import StoppedError
 
 MASTER = os.urandom(32)
 KEYS = raftstate.Keyring(lambda name: MASTER, "test")
@@ -172,6 +174,16 @@ def test_forgetting_in_clear_says_when_another_s_fork_would_keep_messages(url):
         store.conversation("his").delete()
         store.forget("ann", plain=True)
         assert left_in(store) == []
+
+
+@pytest.mark.parametrize("commits", [1, 2])
+async def test_forgetting_in_clear_finishes_a_chat_whose_delete_was_interrupted(url, commits):
+    async with raftstate.connect_async(url, timeout=60, keys=False) as store:
+        await store.conversation("a", owner="ann").append(SECRET)
+        with pytest.raises(StoppedError):
+            await forget_plain.forget_plain(stopping_after(commits, store), "ann", None)
+        await store.forget("ann", plain=True)
+        assert [row.key async for row in store.scan()] == []
 
 
 def test_forgetting_in_clear_takes_what_expires_or_is_added_meanwhile(url, monkeypatch):

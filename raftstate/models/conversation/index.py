@@ -189,7 +189,14 @@ class ConversationIndex:
         return pack((OWNED, owner_component(owner, "conversation", self._store), self.component))
 
     async def end(self, of: Log | None, timeout: Timeout) -> None:
-        """End the log (see `Log.prepare_delete`), and delete the rows that belong to it."""
+        """End the log (see `Log.prepare_delete`), and delete its rows except the index row.
+
+        Call `repair` once the messages are gone. Until then, `upkeep` and `forget` find them by that row.
+        """
+        await commit(self._store, lambda: self._prepare_end(of, timeout), timeout=timeout)
+
+    async def end_fork(self, of: Log, timeout: Timeout) -> None:
+        """Like `end`, but delete the index row, too. The other log records which messages are left."""
         attempts = 0
 
         async def prepare() -> Change:
