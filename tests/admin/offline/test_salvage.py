@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import os
 import random
+import re
 import shutil
+import time
 from itertools import count
 from pathlib import Path
 from unittest.mock import patch
@@ -86,6 +88,39 @@ def test_damage_of_the_log_that_is_found_after_the_start_ends_the_calls(folder: 
 
     with pytest.raises((DataLossError, ClosedError), match="recover DIR --accept-loss"):
         read_on()
+
+
+def test_an_opened_folder_keeps_its_damaged_log_while_the_state_may_need_it(folder: Path) -> None:
+    before = values_of(stopped(folder))
+    wipe(state_file(folder), b"value 50")
+    wipe(folder / "data" / "log" / "data.mdb", b"value 100")
+    with opened(folder) as store:
+        until(lambda: any("state" in each for each in store.status()[0].alarms))
+        time.sleep(0.2)  # for a cut of the log, which must not come
+    recover(folder)
+    assert values_of(folder) == before
+
+
+def test_a_folder_with_a_whole_state_drops_the_damaged_part_of_its_log(folder: Path) -> None:
+    before = values_of(stopped(folder))
+    wipe(folder / "data" / "log" / "data.mdb", b"value 100")
+    with opened(folder) as store:
+        until(lambda: store.status()[0].first_log_index > 100)
+    assert (check(folder).findings, values_of(folder)) == ([], before)
+
+
+def test_the_preview_says_that_lost_writes_stop_jobs_and_not_that_they_are_kept(
+    folder: Path, run: Run
+) -> None:
+    with until_killed(stopped(folder, 2)) as store:
+        store.put("motto", b"the last write")
+    wipe(folder / "data" / "log" / "data.mdb", b"the last write")
+    told = run("recover", folder).out.decode()
+    lost = re.search(r"entries (\d+) to (\d+) of the log, are lost", told)
+    kept = re.search(r"to (\d+) may not have been committed", told)
+    assert kept is None or int(kept[1]) < int(lost[1])
+    assert "all jobs that wait or run will be dead" in told
+    assert told.endswith("Nothing was changed. To go ahead, add --accept-loss.\n")
 
 
 @pytest.mark.slow
