@@ -80,6 +80,13 @@ TASKS = {
 
 
 class _Tasks(Group):
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            advice = "Options come after the command's name."
+            raise click.UsageError(f"{error.format_message()} {advice}", ctx) from None
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, self.commands))
         for task, commands in TASKS.items():

@@ -356,6 +356,11 @@ def test_options_of_one_type_have_their_own_help(run: Run) -> None:
     assert run("ui", "--help").out.decode().count("tls.crt") == 1
 
 
+def test_an_option_before_the_command_is_told_where_it_belongs(run: Run) -> None:
+    code, _, err = run("--url", "127.0.0.1:1", "get", "k")
+    assert (code, "Options come after the command's name" in err) == (2, True)
+
+
 def test_a_mistyped_command_gets_a_suggestion(run: Run) -> None:
     code, _, err = run("gte", "x")
     assert (code, "Did you mean 'get'?" in err) == (2, True)

@@ -97,7 +97,8 @@ def diagnose(
                 yield judge_service([])
                 yield failed("cluster", error.message, "start its nodes, or name their client ports")
             else:
-                yield note("cluster", "no node answers", "start them, or give --url")
+                advice = "start them, or give --url. Only `raftstate check` finds damage in a stopped node"
+                yield note("cluster", "no node answers", advice)
             return
         values = [_check_values(client)] if engine_of(client.endpoints).has("folder") else []
         backup = _check_backup(client)

@@ -150,7 +150,8 @@ def recover(
             else:
                 click.echo(f"Next: start your programs, or `{start}`. Back it up into a new place.")
         else:
-            click.echo("Nothing was changed. If no other node can be brought back, add --accept-loss.")
+            when = "If no other node can be brought back" if found.has_peers else "To go ahead"
+            click.echo(f"Nothing was changed. {when}, add --accept-loss.")
     if not accept_loss:
         raise Exit(1)
 

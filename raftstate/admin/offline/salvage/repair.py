@@ -27,6 +27,7 @@ NO_LOSS = "no key and no value, as far as the files show"
 UNNAMED = "both the index and the values are damaged, so keys may be lost that can't be named"
 _USELESS_IN_PART = ("job", "file")
 _TIMEOUT_S = 60
+_RETRY = "Check them, and then run `raftstate queue retry QUEUE --dead`"
 
 
 class Losses(msgspec.Struct):
@@ -56,6 +57,10 @@ class Losses(msgspec.Struct):
     def preview(self, url: str) -> Iterator[str]:
         """Describe the losses without opening the store. This names only the things that a key shows."""
         yield from self.sentences
+        if self.lacks_writes:
+            yield f"all jobs that wait or run will be dead, because they may have done more then. {_RETRY}"
+        elif not self.is_complete:
+            yield f"all unfinished jobs that have begun will be dead, because they may lack a part. {_RETRY}"
         things = Things(connect_async(url, keys=False))  # it is never opened
         named = {key: things.thing_of(key) for key in self.keys}
         yield from sorted({f"{thing} is damaged" for thing in named.values() if thing is not None})
