@@ -11,8 +11,9 @@ Senders of 0.4.0 to 0.8.0 wrote a row ("adopting", id) for a job of `send_or_add
 end without a look at its inbox. The migration takes that look, and deletes the row.
 
 Releases don't know the lists of later ones. So the jobs that they add are missing there, and those that they
-delete leave their rows behind. `mend_lists` compares the lengths of the lists, and reads all jobs only if
-they differ; see `stored.newest`. It writes no record, so it doesn't disturb a running job.
+delete leave their rows behind. `mend_lists` compares the lengths of the lists; see `stored.newest`. A stale
+row can hide a missing one from that, so `upkeep` also looks for each job's row. No record is written, so no
+running job is disturbed.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from msgspec.structs import replace
 from raftstate.errors import DataLossError, PermissionDeniedError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.names import gather_in_batches
-from raftstate.models.base.scan import PAGE_ROWS, has_keys, scan, scan_pages
+from raftstate.models.base.scan import PAGE_ROWS, has_keys, read_keys, scan, scan_pages
 from raftstate.models.base.store import Store, Timeout
 from raftstate.models.base.tuples import Element, unpack
 from raftstate.models.queue import mailbox
@@ -34,7 +35,7 @@ from raftstate.models.queue.all_queues import queues
 from raftstate.models.queue.stored.by_key import repair_list_by_key
 from raftstate.models.queue.stored.former_lists import FAMILIES
 from raftstate.models.queue.stored.labels import LABELS_ROW, decode_labels, index_keys, label_hashes
-from raftstate.models.queue.stored.newest import SOURCES, is_complete
+from raftstate.models.queue.stored.newest import ALL_JOBS, SOURCES, is_complete
 from raftstate.models.queue.stored.record import Rules, lists_of
 from raftstate.models.queue.stored.rows import JobRows, in_batches, log
 from raftstate.protocol.operations import Delete, Put
@@ -67,8 +68,8 @@ async def migrate_queue(rows: JobRows, rules: Rules | None) -> None:
     await _check_adopted_jobs(rows, rules)
 
 
-async def migrate_jobs(store: Store, timeout: Timeout) -> None:
-    """Migrate all queues, and delete their stale rows.
+async def migrate_jobs(store: Store, timeout: Timeout, *, is_thorough: bool = True) -> None:
+    """Migrate all queues, and delete their stale rows. `is_thorough`: see `mend_lists`.
 
     A job that can't be read keeps its rows, because it may only wait for `keys init --move`.
     """
@@ -79,7 +80,7 @@ async def migrate_jobs(store: Store, timeout: Timeout) -> None:
             with limiting_requests(timeout):
                 await migrate_queue(rows, None)
                 await _delete_stale_rows(rows)
-                await mend_lists(rows)
+                await mend_lists(rows, is_thorough=is_thorough)
         except DataLossError as error:
             log.error("queue %r is not migrated, until a worker starts or this is mended: %s", name, error)
 
@@ -116,9 +117,27 @@ async def _delete_stale_rows(rows: JobRows) -> None:
         await repair_list_by_key(rows)
 
 
-async def mend_lists(rows: JobRows) -> None:
-    """Add the missing rows of the lists that go by a job's time, and delete the stale ones."""
-    if all([await is_complete(rows, (source,), None) for source in SOURCES]):
+async def _lacks_a_job(rows: JobRows) -> bool:
+    """Return whether the list of the newest jobs lacks one, apart from those that are written meanwhile."""
+    span = rows.span("newest", *ALL_JOBS)
+    revision = (await read_keys(rows.store, *span, 1)).revision
+    listed = {row.key async for row in scan(rows.store, *span, keys_only=True)}
+    async for row in scan(rows.store, *rows.span("record")):
+        with suppress(DataLossError):  # a damaged job is in no listing anyway
+            added_ms = rows.decode(row.value, 0).added_ms
+            key = rows.key("newest", *ALL_JOBS, -added_ms, unpack(row.key)[-1])
+            if row.mod_revision <= revision and key not in listed:
+                return True
+    return False
+
+
+async def mend_lists(rows: JobRows, *, is_thorough: bool = False) -> None:
+    """Add the missing rows of the lists that go by a job's time, and delete the stale ones.
+
+    `is_thorough`: read all jobs even if the lists have the right lengths.
+    """
+    have_lengths = all([await is_complete(rows, (source,), None) for source in SOURCES])
+    if have_lengths and not (is_thorough and await _lacks_a_job(rows)):
         return
     listed: dict[Element, set[bytes]] = defaultdict(set)
     for name in ("record", *_MENDED_LISTS):

@@ -146,22 +146,27 @@ async def others(store: Store, number: int) -> None:
 
 
 @pytest.mark.in_clear
-async def test_a_plain_forget_reads_nothing_of_others_and_upkeep_reads_pages(store: Store) -> None:
+async def test_a_plain_forget_reads_one_row_of_each_chat_and_upkeep_reads_pages(store: Store) -> None:
     forgets, upkeeps = [], []
     for numbers in (range(2), range(2, 14)):
         await asyncio.gather(*(others(store, number) for number in numbers))
         forgets.append(await cost_of(store, lambda _: store.forget("ann", plain=True)))
         upkeeps.append(await cost_of(store, lambda _: store.upkeep()))
-    assert forgets[0] == forgets[1]
+    assert (forgets[1].reads, forgets[1].rows) == (forgets[0].reads, forgets[0].rows + 12)
     assert (upkeeps[0].reads, upkeeps[0].writes) == (upkeeps[1].reads, 0)
 
 
 @pytest.mark.in_clear
-async def test_a_plain_forget_deletes_expired_chats_and_passes_expired_forks(store: Store) -> None:
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_a_plain_forget_deletes_expired_chats_and_passes_expired_forks(
+    store: Store, is_deleted: bool
+) -> None:
     await store.conversation("brief", owner="ann", keep=0.001).append("secret")
     parent = store.conversation("parent", owner="ann")
     await parent.append("secret")
     await parent.fork("fork", owner="bob")
+    if is_deleted:
+        await parent.delete()
     await store.conversation("fork", keep=0.001).append("more")
     await asyncio.sleep(0.005)
     await store.forget("ann", plain=True)

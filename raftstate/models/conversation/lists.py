@@ -167,6 +167,15 @@ async def clear_or_repair(store: Store, timeout: Timeout, name: str) -> bool:
     return is_cleared
 
 
+async def clear_due(store: Store, timeout: Timeout) -> None:
+    """Delete the conversations whose index rows have run out. This reads no other's log."""
+    await compare_clocks(store, timeout)
+    async for row in scan(store, *prefix_range((INDEX_ROWS,)), timeout=timeout):
+        index_row = decode_row(row.value, IndexRow, "the index row of a conversation")
+        if index_row.is_due_in(store):
+            await clear_or_repair(store, timeout, index_row.name)
+
+
 async def _due_or_outdated(store: Store, timeout: Timeout) -> AsyncIterator[str]:
     """Yield the conversations whose index rows have run out, or don't fit their logs."""
     async for page in scan_pages(store, *prefix_range((INDEX_ROWS,)), _CHECKED_AT_ONCE, timeout):

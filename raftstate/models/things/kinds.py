@@ -35,6 +35,7 @@ from raftstate.models.conversation import keys as chat_keys
 from raftstate.models.conversation.conversation import AsyncConversation
 from raftstate.models.conversation.lists import (
     clear_conversations,
+    clear_due,
     clear_or_repair,
     conversations,
     stored_names,
@@ -91,6 +92,8 @@ class Conversations(Model):
         await log.mark_lost()
 
     async def forget(self, owner: str, timeout: Timeout) -> int:
+        # Only an expired fork may lead to the messages of a conversation that the owner has deleted.
+        await clear_due(self.store, timeout)
         for name in await stored_names(self.store, owner, timeout):
             for each in (*await self.forks_of_others(name, owner, timeout), name):
                 await clear_or_repair(self.store, timeout, each)  # an expired fork must not keep the messages

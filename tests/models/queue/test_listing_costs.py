@@ -85,9 +85,10 @@ async def test_the_web_ui_s_pages_cost_the_same_at_two_sizes(store, queue, clock
     assert max(cost.reads for cost in many.values()) < 60
 
 
-async def test_upkeep_and_a_plain_forget_read_no_row_for_each_job(store, queue, clock):
+async def test_a_plain_forget_reads_no_row_for_each_job_and_upkeep_reads_pages(store, queue, clock):
     async def calls_for(_):
         return {"upkeep": store.upkeep, "forget": partial(store.forget, "bob", plain=True)}
 
     few, many = await costs_at_two_sizes(store, queue, clock, calls_for)
-    assert few == many
+    assert few["forget"] == many["forget"]
+    assert (many["upkeep"].reads, many["upkeep"].rows) == (few["upkeep"].reads, few["upkeep"].rows + 2 * 260)

@@ -92,6 +92,17 @@ async def test_a_migration_that_is_killed_hides_no_job_and_can_be_repeated(store
     assert await newest_keys(queue) == keys
 
 
+async def test_upkeep_finds_a_missing_row_that_a_stale_one_hides_from_the_count(store, queue, clock):
+    await queue.add_many(range(110))
+    clock.now_s += 1
+    await queue.add(id="unlisted")
+    keys = await newest_keys(queue)
+    await store.delete(keys[0])
+    await store.put(queue._rows.key("newest", "record", 0, "deleted"), b"")
+    await store.upkeep()
+    assert await newest_keys(queue) == keys
+
+
 async def test_a_job_that_is_deleted_during_the_migration_gets_no_rows(store, queue):
     deleted, kept = await queue.add_many(range(2))
     keys = await unlist(store, queue)

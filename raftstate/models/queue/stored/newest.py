@@ -54,7 +54,7 @@ async def is_complete(rows: JobRows, source: ListRow, timeout: Timeout) -> bool:
     """Return whether a list is as long as its source, and its first page has no stale row.
 
     That is exact for a list of one page. A longer one also passes if exactly as many rows are missing as
-    stale ones are left behind that page, until the delete of one of those jobs ends the tie.
+    stale ones are left behind that page, until `upkeep` or the delete of one of those jobs ends the tie.
     """
     read = partial(rows.store.range, keys_only=True, timeout=timeout)
     count = partial(read, *rows.span(*source), limit=1)
