@@ -320,7 +320,8 @@ async def test_a_role_for_one_collection_is_not_refused_at_each_put(
         for number in range(3):
             await RaftKeyValue(store).put(f"key {number}", {"v": 1}, collection="own", ttl=60)
         assert len(refusals) == 1
-        monkeypatch.setattr(expiry, "_REFUSED_S", 0)  # the role may have got the right by now
+        # The role may have got the right by now.
+        monkeypatch.setattr("raftstate.integrations._shared.refusals._REFUSED_S", 0)
         await RaftKeyValue(store).put("later", {"v": 1}, collection="own", ttl=60)
         assert len(refusals) == 2
 

@@ -79,7 +79,7 @@ def test_home_says_what_doctor_says(server):
         ("sessions", {"owner": "bo"}, "owner", ["bo"]),
         ("keys", {"prefix": "config/"}, "name", ["banner", "limits", "logo"]),
         ("keys", {"prefix": "stock/"}, "keys", [70, 70]),
-        ("keys", {"prefix": r"\x07queue\x00\x07mail\x00"}, "name", ["ended", "of", "record"]),
+        ("keys", {"prefix": r"\x07queue\x00\x07mail\x00"}, "name", ["ended", "newest", "of", "record"]),
     ],
 )
 def test_a_list_is_the_same_in_pages_of_any_size(server, view, query, field, expected):
