@@ -184,15 +184,15 @@ def test_a_put_keeps_the_owner_that_another_worker_has_just_given_an_item(store,
     from raftstate.integrations.langgraph import RaftStore
 
     items, hers = RaftStore(store), RaftStore(store, owner=lambda namespace: "ann")
-    get = items._store.get
+    get_many = items._store.get_many
 
-    async def is_overtaken(key):
-        row = await get(key)
-        if row is None:
+    async def is_overtaken(keys):
+        rows = await get_many(keys)
+        if rows == [None]:
             await asyncio.to_thread(hers.put, ("ann",), "food", {"likes": "tea"})
-        return row
+        return rows
 
-    monkeypatch.setattr(items._store, "get", is_overtaken)
+    monkeypatch.setattr(items._store, "get_many", is_overtaken)
     items.put(("ann",), "food", {"likes": "green tea"})
     assert hers.get(("ann",), "food").value == {"likes": "green tea"}
     store.forget("ann")

@@ -251,6 +251,9 @@ class Counted:
     async def get(self, key: bytes) -> None:
         return None
 
+    async def range(self, *_span: bytes, **_options: object) -> SimpleNamespace:
+        return SimpleNamespace(kvs=(), more=False, revision=1)
+
     def txn(self) -> Counted:
         return self
 

@@ -81,7 +81,7 @@ def test_help_and_a_folder_that_exists_load_no_library_for_rare_tasks(tmp_path: 
     code += "\ntry: runpy.run_module('raftstate', run_name='__main__')"
     code += "\nexcept SystemExit: sys.stdout = sys.__stdout__"
     loaded = loaded_by(url, f"store.put('k', b'v'); {code}")
-    assert "raftstate.cli.data.lock" in loaded
+    assert "raftstate.cli.app" in loaded
     assert loaded & {"jsonschema", "psutil", "tomlkit"} == set()
 
 

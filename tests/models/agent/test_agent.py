@@ -9,6 +9,7 @@ import random
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from unittest.mock import patch
 
 import msgspec
 import pydantic
@@ -279,8 +280,10 @@ async def test_a_list_reads_only_what_it_returns(clock):
         ({"state": "idle", "idle": 45, "owner": "user 1"}, ["4", "10"]),
         ({"idle": float("inf")}, []),
     ]:
-        store.gets = 0
-        assert (await names(store, **filters), store.gets) == (found, len(found))
+        with patch.object(store, "get_many", wraps=store.get_many) as get_many:
+            store.gets = 0
+            assert (await names(store, **filters), store.gets) == (found, 1 if found else 0)
+        assert sum(len(call.args[0]) for call in get_many.call_args_list) == len(found)
     store.page_max = 7
     async for agent in agents(store, None, None, None, None):  # each moves to the end of this list
         await agent.send(agent.listed.events[0])

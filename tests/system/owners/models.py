@@ -110,6 +110,7 @@ MODELS = {
             lambda o: o.it.add(id="ended", owner=o.owner).cancel(),
         ),
         calls_with_owner("add", id=SECRET)
+        | calls_with_owner("add_many", [1], ids=[SECRET])
         | calls_with_owner("send_or_add", SECRET, "topic")
         | {"add in its place": lambda o: o.it.add(id=SECRET, owner=o.owner, replace=True)},
         calls_with_owner("jobs")

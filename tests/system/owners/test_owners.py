@@ -49,7 +49,7 @@ REQUESTS = {
         "get_tuple": (4, 4),
         "get_tuple by id": (7, 7),
         "get_tuple of a subgraph": (4, 4),
-        "list": (12, 12),
+        "list": (8, 8),
         "get_transcript": (6, 6),
         "get_delta_channel_history": (7, 7),
     },

@@ -83,6 +83,7 @@ OBJECTS_FOR_ONE_CALL: dict[str, Callable[[Client, str], Any]] = {
 def arguments(store: Client, call: str, method: Callable[..., Any], name: str) -> dict[str, Any]:
     """Return the arguments that a call needs besides its timeout."""
     by_call: dict[str, dict[str, Any]] = {
+        "add_many": {"texts" if "texts" in inspect.signature(method).parameters else "data": [name]},
         "autosave": {"every": MINUTE},
         "file": {"name": name, "mode": "w"},
         "fork": {"name": f"{name} other"},
@@ -99,6 +100,7 @@ def arguments(store: Client, call: str, method: Callable[..., Any], name: str) -
         "function": lambda both: both.put(name, b""),
         "id": "m1",
         "items": [(name, b"")],
+        "keys": [name],
         "max_tokens": 100,
         "names": [name],
         "old": "first",
