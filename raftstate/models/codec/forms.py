@@ -14,7 +14,6 @@ from uuid import UUID
 
 import msgspec
 
-from raftstate.models.codec import codec
 from raftstate.models.codec import pydantic_models as models
 from raftstate.models.codec.datetimes import DATES, DATETIMES
 from raftstate.models.codec.fields import fields_of, is_record_class
@@ -88,6 +87,8 @@ def _forms_of_member(hint: Any, in_model: bool) -> list[Form]:
 
 
 def _form_of_value(value: object, in_model: bool) -> Form:
+    from raftstate.models.codec import codec  # it imports this module
+
     plain = codec.decode(codec.encode(value, repr(value), as_fields=True))
     stored = "array" if isinstance(plain, list) else _SCALARS.get(type(plain), "object")
     return Form(type(value), type(value), stored, in_model, only=(plain,))
