@@ -164,6 +164,12 @@ class Crowd:
         mirror = partial(member.store.mirror, SETTINGS, check_ms=RARE_CHECK_MS)
         await self._retry(lambda: self._opened.enter_async_context(mirror()))
 
+    async def _as_silent_service(self, member: _Member) -> None:
+        await self._as_registration(member)
+        await self._as_watcher(member)
+        if member.number % 20 == 0:
+            await self._retry(partial(member.program.lock, member.key(b"locks/")))
+
     async def _as_service(self, member: _Member) -> None:
         program = member.program
 
@@ -172,10 +178,7 @@ class Crowd:
                 await asyncio.sleep(random.expovariate(1 / 60))
                 await self._retry(partial(random.choice((program.put, program.get)), member.key(b"data/")))
 
-        await self._as_registration(member)
-        await self._as_watcher(member)
-        if member.number % 20 == 0:
-            await self._retry(partial(program.lock, member.key(b"locks/")))
+        await self._as_silent_service(member)
         self._tasks.spawn(call_now_and_then())
 
     async def _as_waiter(self, member: _Member) -> None:

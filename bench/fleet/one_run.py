@@ -45,7 +45,7 @@ async def measure(
             await trial.start_crowds()
             broke = None
             try:
-                async with asyncio.timeout(HOLD_TTL_S + 2 * idle_s + wait_s * (2 + size / 1_000)):
+                async with asyncio.timeout(HOLD_TTL_S + 3 * idle_s + wait_s * (2 + size / 1_000)):
                     await trial.insist(partial(trial.own.put, SETTING))
                     await PARTS[part].run(trial)
             except TimeoutError:

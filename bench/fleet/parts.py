@@ -79,13 +79,18 @@ async def _unit(trial: Trial) -> None:
     await _idle(trial, "mirrors", 2, base_pct)
 
 
+async def _silent_fleet(trial: Trial) -> None:
+    # Checkpoints are ten seconds apart here, so a shorter time might miss them.
+    await _start_and_idle(trial, "silent_service", 3 * trial.plan.idle_s)
+
+
 async def _small_fleet(trial: Trial) -> None:
-    await _start_and_idle(trial)
+    await _start_and_idle(trial, "service", trial.plan.idle_s)
     await _changes(trial)
 
 
 async def _fleet(trial: Trial) -> None:
-    await _start_and_idle(trial)
+    await _start_and_idle(trial, "service", trial.plan.idle_s)
     async with trial.row("lag") as row:
         row |= await probe(trial, partial(asyncio.sleep, trial.plan.idle_s))
     await _changes(trial)
@@ -93,14 +98,14 @@ async def _fleet(trial: Trial) -> None:
         await _restart_leader(trial, name, how)
 
 
-async def _start_and_idle(trial: Trial) -> None:
+async def _start_and_idle(trial: Trial, role: str, idle_s: float) -> None:
     pids = trial.cluster.pids()
     memory = sum(map(anonymous_bytes, pids.values()))
     async with trial.row("start") as row:
-        row["units"] = await trial.start("service", ROUND_S)
+        row["units"] = await trial.start(role, ROUND_S)
     await asyncio.sleep(1)
     leader, written, began_s = await trial.leader(), process_bytes_written(pids.values()), monotonic()
-    row = await _idle(trial, "idle", trial.plan.idle_s)
+    row = await _idle(trial, "idle", idle_s)
     seconds = monotonic() - began_s
     files = {node: len(os.listdir(f"/proc/{pid}/fd")) for node, pid in pids.items()}
     row.update(
@@ -267,6 +272,7 @@ PARTS = {
     "unit": Part(_unit, 0.1, "{} programs that only follow the settings"),
     "small": Part(_small_fleet, 0.1, "{} services"),
     "fleet": Part(_fleet, 1, "{} services, with failovers"),
+    "silent": Part(_silent_fleet, 1, "{} services that make no puts or gets"),
     "burst": Part(_burst, 0.3, "{} services start at once"),
     "tls": Part(_burst, 0.3, "{} start at once, with TLS and a user"),
     "workers": Part(_workers, 0.3, "{} job workers"),

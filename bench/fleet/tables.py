@@ -15,11 +15,11 @@ from bench.systems import OURS
 
 _START = {"start.s": "until all have started, s", "start.cpu_ms": "a start, CPU ms"}
 _IDLE = {"idle.cpu_pct": "idle, % of a core"}
+_WRITTEN = {"idle.disk_kb_s": "idle, kB/s written by a node", "idle.entries_s": "idle, log entries a second"}
 _SERVICES = {
     **_START,
     **_IDLE,
-    "idle.disk_kb_s": "idle, kB/s written by a node",
-    "idle.entries_s": "idle, log entries a second",
+    **_WRITTEN,
     "idle.kb_each": "memory for a service, KiB",
     "idle.leader_files": "open files of the leader",
     "idle.follower_files": "open files of a follower",
@@ -48,6 +48,7 @@ LABELS = {
     },
     "small": _SERVICES,
     "fleet": _SERVICES,
+    "silent": _IDLE | _WRITTEN,
     "burst": _START | {"start.errors": "errors"},
     "tls": _START | {"start.errors": "errors"},
     "workers": {
