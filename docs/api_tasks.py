@@ -13,7 +13,9 @@ TASKS = {
     "Leases and service discovery": (
         "Client.lease Lease Client.leases LeaseStatus Client.register Registration"
     ),
-    "Locks and elections": "Client.lock Lock Client.election Election Leadership Observer",
+    "Locks, semaphores and elections": (
+        "Client.lock Lock Client.semaphore Semaphore Slot Client.election Election Leadership Observer"
+    ),
     "Working with several models": "Client.together Together Client.upkeep Follower Update ZonedDatetime",
     "History and disk space": "Client.revision_at RevisionAt RevisionTime Client.compact Client.defragment",
     "Encrypting and erasing": (

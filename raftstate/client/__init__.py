@@ -21,6 +21,7 @@ from raftstate.client.coordination.election import (
 from raftstate.client.coordination.lease import AsyncLease, Lease
 from raftstate.client.coordination.lock import AsyncLock, Lock
 from raftstate.client.coordination.registration import AsyncRegistration, Registration
+from raftstate.client.coordination.semaphore import AsyncSemaphore, AsyncSlot, Semaphore, Slot
 from raftstate.client.scan import AsyncScan, Scan
 from raftstate.client.sync_client import Client
 from raftstate.client.together import AsyncTogether, Together
@@ -67,6 +68,8 @@ __all__ = [
     "AsyncObserver",
     "AsyncRegistration",
     "AsyncScan",
+    "AsyncSemaphore",
+    "AsyncSlot",
     "AsyncTogether",
     "AsyncTxn",
     "AsyncWatch",
@@ -104,6 +107,8 @@ __all__ = [
     "RevisionTime",
     "RightStatus",
     "Scan",
+    "Semaphore",
+    "Slot",
     "SortBy",
     "Together",
     "Txn",

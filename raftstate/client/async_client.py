@@ -23,6 +23,7 @@ from raftstate.client.coordination.lease import AsyncLease
 from raftstate.client.coordination.lock import AsyncLock
 from raftstate.client.coordination.lock_queue import TTL_S_DEFAULT
 from raftstate.client.coordination.registration import AsyncRegistration
+from raftstate.client.coordination.semaphore import AsyncSemaphore
 from raftstate.client.runtime.borrowing import Loan
 from raftstate.client.together import AsyncTogether, joinable
 from raftstate.client.watch.inbox import EventKind
@@ -268,6 +269,33 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             InvalidArgumentError: an argument is out of its limits.
         """
         return AsyncLock(self, name, limits.as_seconds(ttl), limits.wait_s(timeout))
+
+    def semaphore(
+        self,
+        name: Key,
+        limit: int,
+        *,
+        ttl: float | timedelta = TTL_S_DEFAULT,
+        timeout: float | timedelta | None = None,
+    ) -> AsyncSemaphore:
+        """Return a semaphore, which has up to `limit` holders at a time. Nothing is sent until you acquire or
+        enter it.
+
+        Args:
+            name: the semaphore's name. Its keys begin with `name/`.
+            limit: the number of places, from 1 to 10,000. All who use the name at one time must give the same
+                limit; a lock or an election counts as 1. To change it under load, use a new name.
+            ttl: how long a place survives a holder that has died or lost its connection, in seconds, from 1
+                to 86,400.
+            timeout: how long to wait for a place, in seconds; None: for ever; 0: take one only if it is free.
+
+        Returns:
+            See `raftstate.AsyncSemaphore`.
+
+        Raises:
+            InvalidArgumentError: an argument is out of its limits.
+        """
+        return AsyncSemaphore(self, name, limit, limits.as_seconds(ttl), limits.wait_s(timeout))
 
     def election(self, name: Key, *, ttl: float | timedelta = TTL_S_DEFAULT) -> AsyncElection:
         """Return an election, which has one leader at a time.

@@ -26,6 +26,7 @@ from raftstate.client.coordination.election import Election
 from raftstate.client.coordination.lease import Lease
 from raftstate.client.coordination.lock import Lock
 from raftstate.client.coordination.registration import Registration
+from raftstate.client.coordination.semaphore import Semaphore
 from raftstate.client.runtime import fork
 from raftstate.client.runtime.borrowing import CallerThread, Loan
 from raftstate.client.runtime.cluster_thread import share_thread
@@ -171,6 +172,7 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
     leases = blocking(AsyncClient.leases)
     register = opening(AsyncClient.register, Registration)
     lock = opening(AsyncClient.lock, Lock)
+    semaphore = opening(AsyncClient.semaphore, Semaphore)
     election = opening(AsyncClient.election, Election)
     watch = opening(AsyncClient.watch, Watch)
     mirror = opening(AsyncClient.mirror, Mirror)

@@ -302,3 +302,24 @@ async def test_a_handover_in_a_long_queue_reads_only_its_head(url, connect_optio
             assert not any(each.done() for each in waiters)
             await lock.release()
         assert sizes == [1, 2, 3, 4, 5, 6, 7, 6]
+
+
+async def test_a_semaphore_gives_each_free_place_to_the_next_waiter(url, connect_options, monkeypatch):
+    monkeypatch.setattr(lock_queue, "LONG_QUEUE", 1)
+    async with raftstate.connect_async(url, **connect_options) as store:
+        semaphore = store.semaphore("s", 2, ttl=600)
+        stays, leaves = await semaphore.acquire(), await semaphore.acquire()
+        waiters = []
+        for number in range(4):
+            waiters.append(asyncio.create_task(semaphore.acquire()))
+            while len(await store.range(prefix="s/")) < number + 3:  # noqa: ASYNC110 - it polls the store
+                await asyncio.sleep(0.005)
+        with pytest.raises(raftstate.FailedPreconditionError, match="holds it as a semaphore of 2"):
+            await store.semaphore("s", 3).acquire()
+        while waiters:
+            assert not any(each.done() for each in waiters)
+            await leaves.release()
+            leaves = await waiters.pop(0)
+        assert await store.txn().when(stays.held(), leaves.held()).commit()
+        await store.delete(stays.key)
+        assert isinstance(await stays.wait_lost(), raftstate.LockLostError)

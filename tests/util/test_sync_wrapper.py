@@ -18,6 +18,7 @@ FACES = [
     (raftstate.Lease, raftstate.AsyncLease),
     (raftstate.Txn, raftstate.AsyncTxn),
     (raftstate.Lock, raftstate.AsyncLock),
+    (raftstate.Semaphore, raftstate.AsyncSemaphore),
     (raftstate.Leadership, raftstate.AsyncLeadership),
     (raftstate.Election, raftstate.AsyncElection),
     (raftstate.Mirror, raftstate.AsyncMirror),

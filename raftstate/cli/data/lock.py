@@ -25,7 +25,7 @@ from raftstate.cli._shared.common import (
 from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Lock
-from raftstate.client.coordination.lock_queue import TTL_S_DEFAULT
+from raftstate.client.coordination.lock_queue import LIMIT_MAX, TTL_S_DEFAULT
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, LockLostError
 from raftstate.protocol.limits import TIMEOUT_S_MAX
 
@@ -49,6 +49,7 @@ def lock(
     command: Annotated[list[str] | None, Argument(show_default="hold the lock until interrupted")] = None,
     ttl: float = TTL_S_DEFAULT,
     wait: Annotated[float | None, Option(min=0, max=TIMEOUT_S_MAX, show_default="for ever")] = None,
+    limit: Annotated[int, Option(min=1, max=LIMIT_MAX)] = 1,
 ) -> None:
     """Hold the lock NAME while COMMAND runs, and return its exit code: raftstate lock backup -- tar c /srv.
 
@@ -74,6 +75,8 @@ def lock(
         command: Command to run while the lock is held. It gets RAFTSTATE_LOCK_TOKEN and RAFTSTATE_LOCK_KEY.
         ttl: Seconds until the lock is free again if this process dies or loses the cluster.
         wait: Seconds to wait for the lock. 0: run the command only if the lock is free.
+        limit: Let this many hold NAME at once, as a semaphore. All of them must give the same limit. Older
+            tokens may then still be valid.
     """
     if command and options.json:
         raise InvalidArgumentError(
@@ -81,7 +84,11 @@ def lock(
         )
     hide_warnings_of_losses()
     with options.client() as client:
-        held = client.lock(_readable(raw_argument(name)), ttl=ttl, timeout=wait)
+        readable = _readable(raw_argument(name))
+        if limit == 1:
+            held = client.lock(readable, ttl=ttl, timeout=wait)
+        else:
+            held = client.semaphore(readable, limit, ttl=ttl, timeout=wait).slot()
         with interrupted_once():
             try:
                 held.acquire()

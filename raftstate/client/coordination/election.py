@@ -137,7 +137,7 @@ class AsyncElection:
             RaftstateError: as `AsyncClient.get`.
         """
         pairs, _ = await self._queue.read(self._client, keys_only=False)
-        return pairs[0] if pairs else None
+        return next(filter(self._queue.has, pairs), None)
 
     @overload
     def observe(self, *, vacancies: Literal[False] = False) -> AsyncObserver[KeyValue]: ...
@@ -208,7 +208,7 @@ class AsyncObserver(AsyncClosing, Generic[L]):
     async def _start_watch(self) -> AsyncWatch:
         """Read who leads, and watch from there."""
         pairs, revision = await self._queue.read(self._client, keys_only=False)
-        self._candidates = {pair.key: pair for pair in pairs}
+        self._candidates = {pair.key: pair for pair in pairs if self._queue.has(pair)}
         watch = self._client.watch(self._queue.first, range_end=self._queue.end, start_revision=revision + 1)
         if self._closed:
             await watch.close()

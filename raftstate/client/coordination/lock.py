@@ -49,7 +49,8 @@ class AsyncLock(Holder):
             DeadlineError: the store did not answer, so the lock may be free.
             LockLostError: the place in the queue was lost, for instance because the cluster was out of reach
                 for the whole ttl.
-            FailedPreconditionError: this object already holds the lock or waits for it.
+            FailedPreconditionError: this object already holds the lock or waits for it, or its holders have
+                another limit; see `AsyncClient.semaphore`.
             RaftstateError: otherwise as `AsyncClient.put`.
         """
         await self._win(b"", timeout)

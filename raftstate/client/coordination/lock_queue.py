@@ -1,4 +1,4 @@
-"""The queue behind locks and elections.
+"""The queue behind locks, elections and semaphores.
 
 Each contender puts a key `name/<lease id>` under a lease of its own. The key with the oldest create revision
 has the turn. Every other contender watches only the key just before its own, so the end of a turn wakes just
@@ -8,11 +8,17 @@ elections have the same queue.
 Lease ids are random, so a contender reads the queue's keys once to find the one before it. When that one has
 gone from a long queue, the contender reads only the oldest keys.
 
+In a semaphore, the oldest `limit` keys have a turn, and they may go in any order. A contender can't get one
+while `limit` of the keys before it remain. So it watches the nearest `2 * limit - 1`, and reads the queue
+again when fewer than `limit` of those are left. Unless waiters give up, it then has its turn, or the next
+watch covers all keys before it. No waiter depends on another one to wake it, so a dead one blocks only its
+own place. With a limit of 1, all this is the lock.
+
+A semaphore's keys are `name/<time>-<lease id>-of-<limit>`. The time keeps neighbours in the queue close, so
+that one watch of a short range covers them. A wrong clock only makes that range longer.
+
 A turn is lost when somebody deletes the key or when its lease ends. A client also treats it as lost when it
 can't be sure any more: when the time to live has passed since it sent the last renewal.
-
-A node limits the watches of all its clients, so the locks of one client share a few. The next in a queue
-gets a watch first. A contender without a watch polls every second.
 """
 
 from __future__ import annotations
@@ -20,21 +26,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from collections.abc import Callable, Coroutine
+import time
+from collections.abc import Callable, Coroutine, Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Self
 
 from raftstate._util.logs import get_logger
 from raftstate._util.tasks import cancel_all, mark_error_seen
+from raftstate.client.coordination.deletions import RETRYABLE, Deletions
 from raftstate.client.coordination.lease import AsyncLease
 from raftstate.errors import (
-    DeadlineError,
     FailedPreconditionError,
     IndefiniteError,
     InvalidArgumentError,
     LeaseNotFoundError,
     LockLostError,
-    NoLeaderError,
     OutOfRangeError,
     RaftstateError,
     ResourceExhaustedError,
@@ -45,7 +51,7 @@ from raftstate.protocol.compare import where
 from raftstate.protocol.effects import without_effects
 from raftstate.protocol.operations import Put
 from raftstate.protocol.types import KeyValue, Timeout
-from raftstate.protocol.waiting import acquire_within, confirming, look_s
+from raftstate.protocol.waiting import confirming, look_s
 
 if TYPE_CHECKING:
     from raftstate.client.async_client import AsyncClient
@@ -58,67 +64,104 @@ WITHDRAW_S = 1.0
 deletes the key.
 """
 
-POLL_S = 1.0
-"""How often to check whether a key still exists, without a watch."""
-
-_RETRYABLE = (NoLeaderError, DeadlineError)
-"""Errors after which a read is repeated as long as the lease lives."""
-
 LONG_QUEUE = 100
 """With more contenders than this, it costs less to let the store sort them."""
 HEAD_KEYS = 8
 
-_ID_DIGITS = 16
-_NAME_BYTES_MAX = limits.SHORT_KEY_BYTES_MAX - 1 - _ID_DIGITS
+LIMIT_MAX = 10_000
+"""The most places of a semaphore. Each takes a lease, and each contender reads all their keys."""
+
+_SUFFIX = re.compile(rb"[0-9a-f]{16}(?:-[0-9a-f]{16}-of-([1-9][0-9]{0,8}))?")
 
 log = get_logger("raftstate.client")
 
 
 class LockQueue:
-    """The queue of a name. `what`: its kind and name, for messages.
+    """The queue of a name. `what`: its kind and name, for messages. `limit`: how many have a turn at once.
 
     Raises `InvalidArgumentError`.
     """
 
-    def __init__(self, kind: str, name: limits.Key) -> None:
+    def __init__(self, kind: str, name: limits.Key, limit: int = 1) -> None:
         encoded = limits.encode_text(name, "name")
-        if not 1 <= len(encoded) <= _NAME_BYTES_MAX:
+        limits.check_count(limit, "limit", 1, LIMIT_MAX)
+        self.limit = limit
+        bytes_max = limits.SHORT_KEY_BYTES_MAX - 1 - len(self._suffix(0))
+        if not 1 <= len(encoded) <= bytes_max:
             raise InvalidArgumentError(
-                f"name must have 1 to {_NAME_BYTES_MAX} bytes, got {len(encoded)}", field="name"
+                f"name must have 1 to {bytes_max} bytes, got {len(encoded)}", field="name"
             )
         self.name = name
         self.what = f"{kind} {name!r}"
         self.first = encoded + b"/-"  # etcd's clients may choose a negative lease id
         self.end = encoded + b"/g"
         self._stem = encoded + b"/"
-        self._pattern = re.compile(re.escape(self._stem) + b"[0-9a-f]{%d}" % _ID_DIGITS)
 
     def key(self, lease_id: int) -> bytes:
-        """Return the queue's key for this lease."""
-        return self._stem + b"%016x" % lease_id
+        """Return the key with which this lease joins the queue now."""
+        return self._stem + self._suffix(lease_id)
+
+    def _suffix(self, lease_id: int) -> bytes:
+        if self.limit == 1:
+            return b"%016x" % lease_id
+        return b"%016x-%016x-of-%d" % (time.time_ns(), lease_id, self.limit)
 
     def has(self, pair: KeyValue) -> bool:
-        """Return whether a pair is a contender's, and not another key that begins with the name.
+        """Return whether a pair belongs to a contender with this queue's limit."""
+        return self.limit_of(pair) == self.limit
+
+    def limit_of(self, pair: KeyValue) -> int:
+        """Return a contender's limit; 0: the pair is another key that begins with the name.
 
         etcd's locks write the id of the key's lease as a signed number, without leading zeros.
         """
         signed_id = int.from_bytes(pair.lease.to_bytes(8), signed=True)
-        is_etcds = pair.lease != 0 and pair.key == self._stem + b"%x" % signed_id
-        return is_etcds or self._pattern.fullmatch(pair.key) is not None
+        if pair.lease != 0 and pair.key == self._stem + b"%x" % signed_id:
+            return 1
+        match = _SUFFIX.fullmatch(pair.key, len(self._stem))
+        return int(match[1] or 1) if match else 0
+
+    @property
+    def watched_max(self) -> int:
+        """How many of the keys before its own a waiter watches."""
+        return 2 * self.limit - 1
+
+    def blockers(self, ahead: Sequence[KeyValue]) -> tuple[Sequence[KeyValue], int]:
+        """Return which of the pairs before a contender it waits for, and how many of them may remain.
+
+        No pairs: it has the turn. Raises `FailedPreconditionError` if the oldest one has another limit.
+        """
+        if ahead and not self.has(ahead[0]):
+            raise self._other_limit_error(ahead[0])
+        # Such a contender is about to get that error and leave. It must not make those behind it fail.
+        mistaken = [pair for pair in ahead if not self.has(pair)]
+        if mistaken:
+            return mistaken, 0
+        return ahead[-self.watched_max :] if len(ahead) >= self.limit else (), self.limit - 1
+
+    def _other_limit_error(self, holder: KeyValue) -> FailedPreconditionError:
+        theirs = self.limit_of(holder)
+        kind = "a lock or an election, with a limit of 1" if theirs == 1 else f"a semaphore of {theirs}"
+        return FailedPreconditionError(
+            f"{self.what} has a limit of {self.limit} here, but lease {holder.lease} holds it as {kind};"
+            " to change the limit, use another name, or wait until nobody holds this one",
+            field="limit",
+        )
 
     async def read(self, client: AsyncClient, *, keys_only: bool) -> tuple[list[KeyValue], int]:
-        """Return the pairs in the order of the queue, and the revision of the read."""
+        """Return all contenders' pairs in the order of the queue, and the revision of the read."""
         scan = client.scan(self.first, self.end, keys_only=keys_only)
-        pairs = [pair async for pair in scan if self.has(pair)]
+        pairs = [pair async for pair in scan if self.limit_of(pair)]
         return sorted(pairs, key=position), scan.revision or 0
 
     async def read_up_to(self, client: AsyncClient, key: bytes) -> tuple[list[KeyValue], int]:
         """Like `read` without values, but it may leave out the pairs behind a key that is near the head."""
         with contextlib.suppress(ResourceExhaustedError):  # too many keys to sort
+            head_keys = HEAD_KEYS + self.watched_max - 1
             page = await client.range(
-                self.first, self.end, sort="create", limit=HEAD_KEYS, keys_only=True, skip_count=True
+                self.first, self.end, sort="create", limit=head_keys, keys_only=True, skip_count=True
             )
-            pairs = sorted((pair for pair in page if self.has(pair)), key=position)
+            pairs = sorted((pair for pair in page if self.limit_of(pair)), key=position)
             if any(pair.key == key for pair in pairs):
                 return pairs, page.revision
         return await self.read(client, keys_only=True)
@@ -221,7 +264,7 @@ class Turn:
     # ---- waiting for the turn
 
     async def wait_turn(self, deadline: Deadline) -> None:
-        """Wait until all older keys are gone. Raises `DeadlineError` and `LockLostError`."""
+        """Wait for the turn. Raises `DeadlineError`, `LockLostError`, and as `LockQueue.blockers`."""
         if deadline.timeout_s == 0:
             await self._wait_turn(deadline, at_once=True)
             return
@@ -234,7 +277,8 @@ class Turn:
 
     async def _wait_turn(self, deadline: Deadline, *, at_once: bool) -> None:
         """`at_once`: raise `WaitTimeoutError` instead of waiting."""
-        turn = asyncio.ensure_future(self._until_first(deadline, at_once))
+        deletions = Deletions(self._client, self._client._connected().waiter_watches)
+        turn = asyncio.ensure_future(self._until_turn(deletions, deadline, at_once))
         ended = asyncio.ensure_future(self.lease.wait_ended())
         try:
             await asyncio.wait((turn, ended), return_when=asyncio.FIRST_COMPLETED)
@@ -243,9 +287,10 @@ class Turn:
             turn.result()
             self.check()
         finally:
+            deletions.close()
             await cancel_all([turn, ended])
 
-    async def _until_first(self, deadline: Deadline, at_once: bool) -> None:
+    async def _until_turn(self, deletions: Deletions, deadline: Deadline, at_once: bool) -> None:
         is_long = False
         while True:
             try:
@@ -254,19 +299,18 @@ class Turn:
                 else:
                     pairs, revision = await self._queue.read(self._client, keys_only=True)
                     is_long = len(pairs) > LONG_QUEUE
-            except (*_RETRYABLE, OutOfRangeError):
+            except (*RETRYABLE, OutOfRangeError):
                 continue  # retry as long as the lease lives
             places = [pair.key for pair in pairs if pair.create_revision <= self.token]
             if self.key not in places:
                 raise self._error("its key was deleted")
-            place = places.index(self.key)
-            if place == 0:
+            blockers, may_remain = self._queue.blockers(pairs[: places.index(self.key)])
+            if not blockers:
                 return
             self._holder = pairs[0]
             if at_once:
                 raise without_effects(WaitTimeoutError(self._timeout_message(deadline)))
-            watches = self._client._connected().waiter_watches
-            await until_deleted(self._client, pairs[place - 1], revision, watches)
+            await deletions.wait(blockers, revision, may_remain)
 
     def _timeout_message(self, deadline: Deadline) -> str:
         """Return the message for a timeout while waiting for the turn."""
@@ -276,7 +320,8 @@ class Turn:
         if holder is None:
             return message
         key = holder.key.decode(errors="replace")
-        return f"{message}: lease {holder.lease} holds it (key {key!r}, token {holder.create_revision})"
+        held = "it" if self._queue.limit == 1 else f"the oldest of its {self._queue.limit} places"
+        return f"{message}: lease {holder.lease} holds {held} (key {key!r}, token {holder.create_revision})"
 
     # ---- holding the turn
 
@@ -285,8 +330,8 @@ class Turn:
         self._guard = self._client._spawn(self._run_guard(on_lost), f"raftstate-turn-{self.lease.id}")
 
     async def _run_guard(self, on_lost: Callable[[], None]) -> None:
-        watches = self._client._connected().holder_watches
-        deleted = asyncio.ensure_future(until_deleted(self._client, self._pair, self.token, watches))
+        deletions = Deletions(self._client, self._client._connected().holder_watches)
+        deleted = asyncio.ensure_future(deletions.wait([self._pair], self.token))
         ended = asyncio.ensure_future(self.lease.wait_ended())
         try:
             await asyncio.wait((deleted, ended), return_when=asyncio.FIRST_COMPLETED)
@@ -297,6 +342,7 @@ class Turn:
                 raise
             self._lost = "the client was closed"
         finally:
+            deletions.close()
             await cancel_all([deleted, ended])
         self._report_end()
         on_lost()
@@ -381,41 +427,6 @@ async def withdraw(client: AsyncClient, lease: AsyncLease) -> None:
     except RaftstateError:
         return
     await asyncio.wait([task], timeout=WITHDRAW_S)
-
-
-async def until_deleted(
-    client: AsyncClient, pair: KeyValue, revision: int, watches: asyncio.Semaphore
-) -> None:
-    """Wait until a pair that existed at a revision is deleted. `watches`: limits the client's watches."""
-    while True:
-        if await acquire_within(watches, POLL_S):  # if all watches are in use, it only polls
-            try:
-                if await _sees_deletion(client, pair.key, revision):
-                    return
-            finally:
-                watches.release()
-        try:
-            page = await client.range(pair.key, pair.key + b"\x00", keys_only=True)
-        except _RETRYABLE:
-            continue
-        if not any(each.create_revision == pair.create_revision for each in page):
-            return
-        revision = page.revision
-
-
-async def _sees_deletion(client: AsyncClient, key: bytes, revision: int) -> bool:
-    """Watch a key until it is deleted. Return False if that is not possible now."""
-    watch = client.watch(key, start_revision=revision + 1, kinds="delete")
-    try:
-        await watch.next()
-    except OutOfRangeError:
-        return False  # compacted meanwhile
-    except ResourceExhaustedError:
-        await asyncio.sleep(POLL_S)
-        return False
-    finally:
-        await watch.close()
-    return True
 
 
 class Deadline:

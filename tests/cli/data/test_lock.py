@@ -127,3 +127,13 @@ def test_giving_up_names_the_holder(run: Run, url: str, store: Client, wait: str
         code, _, said = run("lock", "bücher", "--wait", wait, "--url", url, "true")
         assert code == 1
         assert said.endswith(f": lease {lease} holds it (key 'bücher/{lease:016x}', token {holder.token})\n")
+
+
+@pytest.mark.gate
+def test_with_a_limit_that_many_commands_run_at_once(run: Run, url: str, store: Client) -> None:
+    command = "lock", "slots", "--wait", "0", "--url", url
+    with store.semaphore("slots", 2):
+        assert run(*command, "--limit", "2", "--", "sh", "-c", "exit 42").code == 42
+        assert "holds it as a semaphore of 2" in run(*command, "true").err
+        with store.semaphore("slots", 2):
+            assert "was not free" in run(*command, "--limit", "2", "true").err

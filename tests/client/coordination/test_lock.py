@@ -11,7 +11,7 @@ import pytest
 
 import raftstate
 from raftstate.client.connection import connections
-from raftstate.client.coordination import lock_queue
+from raftstate.client.coordination import deletions
 from raftstate.client.coordination.lease import AsyncLease, boot_s
 from raftstate.client.coordination.lock import AsyncLock
 from raftstate.errors import (
@@ -392,7 +392,7 @@ async def test_waiting_continues_when_the_awaited_deletion_was_compacted(node, s
 
 async def test_without_a_watch_a_waiting_client_asks_again_and_again(node, store, monkeypatch):
 
-    monkeypatch.setattr(lock_queue, "POLL_S", 0.01)
+    monkeypatch.setattr(deletions, "POLL_S", 0.01)
     first, second = store.lock("l"), store.lock("l")
     await first.acquire()
     node.watch_error = raftstate.ResourceExhaustedError
@@ -406,7 +406,7 @@ async def test_without_a_watch_a_waiting_client_asks_again_and_again(node, store
 async def test_the_locks_of_a_client_share_a_few_watches_and_still_notice_deletions(node, store, monkeypatch):
     monkeypatch.setattr(connections, "HOLDERS_WATCHED_MAX", 2)
     monkeypatch.setattr(connections, "WAITING_WATCHES_MAX", 2)
-    monkeypatch.setattr(lock_queue, "POLL_S", 0.01)
+    monkeypatch.setattr(deletions, "POLL_S", 0.01)
     held = [store.lock(f"l{number}") for number in range(5)]
     for lock in held:
         await lock.acquire()

@@ -12,7 +12,7 @@ from raftstate import Client
 
 MINUTE, HOUR = timedelta(minutes=1), timedelta(hours=1)
 STATES = {"idle": {"go": "idle", "hand_over": "idle"}}
-BLOCKS = "answer", "autosave", "campaign", "claim", "file", "lock"
+BLOCKS = "answer", "autosave", "campaign", "claim", "file", "lock", "semaphore"
 
 
 def workflow(store: Client, name: str) -> raftstate.Workflow:
@@ -66,6 +66,8 @@ OBJECTS: dict[str, Callable[[Client, str], Any]] = {
     "Mirror": lambda store, name: store.mirror(name).__enter__(),
     "Queue": lambda store, name: store.queue(name),
     "Registration": lambda store, name: store.register(name, b"", ttl=HOUR).__enter__(),
+    "Semaphore": lambda store, name: store.semaphore(name, 2),
+    "Slot": lambda store, name: store.semaphore(name, 2).slot(),
     "Txn": lambda store, name: store.txn().then(raftstate.Put(name, b"")),
     "Watch": watch,
     "Workflow": workflow,
@@ -77,6 +79,8 @@ OBJECTS_FOR_ONE_CALL: dict[str, Callable[[Client, str], Any]] = {
     "Lease.grant": lambda store, name: store.lease(60),
     "Lock.release": lambda store, name: store.lock(name, ttl=HOUR).__enter__(),
     "Lock.wait_lost": lambda store, name: store.lock(name, ttl=HOUR).__enter__(),
+    "Slot.release": lambda store, name: store.semaphore(name, 2, ttl=HOUR).acquire(),
+    "Slot.wait_lost": lambda store, name: store.semaphore(name, 2, ttl=HOUR).acquire(),
 }
 
 
@@ -101,6 +105,7 @@ def arguments(store: Client, call: str, method: Callable[..., Any], name: str) -
         "id": "m1",
         "items": [(name, b"")],
         "keys": [name],
+        "limit": 2,
         "max_tokens": 100,
         "names": [name],
         "old": "first",

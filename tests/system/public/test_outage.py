@@ -61,6 +61,7 @@ NOT_CALLED = {
     # These set the client's own timeout.
     *("_connect.connect", "_connect.connect_async", "Client.__init__"),
     # Only the library calls these, for the calls that are tested.
+    *("Semaphore.__init__", "Slot.__init__"),
     *(
         f"{kind}.__init__"
         for kind in ("Answer", "Leadership", "Lock", "Memory", "Scan", "Together", "WorkflowRun")
@@ -77,10 +78,12 @@ OUTCOMES = {
         f"Client.{call}": "IndefiniteError"
         for call in ("add_user", "remove_role", "remove_user", "rotate_token", "set_role", "set_user_roles")
     },
+    "Slot.wait_lost": "WaitTimeoutError",
     "Together.put": "returns",
 }
 """How calls end, unless they raise `NoLeaderError`."""
 WITH_A_TIMER = {
+    *("Client.semaphore", "Semaphore.acquire", "Slot.acquire"),
     *("Client.lock", "Election.campaign", "Follower.next", "Lock.acquire", "Mirror.wait_changed"),
     "Watch.next",
 }

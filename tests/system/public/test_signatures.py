@@ -59,6 +59,10 @@ IN_A_FIXED_UNIT = {
     ("AsyncLeadership.__init__", "ttl"),
     ("AsyncLock.__init__", "timeout"),
     ("AsyncLock.__init__", "ttl"),
+    ("AsyncSemaphore.__init__", "timeout"),
+    ("AsyncSemaphore.__init__", "ttl"),
+    ("AsyncSlot.__init__", "timeout"),
+    ("AsyncSlot.__init__", "ttl"),
 }
 
 
