@@ -22,7 +22,7 @@ from raftstate.errors import InvalidArgumentError
 from raftstate.models.codec import codec
 from raftstate.models.codec.datetimes import DATETIMES, in_zone, is_datetime
 from raftstate.models.codec.plain import DIRECT
-from raftstate.models.codec.tracked_numbers import Tracked
+from raftstate.models.codec.tracked_numbers import Tracked, TrackedDict
 
 
 def encode(value: object) -> tuple[bytes, bytes]:
@@ -44,7 +44,7 @@ def decode(plain: bytes, note: bytes) -> Any:
 
 
 def _note_of(value: Any, path: str) -> tuple[str, Any] | None:
-    kind = type(value)
+    kind = dict if type(value) is TrackedDict else type(value)
     if kind in DIRECT or kind is UUID or isinstance(value, Tracked):  # a session's numbers pass for plain
         return None
     if kind is SafeString:

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import itertools
 import math
-from typing import Any, Final, Literal
+from collections.abc import Iterable
+from functools import partial
+from types import EllipsisType
+from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
 Path = tuple[str | int | bytes, ...]
 """Dict keys and list positions, from the outermost inwards."""
+Pattern = tuple[str | int | bytes | EllipsisType, ...]
+"""A path in which `...` stands for any key or position."""
 
 _SHOWN_MAX = 80
 
@@ -39,7 +44,9 @@ class Difference(msgspec.Struct, frozen=True):
 
 
 class Undecided(msgspec.Struct, frozen=True):
-    """A part of a state that both sides have changed differently. None: the part does not exist."""
+    """A part of a state that both sides have changed differently, or a number that both have changed alike.
+    None: the part does not exist.
+    """
 
     path: Path
     base: Any
@@ -91,44 +98,80 @@ def differences(old: object, new: object, path: Path = ()) -> list[Difference]:
     return [Difference(path, "changed", old, new)]
 
 
-def merge(base: object, ours: object, theirs: object, combine: bool = True) -> tuple[Any, list[Undecided]]:
-    """Return a state with the changes of both sides, and the conflicts. A conflicting part stays as in
-    ours. `combine`: join additions to a list, and add up changes of a number.
+def merge(
+    base: object,
+    ours: object,
+    theirs: object,
+    combine: bool = True,
+    counters: Iterable[Pattern] = (),
+    sets: Iterable[Pattern] = (),
+) -> tuple[Any, list[Undecided]]:
+    """Return a state with the changes of both sides, and the conflicts. A conflicting part stays as in ours.
+
+    `combine`: join additions to a list, and add up different changes of a number. `counters`: where, and
+    below which parts, all changes of a number add up. `sets`: where lists stand for sets.
     """
     undecided: list[Undecided] = []
-    return _merge(base, ours, theirs, (), undecided, combine), undecided
+    rules = _Rules(combine, frozenset(counters), frozenset(sets))
+    return _merge(base, ours, theirs, (), undecided, rules), undecided
+
+
+class _Rules(NamedTuple):
+    """The arguments of `merge`, with patterns that begin at the current part."""
+
+    combine: bool
+    counters: frozenset[Pattern]
+    sets: frozenset[Pattern]
+
+    def below(self, key: object) -> _Rules:
+        """Return the rules for a part of the current one."""
+        counters = frozenset(each[1:] for each in self.counters if not each or each[0] in (key, ...))
+        sets = frozenset(each[1:] for each in self.sets if each and each[0] in (key, ...))
+        return _Rules(self.combine, counters, sets)
 
 
 def _merge(
-    base: object, ours: object, theirs: object, path: Path, undecided: list[Undecided], combine: bool
+    base: Any, ours: Any, theirs: Any, path: Path, undecided: list[Undecided], rules: _Rules
 ) -> object:
-    if same(ours, theirs) or same(theirs, base):
+    if same(theirs, base):
         return ours
     if same(ours, base):
         return theirs
-    if isinstance(ours, dict) and isinstance(theirs, dict) and isinstance(base, dict | _Missing):
-        before = base if isinstance(base, dict) else {}
+    is_new = isinstance(base, _Missing)
+    if isinstance(ours, dict) and isinstance(theirs, dict) and (is_new or isinstance(base, dict)):
         merged = {}
         for key in {**ours, **theirs}:
-            old, our_part, their_part = (side.get(key, _MISSING) for side in (before, ours, theirs))
-            merged[key] = _merge(old, our_part, their_part, (*path, key), undecided, combine)
+            old, our_part, their_part = (
+                side.get(key, _MISSING) for side in ({} if is_new else base, ours, theirs)
+            )
+            merged[key] = _merge(old, our_part, their_part, (*path, key), undecided, rules.below(key))
         return {key: value for key, value in merged.items() if not isinstance(value, _Missing)}
-    if (
-        isinstance(base, list)
-        and isinstance(ours, list)
-        and isinstance(theirs, list)
-        and len(base) == len(ours) == len(theirs)
-    ):
-        items = []
-        for position, triple in enumerate(zip(base, ours, theirs, strict=True)):
-            items.append(_merge(*triple, (*path, position), undecided, combine))
-        return items
-    combined = _combine(base, ours, theirs) if combine else None
-    if combined is not None:
+    if isinstance(ours, list) and isinstance(theirs, list) and (is_new or isinstance(base, list)):
+        if () in rules.sets:
+            return _merge_sets([] if is_new else base, ours, theirs)
+        if not is_new and len(base) == len(ours) == len(theirs):
+            items = []
+            for at, triple in enumerate(zip(base, ours, theirs, strict=True)):
+                items.append(_merge(*triple, (*path, at), undecided, rules.below(at)))
+            return items
+    are_numbers = is_number(ours) and is_number(theirs) and (is_new or is_number(base))
+    if are_numbers and () in rules.counters:
+        return ours + (theirs - (0 if is_new else base))
+    if same(ours, theirs):
+        if not are_numbers:  # a number may have been set twice, or added to twice; states don't tell which
+            return ours
+    elif rules.combine and (combined := _combine(base, ours, theirs)) is not None:
         return combined
     sides = (None if isinstance(side, _Missing) else side for side in (base, ours, theirs))
     undecided.append(Undecided(path, *sides))
     return ours
+
+
+def _merge_sets(base: list[Any], ours: list[Any], theirs: list[Any]) -> list[Any]:
+    """Return the elements that neither side has removed, and those that either has added."""
+    old, our_part, their_part = ({repr(each): each for each in side} for side in (base, ours, theirs))
+    removed = old.keys() - (our_part.keys() & their_part.keys())
+    return [each for name, each in (our_part | their_part).items() if name not in removed]
 
 
 def _combine(base: Any, ours: Any, theirs: Any) -> object:
@@ -140,7 +183,7 @@ def _combine(base: Any, ours: Any, theirs: Any) -> object:
         return None
     if additions(base, ours) is None or additions(base, theirs) is None:
         return None
-    return ours + theirs[_common_prefix_length(ours, theirs) :]  # equal changes count once, as everywhere
+    return ours + theirs[_common_prefix_length(ours, theirs) :]  # equal additions count once
 
 
 def is_number(value: Any) -> bool:
@@ -155,11 +198,12 @@ def additions(old: list[Any], new: list[Any]) -> list[Any] | None:
 
 def same(one: object, other: object) -> bool:
     """Return whether two parts are saved identically: 1 is not True, and NaN is NaN."""
-    if type(one) is not type(other):
-        return False
     # Unlike `all`, the operator takes no call of its own; see `nesting`.
     if isinstance(one, dict) and isinstance(other, dict):
-        return one.keys() == other.keys() and False not in map(same, one.values(), map(other.get, one))
+        parts = map(partial(dict.get, other), one)  # a session's own `get` returns tracked numbers
+        return one.keys() == other.keys() and False not in map(same, one.values(), parts)
+    if type(one) is not type(other):
+        return False
     if isinstance(one, list) and isinstance(other, list):
         return len(one) == len(other) and False not in map(same, one, other)
     return one == other or (one != one and other != other)

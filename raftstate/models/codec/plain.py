@@ -22,7 +22,7 @@ from raftstate.models.codec.datetimes import is_date, is_datetime, real_date, re
 from raftstate.models.codec.fields import fields, is_record, saved_form
 from raftstate.models.codec.nesting import check_levels, levels_max
 from raftstate.models.codec.pydantic_models import as_json, dump_model, is_known_to_pydantic, is_model
-from raftstate.models.codec.tracked_numbers import Tracked, untracked
+from raftstate.models.codec.tracked_numbers import Tracked, TrackedDict, untracked
 
 EXT_NAIVE_DATETIME = 1
 EXT_UUID = 2
@@ -155,7 +155,7 @@ def _to_plain(value: object, path: str, records: list[SavedInstance] | None) -> 
     kind = type(value)
     if kind in DIRECT:
         return value
-    if kind is dict:
+    if kind is dict or kind is TrackedDict:
         return _plain_dict(value, path, records)  # type: ignore[arg-type]
     if kind is list or kind is tuple:
         return _plain_list(value, path, records)  # type: ignore[arg-type]
@@ -232,7 +232,12 @@ def _plain_dict(value: dict[object, object], path: str, records: list[SavedInsta
     return plain
 
 
-_CONVERTERS: dict[type, Callable[..., object]] = {dict: _plain_dict, list: _plain_list, tuple: _plain_list}
+_CONVERTERS: dict[type, Callable[..., object]] = {
+    dict: _plain_dict,
+    TrackedDict: _plain_dict,
+    list: _plain_list,
+    tuple: _plain_list,
+}
 """These call each other directly, so that a level takes one call; see `nesting`."""
 
 

@@ -3,11 +3,16 @@
 A web session must add up `session["n"] += 1` from two requests, but never `session["user_id"] = 7`. Whether
 the key was read before doesn't tell them apart: `if session.get("user_id") != 7:` reads it, too. Only the
 number itself can know that it was computed from the old one.
+
+The dicts inside a session do the same for their own numbers. They hold plain ones, and only `[]`, `get` and
+`setdefault` hand out tracked ones, so code that serializes such a dict sees no difference.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, Self
 
 
 class Tracked:
@@ -55,3 +60,125 @@ def untracked(value: Any) -> Any:
     if isinstance(value, TrackedInt):
         return int(value)
     return float(value) if isinstance(value, TrackedFloat) else value
+
+
+@dataclass(slots=True, eq=False)
+class _Origin:
+    default: float | None = None
+    """The number that stood in for a missing one."""
+    has_sum: bool = False
+    """Whether a number with this origin was assigned to its key."""
+
+
+class TrackedDict(dict[Any, Any]):
+    """A dict that knows which of its numbers were only changed by `+` and `-`."""
+
+    __slots__ = ("_origins",)
+
+    def __init__(self, *others: Any, **values: Any) -> None:
+        super().__init__(*others, **values)
+        self._origins: dict[Any, _Origin | None] = {}
+        """None: the key's value was replaced."""
+
+    def __getitem__(self, key: Any) -> Any:
+        value = super().__getitem__(key)
+        origin = self._origins.setdefault(key, _Origin()) if type(value) in _KINDS else None
+        return value if origin is None else tracked(value, origin)
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        origin = self._origins.get(key)
+        if origin is not None and isinstance(value, Tracked) and value.origin is origin:
+            origin.has_sum = True
+        elif type(value) in _KINDS and not value and key not in self:  # as in `if key not in d: d[key] = 0`
+            self._origins[key] = _Origin(value, has_sum=True)
+        else:
+            self._origins[key] = None
+        super().__setitem__(key, untracked(value))
+
+    def get(self, key: Any, default: Any = None, /) -> Any:
+        """See `dict.get`."""
+        if key in self:
+            return self[key]
+        if type(default) in _KINDS:
+            self._origins[key] = _Origin(default)
+            return tracked(default, self._origins[key])
+        return tracking_default(default)
+
+    def setdefault(self, key: Any, default: Any = None, /) -> Any:
+        """See `dict.setdefault`."""
+        if key not in self:
+            self[key] = self.get(key, default)
+        return self[key]
+
+    def update(self, *others: Any, **values: Any) -> None:
+        """See `dict.update`."""
+        for key, value in dict(*others, **values).items():
+            self[key] = value
+
+    def __ior__(self, other: Any) -> Self:  # type: ignore[override,misc]
+        self.update(other)
+        return self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (), None, None, iter(self.items())  # so copies and pickles are plain
+
+
+Sums = dict[Any, Any]
+"""Where a value has numbers that were only added to, by keys and positions. Each entry is the `Sums` of that
+part, or for a number its default; None: it had none.
+"""
+
+
+def tracking_default(default: Any) -> Any:
+    """Return the value to use for a missing one. An empty dict is replaced by one that tracks its numbers."""
+    return TrackedDict() if type(default) is dict and not default else default
+
+
+def tracking(value: Any) -> Any:
+    """Return a decoded value with a `TrackedDict` for each dict. Its lists are changed in place."""
+    top = [value]
+    containers: list[Any] = [top]
+    while containers:
+        container = containers.pop()
+        for key, part in _parts(container):
+            if type(part) is dict:
+                containers.append(TrackedDict(part))
+                store: Any = list.__setitem__ if type(container) is list else dict.__setitem__
+                store(container, key, containers[-1])
+            elif type(part) is list:
+                containers.append(part)
+    return top[0]
+
+
+def sums_in(value: Any) -> Sums:
+    """Return the `Sums` of a value that doesn't hold itself."""
+    sums: Sums = {}
+    for key, part in _parts(value):
+        if isinstance(part, dict | list):
+            if below := sums_in(part):
+                sums[key] = below
+        elif type(value) is TrackedDict and (origin := value._origins.get(key)) and origin.has_sum:
+            sums[key] = origin.default
+    return sums
+
+
+def start_over(value: Any) -> None:
+    """Note that a value was saved: each number is now a start, even one that was new or replaced."""
+    parts = [value]
+    seen: set[int] = set()  # since the save began, it may have come to hold itself
+    while parts:
+        part = parts.pop()
+        if id(part) in seen:
+            continue
+        seen.add(id(part))
+        parts += [each for _, each in _parts(part) if isinstance(each, dict | list)]
+        if type(part) is TrackedDict:
+            part._origins = {key: origin for key, origin in part._origins.items() if origin is not None}
+            for origin in filter(None, part._origins.values()):
+                origin.default = None
+
+
+def _parts(value: Any) -> Iterable[tuple[Any, Any]]:
+    if isinstance(value, dict):
+        return value.items()
+    return enumerate(value) if isinstance(value, list) else ()

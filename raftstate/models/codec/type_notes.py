@@ -28,6 +28,7 @@ from raftstate.models.codec.fields import fields, is_record, saved_form
 from raftstate.models.codec.hints import bare_name, is_named_tuple
 from raftstate.models.codec.plain import DIRECT, is_plain, is_saved_alike, try_encode
 from raftstate.models.codec.pydantic_models import is_model, values_of
+from raftstate.models.codec.tracked_numbers import TrackedDict
 
 _CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 _ALL = None
@@ -169,7 +170,7 @@ def overlay(kept: Note, own: Note) -> Note:
 
 def note_of(value: Any, saved: Any) -> Note | None:
     """Return the note of a value whose plain form is `saved`. None: the plain form loses nothing."""
-    kind = type(value)
+    kind = dict if type(value) is TrackedDict else type(value)
     if kind in DIRECT:
         return None if kind is type(saved) and (value == saved or value != value) else UNKNOWN  # != for NaN
     if kind in (dict, list) and is_plain(value) and value == saved:

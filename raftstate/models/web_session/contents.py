@@ -4,12 +4,13 @@ A value that was *changed* has a start: what the request read, or the default th
 another request has saved the key meanwhile, the change since the start is applied to that value. A value that
 was *replaced* has no start, and overwrites. So `session["n"] += 1` adds up, and `session["n"] = 7` does not.
 
-    changed value        with the other request's value
-    a number             our difference is added to it
-    a list               if one side has only appended or only removed, that is done to the other's list
-    a dict               each key is merged by itself
-    a number in a dict   ours wins: only `session[key]` can tell `+=` from `=`
-    another type         ours wins, also if the two types differ
+    changed value   with the other request's value
+    a number        our difference is added to it, also in a dict at any depth (see `tracked_numbers`)
+    a list          if one side has only appended or only removed, that is done to the other's list
+    a dict          each key is merged by itself
+    another type    ours wins, also if the two types differ
+
+A list's items have no names. So a sum in an item goes to the item of their list that is the same otherwise.
 """
 
 from __future__ import annotations
@@ -23,7 +24,17 @@ from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models.codec import codec
 from raftstate.models.codec.diff import additions, is_number, same
 from raftstate.models.codec.subclasses import key_as_text, without_subclasses
-from raftstate.models.codec.tracked_numbers import Tracked, tracked, untracked
+from raftstate.models.codec.tracked_numbers import (
+    Sums,
+    Tracked,
+    TrackedDict,
+    start_over,
+    sums_in,
+    tracked,
+    tracking,
+    tracking_default,
+    untracked,
+)
 
 KEY_BYTES_MAX = 400
 """With this many, as `key_bytes` counts them, the key of a row is short enough."""
@@ -43,12 +54,13 @@ class _Start:
 
 class Write(NamedTuple):
     """A request's new value of a key. `raw` None: deleted. `start` None: it overwrites. `is_new`: the start
-    is a default.
+    is a default. `sums`: the numbers inside it that add up.
     """
 
     raw: bytes | None
     start: bytes | None = None
     is_new: bool = False
+    sums: Sums | None = None
 
     def apply_to(self, theirs: bytes | None) -> bytes | None:
         """Return what to store if the key now has this value; None: it does not exist."""
@@ -61,12 +73,11 @@ class Write(NamedTuple):
         start = codec.decode(self.start)
         ours = codec.decode(self.raw)
         other = _MISSING if theirs is None else codec.decode(theirs)
-        if is_number(start) and is_number(ours) and (is_number(other) or theirs is None):
-            return codec.encode((0 if theirs is None else other) + (ours - start), "session")
-        return codec.encode(_merge(start, ours, other), "session")
+        merged = _add(start, ours, other) if is_number(ours) else _merge(start, ours, other, self.sums or {})
+        return codec.encode(merged, "session")
 
 
-def _merge(start: Any, ours: Any, theirs: Any) -> Any:
+def _merge(start: Any, ours: Any, theirs: Any, sums: Sums) -> Any:
     """Apply our change to their value. What they have deleted does not come back."""
     if same(ours, start):
         return theirs
@@ -77,11 +88,60 @@ def _merge(start: Any, ours: Any, theirs: Any) -> Any:
     if type(start) is not kind or type(theirs) is not kind:
         return ours
     if kind is list:
+        # An item that we have added to is merged first, in all three lists. Then it counts as unchanged.
+        for at, item_sums in sums.items():
+            old_at, their_at = (_find(side, ours, at, item_sums) for side in (start, theirs))
+            if old_at is not None and their_at is not None:
+                item = _merge(start[old_at], ours[at], theirs[their_at], item_sums)
+                start[old_at] = ours[at] = theirs[their_at] = item
         return _merge_lists(start, ours, theirs)
     merged = {}
     for key in theirs | ours:  # a comprehension would take a second call for each level; see `nesting`
-        merged[key] = _merge(*(side.get(key, _MISSING) for side in (start, ours, theirs)))
+        old, our_part, their_part = (side.get(key, _MISSING) for side in (start, ours, theirs))
+        below = sums.get(key, {})
+        if type(below) is dict:
+            merged[key] = _merge(old, our_part, their_part, below)
+        elif below is None:
+            merged[key] = _add(old, our_part, their_part)
+        elif old is _MISSING and their_part is not _MISSING:  # we have begun with a default
+            merged[key] = _add(below, our_part, their_part)
+        else:  # nobody else has made the number, or we have deleted it and begun anew
+            merged[key] = our_part
     return {key: value for key, value in merged.items() if value is not _MISSING}
+
+
+def _add(start: Any, ours: Any, theirs: Any) -> Any:
+    """Add our difference to their number. If they have deleted it, that counts as 0."""
+    if same(ours, start):
+        return theirs
+    other = 0 if theirs is _MISSING else theirs
+    return other + (ours - start) if all(map(is_number, (start, ours, other))) else ours
+
+
+def _find(items: list[Any], ours: list[Any], at: int, sums: Sums) -> int | None:
+    """Return where a list has our item, which may differ only in its sums. None: nowhere, or it's unclear."""
+    if at >= len(ours):
+        return None  # the session's serializer has changed the list
+    if len(items) == len(ours) and _is_alike(items[at], ours[at], sums):
+        return at
+    found = [place for place, item in enumerate(items) if _is_alike(item, ours[at], sums)]
+    is_unique = len(found) == 1 == sum(_is_alike(item, ours[at], sums) for item in ours)
+    return found[0] if is_unique else None
+
+
+def _is_alike(one: Any, other: Any, sums: Sums) -> bool:
+    """Return whether two values are the same, apart from these sums."""
+    if not sums:
+        return same(one, other)
+    if type(one) is not type(other) or type(one) not in (dict, list):
+        return False
+    if type(one) is list:
+        one, other = dict(enumerate(one)), dict(enumerate(other))
+    for key in one | other:
+        below = sums.get(key, {})
+        if type(below) is dict and not _is_alike(one.get(key, _MISSING), other.get(key, _MISSING), below):
+            return False
+    return True
 
 
 def _merge_lists(start: list[Any], ours: list[Any], theirs: list[Any]) -> list[Any]:
@@ -157,6 +217,7 @@ class Contents(dict[str, Any]):
         self._check_open()
         if key in self:
             return self[key]
+        default = tracking_default(default)
         # Such a default is a start, as in `session["n"] = session.get("n", 0) + 1`.
         start = self._begin_with(key, default) if is_number(default) or _is_empty(default) else None
         return default if start is None else tracked(default, start)
@@ -164,6 +225,7 @@ class Contents(dict[str, Any]):
     def setdefault(self, key: str, default: Any = None, /) -> Any:
         """See `dict.setdefault`."""
         if key not in self:
+            default = tracking_default(default)
             self[key] = default
             self._begin_with(key, untracked(default))
         return self[key]
@@ -197,7 +259,7 @@ class Contents(dict[str, Any]):
 
     def _fill(self, rows: dict[str, bytes]) -> None:
         """Replace everything by stored values."""
-        values = {key: codec.decode(raw) for key, raw in rows.items()}
+        values = {key: tracking(codec.decode(raw)) for key, raw in rows.items()}
         super().clear()
         super().update(values)
         self._starts = {key: _Start(raw, values[key]) for key, raw in rows.items()}
@@ -223,7 +285,8 @@ class Contents(dict[str, Any]):
             if super().get(key, _MISSING) is not value:  # `session[1] = x` has replaced the key "1"
                 start = None
             if raw != self._saved.get(key):
-                writes[key] = Write(raw, start.raw if start else None, key not in self._saved)
+                is_new = key not in self._saved
+                writes[key] = Write(raw, start.raw, is_new, sums_in(value)) if start else Write(raw)
         return writes
 
     def _note_saved(self, writes: dict[str, Write]) -> None:
@@ -235,6 +298,7 @@ class Contents(dict[str, Any]):
             else:
                 self._saved[key] = write.raw
                 self._starts[key] = _Start(write.raw, super().get(key))
+                start_over(super().get(key))
 
 
 def not_open() -> FailedPreconditionError:
@@ -259,7 +323,7 @@ def _comes_from(value: Any, start: _Start) -> bool:
 
 
 def _is_empty(value: Any) -> bool:
-    return type(value) in (list, dict, int, float) and not value
+    return type(value) in (list, dict, TrackedDict, int, float) and not value
 
 
 def key_bytes(key: str) -> int:

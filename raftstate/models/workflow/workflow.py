@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import builtins
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
@@ -30,7 +30,7 @@ from raftstate.models.base.change import Change, commit_all
 from raftstate.models.base.filters import Period, wanted_metadata
 from raftstate.models.base.follow import AsyncFollower
 from raftstate.models.base.store import Store, Timeout, clocks_of
-from raftstate.models.codec.diff import Difference, Undecided, differences, merge
+from raftstate.models.codec.diff import Difference, Pattern, Undecided, differences, merge
 from raftstate.models.workflow.checkpoints import Checkpoint, is_checkpoint_id
 from raftstate.models.workflow.deletion import delete_workflow
 from raftstate.models.workflow.expiry import WorkflowExpiry, owned_workflow
@@ -39,6 +39,7 @@ from raftstate.models.workflow.keys import claim_key
 from raftstate.models.workflow.lists import checkpoints, find
 from raftstate.models.workflow.migrations import state_in
 from raftstate.models.workflow.owner import WorkflowOwner
+from raftstate.models.workflow.patterns import check_patterns, saved_sets
 from raftstate.models.workflow.payments import lives
 from raftstate.models.workflow.payments.followed import followed_errors, put_error
 from raftstate.models.workflow.pruning import prune
@@ -288,21 +289,30 @@ class AsyncWorkflow(StateCalls):
         *,
         id: str | None = None,
         combine: bool = True,
+        counters: Iterable[str | Pattern] = (),
+        sets: Iterable[str | Pattern] = (),
         timeout: Timeout = None,
     ) -> Merged:
         """Return the newest state merged with changes made elsewhere. Nothing is saved.
 
-        Items that both sides have appended to a list are joined, and changes of a number are added up. Other
-        parts that both have changed differently stay as they are here, and are reported as `undecided`.
+        Items that both sides have appended to a list are joined, different changes of a number are added up,
+        and a set gets the additions and removals of both. Other parts that both have changed differently stay
+        as they are here, and are reported as `undecided`.
 
-        Equal changes count once. Use `combine=False` for ids and times, or if you have merged this fork
-        before.
+        So is a number that both have changed alike, unless `counters` names it: both may have set it, or both
+        may have added to it. Other equal changes count once.
+
+        Use `combine=False` for ids and times. If you have merged this fork before, also name no `counters`.
 
         Args:
             other: a workflow forked from this one, or the one that this was forked from; None: this workflow,
                 if two writers have saved concurrently.
             id: the other checkpoint's id; None: the newest of `other`.
-            combine: False: such lists and numbers are undecided, too.
+            combine: False: such lists and numbers are undecided, too, apart from `counters` and sets.
+            counters: where all changes of a number add up; a new one counts from 0. Each is a key of the
+                state, or a path such as `("agents", ..., "calls")`, in which `...` is any key. It covers all
+                numbers below it.
+            sets: the keys or paths of lists to merge as sets. Fields that were saved as sets need no entry.
             timeout: seconds for each request to the store.
 
         Raises:
@@ -312,6 +322,8 @@ class AsyncWorkflow(StateCalls):
         """
         if other is None and id is None:
             raise InvalidArgumentError("name the workflow, or the id of the checkpoint, to merge", field="id")
+        counter_paths = check_patterns(counters, "counters")
+        set_paths = check_patterns(sets, "sets")
         their_rows = self._rows if other is None else CheckpointRows(self._store, other)
         ours = CheckpointRef(self._rows, await self._id_of(Choice(), timeout))
         await WorkflowOwner(self._store, their_rows.workflow, self._expiry.owner.given).check(timeout)
@@ -320,7 +332,8 @@ class AsyncWorkflow(StateCalls):
         base = await common_ancestor(ours, theirs, timeout)
         sides = [await place.rows.load(place.id, timeout) for place in (ours, theirs)]
         base_state, our_state, their_state = (state_in(each, self._migrations) for each in (base, *sides))
-        state, undecided = merge(base_state, our_state, their_state, combine)
+        set_paths += [path for side in sides for path in saved_sets(side.state)]
+        state, undecided = merge(base_state, our_state, their_state, combine, counter_paths, set_paths)
         return Merged(state, tuple(undecided))
 
     def _open(self, name: str, store: Store | None = None, owner: str | None = None) -> AsyncWorkflow:

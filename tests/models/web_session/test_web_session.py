@@ -10,6 +10,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
+import msgspec
 import pytest
 
 import raftstate
@@ -213,6 +214,20 @@ async def test_a_new_session_whose_answer_was_lost_is_not_saved_twice(in_memory:
         ({}, "if s.get('id', 0) != 7: s['id'] = 7", "", {"id": 7}),
         ({"id": 5, "next": 6}, "s['id'] = s['next'] + 1", "", {"id": 7, "next": 6}),
         ({"user": {"id": 5}}, "s['user']['id'] = 7", "", {"user": {"id": 7}}),
+        ({"d": {"n": 5}}, "if s['d']['n'] != 7: s['d']['n'] = 7", "", {"d": {"n": 7}}),
+        ({"d": {"n": 5, "m": 1}}, "s['d']['n'] = s['d']['m'] + 1", "", {"d": {"n": 2, "m": 1}}),
+        ({"d": {"n": 5}}, "s['d'].update(n=s['d']['n'] + 1)", "", {"d": {"n": 7}}),
+        ({"d": {"n": 5}}, "s['d']['n'] += 3", "s['d'].clear(); s['d'].setdefault('n', 1)", {"d": {"n": 1}}),
+        ({"d": {}}, "if 'n' not in s['d']: s['d']['n'] = 0\ns['d']['n'] += 1", "", {"d": {"n": 2}}),
+        ({}, "d = s.get('d', {}); d['n'] = d.get('n', 0) + 1; s['d'] = d", "", {"d": {"n": 2}}),
+        ({"l": [{"n": 1}, {"n": 1}]}, "s['l'][1]['n'] += 1", "", {"l": [{"n": 1}, {"n": 3}]}),
+        ({"l": [{"n": 1}]}, "s['l'] = s['l'] + [0]", "", {"l": [{"n": 1}, 0, 0]}),
+        (
+            {"l": [{"id": 1, "n": 1}, {"id": 2, "n": 1}]},
+            "del s['l'][0]; s['l'][0]['n'] += 1",
+            "item = s['l'][1]; item['n'] += item['id']",
+            {"l": [{"id": 2, "n": 4}]},
+        ),
         ({}, "s.setdefault('l', []).append(1)", "", {"l": [1, 1]}),
         ({}, "s['l'] = s.get('l', []) + [1]", "", {"l": [1, 1]}),
         ({}, "l = s.get('l', []); l.append(1); s['l'] = l", "", {"l": [1, 1]}),
@@ -252,8 +267,9 @@ async def test_changes_are_merged_at_the_limit_of_nesting(in_memory: Store) -> N
         while core:
             core = core["a"]
         core[name] = 1
+        core["n"] = core.get("n", 0) + 1
         assert await session.save()
-    assert (await opened(in_memory, id))["a"] == deep({"x": 1, "y": 1})
+    assert (await opened(in_memory, id))["a"] == deep({"x": 1, "y": 1, "n": 2})
 
 
 async def test_a_second_save_adds_only_what_is_new(in_memory: Store) -> None:
@@ -290,6 +306,18 @@ async def test_numbers_and_sessions_pass_for_plain_ones(in_memory: Store) -> Non
     assert codec.encode({n: [n, x]}) == codec.encode({7: [7, 0.5]})
     assert [type(pickle.loads(pickle.dumps(each))) for each in (n, x, session)] == [int, float, dict]
     assert copy.deepcopy(session) == json.loads(json.dumps(session)) == {"n": 7, "x": 0.5, "yes": True}
+
+
+async def test_a_session_s_dicts_pass_for_plain_ones(in_memory: Store) -> None:
+    plain = {"n": 7, "l": [{"x": 0.5}]}
+    value = (await opened(in_memory, await stored(in_memory, {"d": plain})))["d"]
+    value["n"] += 0
+    assert (repr(value), json.dumps(value)) == (repr(plain), json.dumps(plain))
+    assert msgspec.json.encode(value) == msgspec.json.encode(plain)
+    assert codec.encode(value, is_typed=True) == codec.encode(plain)
+    assert codec.add_notes(value, codec.encode(value)) == codec.encode(plain)
+    for copied in pickle.loads(pickle.dumps(value)), copy.deepcopy(value):
+        assert (copied, type(copied), type(copied["l"][0]), type(copied["n"])) == (plain, dict, dict, int)
 
 
 async def test_a_request_writes_only_the_keys_that_it_has_changed(in_memory: Store) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -48,7 +49,9 @@ def test_differences_names_each_changed_part(old: object, new: object, told: lis
     [
         ({"a": 1, "b": 1}, {"a": 2, "b": 1}, {"a": 1, "b": 2}, {"a": 2, "b": 2}, []),
         ({"a": 1, "b": 1}, {"b": 1}, {"a": 1, "b": 1, "c": 3}, {"b": 1, "c": 3}, []),
-        ({"a": 1}, {"a": 2}, {"a": 2}, {"a": 2}, []),
+        ({"a": 1}, {"a": 2}, {"a": 2}, {"a": 2}, ["a: 1 became 2 here and 2 there"]),
+        ({}, {"a": {"b": 2}}, {"a": {"b": 2}}, {"a": {"b": 2}}, ["a.b: None became 2 here and 2 there"]),
+        ({"a": "x", "b": False}, *[{"a": "y", "b": True}] * 3, []),
         ({"a": [1, 2]}, {"a": [0, 2]}, {"a": [1, 3]}, {"a": [0, 3]}, []),
         ({"a": 1}, {"a": 2}, {"a": 3}, {"a": 4}, []),
         ({"a": 10}, {"a": 9.5}, {"a": 12}, {"a": 11.5}, []),
@@ -154,3 +157,25 @@ def test_a_fork_repeats_the_steps_after_its_checkpoint(url: str) -> None:
         assert [str(each) for each in store.workflow("f").diff(store.workflow("f").list()[-1].id)] == [
             "~ state: 'a' -> 'b'"
         ]
+
+
+@dataclass
+class Progress:
+    tokens: int
+    seen: dict[str, set[int]]
+
+
+async def test_a_merge_adds_up_counters_and_knows_the_sets_of_a_class() -> None:
+    store = MemoryStore()
+    workflow, fork = AsyncWorkflow(store, "w"), AsyncWorkflow(store, "f")
+    await workflow.checkpoint(Progress(1_000, {"ids": {5}}))
+    await workflow.fork("f")
+    await fork.restore()
+    await workflow.checkpoint(Progress(1_100, {"ids": {6}}))
+    await fork.checkpoint(Progress(1_100, {"ids": {7}}))
+    assert [each.path for each in (await workflow.merge("f")).undecided] == [("tokens",)]
+    merged = await workflow.merge("f", counters=["tokens"])
+    assert merged == Merged({"tokens": 1_200, "seen": {"ids": [6, 7]}}, ())
+    for wrong in "tokens", [["tokens"]], [(1.5,)], None:
+        with pytest.raises(InvalidArgumentError, match="counters must be a list of keys or paths"):
+            await workflow.merge("f", counters=wrong)
