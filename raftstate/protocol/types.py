@@ -404,6 +404,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     refuses all clients), "no_reads", "no_space" (as the leader, it refuses writes), "little_space" (only puts
     and new leases) or "other".
 
+    `recent_txns`: the transactions of all clients in the last 30 to 60 seconds. `recent_failed_txns`: those
+    in which a compare has failed. `contended_key`: the key where most did, if your user may read it, and
+    `contended_key_failures`: at least how many.
+
     `restricted`: your user may not see the details, so most numbers are 0. `user` and `rights`: who you are
     to this node, and what you may do. Both are empty while the cluster is open.
     """
@@ -475,3 +479,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     restricted: bool = False
     user: str = ""
     rights: tuple[RightStatus, ...] = ()
+    recent_txns: int = 0
+    recent_failed_txns: int = 0
+    contended_key: bytes = b""
+    contended_key_failures: int = 0

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from raftstate._connect import connect
 from raftstate._util.shell import command
-from raftstate.admin.doctor import access, clocks, jobs, postgres, progress, sqlite
+from raftstate.admin.doctor import access, clocks, contention, jobs, postgres, progress, sqlite
 from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed, note, ok, warning
 from raftstate.admin.looking import allow_making, missing_store
 from raftstate.admin.spare_voters import spare_voters
@@ -247,6 +247,7 @@ def judge(answers: Look) -> Iterator[Finding]:
     yield _judge_alarms(nodes_up)
     yield _judge_digests(nodes_up)
     yield from _judge_disks(nodes_up)
+    yield contention.judge(nodes_up)
     with_limits = [node for node in nodes_up if node.clients_max]
     if with_limits:
         yield judge_clients(with_limits)

@@ -161,6 +161,7 @@ def _node_fields(node: NodeStatus, commit: int, lag_ms: float | None) -> dict[st
     del fields["error"]
     for key in _HEX_FIELDS:
         fields[key] = f"{getattr(node, key):016x}"
+    fields["contended_key"] = node.contended_key.decode(errors="backslashreplace")
     fields["rights"] = [str(right) for right in node.rights]
     fields["lag"] = max(0, commit - node.applied_index)
     fields["visibility_lag_ms"] = lag_ms

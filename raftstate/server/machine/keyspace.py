@@ -131,6 +131,12 @@ class Keyspace:
         """The checksums of changes that the digest does not cover yet."""
         self.renewals = 0
         """How many leases the current entry has renewed."""
+        self.txns = 0
+        """How many transactions have run. Like the next two, this is only for `contention`."""
+        self.failed_keys: list[bytes] = []
+        """`failed_compare` of each transaction whose compares have failed."""
+        self.failed_compare = b""
+        """The key of the last compare that did not hold."""
         self._guards_wrapped_keys = False
         self.requires_needs = False
         """Whether the store was encrypted when the batch began, so that each put must need a key."""

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from raftstate.pb.v1 import cluster_pb2
-from raftstate.server.machine.users import Rights
+from raftstate.server.machine.users import READ, Need, Rights
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.members.change_rules import check_request
 from raftstate.server.node.peers.messages import (
@@ -83,6 +83,12 @@ class ClusterHandlers:
         if rights is not None:
             for each in (message, *message.peers[:]):
                 _apply_rights(each, rights)
+        if message.recent_failed_txns:
+            # Only the node that has checked the caller's rights names a key, so peers don't get it.
+            key, failures = self._service.contention.hottest()
+            if rights is None or rights.allow(Need(READ, key, key + b"\0")):
+                message.contended_key = key
+                message.contended_key_failures = failures
         return message
 
     def _present_status(self) -> cluster_pb2.StatusResponse:

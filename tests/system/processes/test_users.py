@@ -100,6 +100,35 @@ DENIED: dict[str, Callable[[raftstate.Client], object]] = {
 }
 
 
+def test_a_semaphore_needs_only_the_right_to_its_prefix(closed: tuple[LocalCluster, str, str]) -> None:
+    cluster, _, bob = closed
+    with raftstate.connect(cluster.endpoints[0], token=bob, timeout=TIMEOUT_S) as client:
+        semaphore = client.semaphore("jobs/slots", 2)
+        with semaphore, semaphore, pytest.raises(raftstate.WaitTimeoutError):
+            semaphore.acquire(timeout=0.3)
+
+
+def test_only_an_operator_who_may_read_a_contended_key_is_told_its_name(
+    closed: tuple[LocalCluster, str, str],
+) -> None:
+    cluster, admin, bob = closed
+    endpoint = cluster.endpoints[0]
+    with owner(cluster) as client:
+        client.set_role("ops", ["status"])
+        ops = client.add_user("ops", ["ops"])
+        for _ in range(3):
+            client.txn().when(raftstate.where("jobs/hot").exists()).commit()
+        client.get("jobs/hot", consistency="linearizable")
+        seen = []
+        for token in admin, ops, bob:
+            with raftstate.connect(endpoint, token=token, timeout=TIMEOUT_S) as user:
+                [status] = user.status(endpoint)
+                seen.append((status.recent_failed_txns >= 3, status.contended_key))
+        client.remove_user("ops")
+        client.remove_role("ops")
+    assert seen == [(True, b"jobs/hot"), (True, b""), (False, b"")]
+
+
 def test_every_node_allows_and_refuses_the_same_calls(closed: tuple[LocalCluster, str, str]) -> None:
     cluster, _, bob = closed
     for endpoint in cluster.endpoints:

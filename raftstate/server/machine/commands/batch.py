@@ -38,7 +38,7 @@ from raftstate.server.machine.limits import (
 )
 from raftstate.server.machine.rows.hot_rows import StoredAnswers
 from raftstate.server.machine.sessions import Results, Session, without_pairs
-from raftstate.server.machine.types import Answer, BatchResult, Code, Fault, LeaseDone
+from raftstate.server.machine.types import Answer, BatchResult, Code, Fault, LeaseDone, TxnDone
 
 CANCELLED = Fault(
     Code.CANCELLED, "the client gave this serial up before it was run; it never will be", "serial"
@@ -264,7 +264,7 @@ def _run(keyspace: Keyspace, at: LogPosition, command: Command, simple: SimpleTx
     """Run any other command. `simple`: the same command, if it is a simple transaction."""
     txn_done = None if simple is None else run_simple(keyspace, simple)
     if txn_done is not None:
-        return Answer(command.serial, keyspace.revision, txn=txn_done)
+        return _answer_txn(keyspace, command.serial, txn_done)
     operation = command.WhichOneof("op")
     done: Answer | Fault
     match operation:
@@ -272,7 +272,7 @@ def _run(keyspace: Keyspace, at: LogPosition, command: Command, simple: SimpleTx
             done = _delete(keyspace, command.serial, command.delete)
         case "txn":
             txn = run_txn(keyspace, command.txn)
-            done = txn if isinstance(txn, Fault) else Answer(command.serial, keyspace.revision, txn=txn)
+            done = txn if isinstance(txn, Fault) else _answer_txn(keyspace, command.serial, txn)
         case "compact":
             done = compact(keyspace, command.compact.revision) or Answer(command.serial, keyspace.revision)
         case "raise_revision":
@@ -285,6 +285,13 @@ def _run(keyspace: Keyspace, at: LogPosition, command: Command, simple: SimpleTx
         case _:
             raise InvariantError(f"the operation {operation} passed its check, and nothing runs it")
     return Answer(command.serial, keyspace.revision, done) if isinstance(done, Fault) else done
+
+
+def _answer_txn(keyspace: Keyspace, serial: int, done: TxnDone) -> Answer:
+    keyspace.txns += 1
+    if not done.succeeded:
+        keyspace.failed_keys.append(keyspace.failed_compare)
+    return Answer(serial, keyspace.revision, txn=done)
 
 
 def _delete(keyspace: Keyspace, serial: int, command: DeleteCommand) -> Answer | Fault:

@@ -109,6 +109,7 @@ class _Run:
             else:
                 found = [(key, self.step.find(key) or NEVER)]
             if not self._holds(compare, found or [(key, NEVER)]):
+                self._keyspace.failed_compare = key
                 return False
         return True
 
