@@ -304,8 +304,7 @@ async def test_a_handover_in_a_long_queue_reads_only_its_head(url, connect_optio
         assert sizes == [1, 2, 3, 4, 5, 6, 7, 6]
 
 
-async def test_a_semaphore_gives_each_free_place_to_the_next_waiter(url, connect_options, monkeypatch):
-    monkeypatch.setattr(lock_queue, "LONG_QUEUE", 1)
+async def test_a_semaphore_gives_each_free_place_to_the_next_waiter(url, connect_options):
     async with raftstate.connect_async(url, **connect_options) as store:
         semaphore = store.semaphore("s", 2, ttl=600)
         stays, leaves = await semaphore.acquire(), await semaphore.acquire()

@@ -9,13 +9,13 @@ Lease ids are random, so a contender reads the queue's keys once to find the one
 gone from a long queue, the contender reads only the oldest keys.
 
 In a semaphore, the oldest `limit` keys have a turn, and they may go in any order. A contender can't get one
-while `limit` of the keys before it remain. So it watches the nearest `2 * limit - 1`, and reads the queue
-again when fewer than `limit` of those are left. Unless waiters give up, it then has its turn, or the next
-watch covers all keys before it. No waiter depends on another one to wake it, so a dead one blocks only its
-own place. With a limit of 1, all this is the lock.
+while `limit` of the keys before it remain. So it watches up to `2 * limit - 1` of the nearest, and reads the
+queue again when fewer than `limit` of those are left. Unless waiters give up, it then has its turn, or the
+next watch covers all keys before it. No waiter depends on another one to wake it, so a dead one blocks only
+its own place. With a limit of 1, all this is the lock.
 
 A semaphore's keys are `name/<time>-<lease id>-of-<limit>`. The time keeps neighbours in the queue close, so
-that one watch of a short range covers them. A wrong clock only makes that range longer.
+that a watch or a read of a short range covers them. A wrong clock only makes that range longer.
 
 A turn is lost when somebody deletes the key or when its lease ends. A client also treats it as lost when it
 can't be sure any more: when the time to live has passed since it sent the last renewal.
@@ -67,6 +67,8 @@ deletes the key.
 LONG_QUEUE = 100
 """With more contenders than this, it costs less to let the store sort them."""
 HEAD_KEYS = 8
+TAIL_KEYS = 16
+"""A semaphore's contender reads this many keys more than it watches, because others may have joined since."""
 
 LIMIT_MAX = 10_000
 """The most places of a semaphore. Each takes a lease, and each contender reads all their keys."""
@@ -121,11 +123,6 @@ class LockQueue:
         match = _SUFFIX.fullmatch(pair.key, len(self._stem))
         return int(match[1] or 1) if match else 0
 
-    @property
-    def watched_max(self) -> int:
-        """How many of the keys before its own a waiter watches."""
-        return 2 * self.limit - 1
-
     def blockers(self, ahead: Sequence[KeyValue]) -> tuple[Sequence[KeyValue], int]:
         """Return which of the pairs before a contender it waits for, and how many of them may remain.
 
@@ -137,7 +134,9 @@ class LockQueue:
         mistaken = [pair for pair in ahead if not self.has(pair)]
         if mistaken:
             return mistaken, 0
-        return ahead[-self.watched_max :] if len(ahead) >= self.limit else (), self.limit - 1
+        if len(ahead) < self.limit:
+            return (), 0
+        return ahead[-(2 * self.limit - 1) :], self.limit - 1
 
     def _other_limit_error(self, holder: KeyValue) -> FailedPreconditionError:
         theirs = self.limit_of(holder)
@@ -148,22 +147,48 @@ class LockQueue:
             field="limit",
         )
 
-    async def read(self, client: AsyncClient, *, keys_only: bool) -> tuple[list[KeyValue], int]:
-        """Return all contenders' pairs in the order of the queue, and the revision of the read."""
-        scan = client.scan(self.first, self.end, keys_only=keys_only)
+    async def read(
+        self, client: AsyncClient, *, keys_only: bool, end: bytes | None = None
+    ) -> tuple[list[KeyValue], int]:
+        """Return the contenders' pairs in the order of the queue, and the revision of the read.
+
+        `end`: read only the keys below this one.
+        """
+        scan = client.scan(self.first, end or self.end, keys_only=keys_only)
         pairs = [pair async for pair in scan if self.limit_of(pair)]
         return sorted(pairs, key=position), scan.revision or 0
 
-    async def read_up_to(self, client: AsyncClient, key: bytes) -> tuple[list[KeyValue], int]:
-        """Like `read` without values, but it may leave out the pairs behind a key that is near the head."""
-        with contextlib.suppress(ResourceExhaustedError):  # too many keys to sort
-            head_keys = HEAD_KEYS + self.watched_max - 1
-            page = await client.range(
-                self.first, self.end, sort="create", limit=head_keys, keys_only=True, skip_count=True
-            )
-            pairs = sorted((pair for pair in page if self.limit_of(pair)), key=position)
-            if any(pair.key == key for pair in pairs):
-                return pairs, page.revision
+    async def read_on_joining(self, client: AsyncClient, key: bytes) -> tuple[list[KeyValue], int]:
+        """Like `read` without values, but it may leave out lower keys than those that a contender watches."""
+        if self.limit > 1:
+            with contextlib.suppress(ResourceExhaustedError):  # too many keys to sort
+                count = 2 * self.limit + TAIL_KEYS
+                page = await client.range(
+                    self.first, self.end, descending=True, limit=count, keys_only=True, skip_count=True
+                )
+                pairs = sorted((pair for pair in page if self.limit_of(pair)), key=position)
+                must_wait = any(pair.key == key for pair in pairs[self.limit :])
+                if not page.more or (must_wait and all(map(self.has, pairs))):
+                    return pairs, page.revision
+        return await self.read(client, keys_only=True)
+
+    async def read_up_to(
+        self, client: AsyncClient, line: Sequence[bytes], *, is_long: bool
+    ) -> tuple[list[KeyValue], int]:
+        """Like `read` without values, but it may leave out the pairs behind a contender.
+
+        `line`: the keys of an earlier read, up to its own. No contender before it has a higher key.
+        """
+        if self.limit > 1:
+            return await self.read(client, keys_only=True, end=max(line) + b"\x00")
+        if is_long:
+            with contextlib.suppress(ResourceExhaustedError):  # too many keys to sort
+                page = await client.range(
+                    self.first, self.end, sort="create", limit=HEAD_KEYS, keys_only=True, skip_count=True
+                )
+                pairs = sorted((pair for pair in page if self.limit_of(pair)), key=position)
+                if any(pair.key == line[-1] for pair in pairs):
+                    return pairs, page.revision
         return await self.read(client, keys_only=True)
 
 
@@ -292,19 +317,21 @@ class Turn:
 
     async def _until_turn(self, deletions: Deletions, deadline: Deadline, at_once: bool) -> None:
         is_long = False
+        line: list[bytes] = []
         while True:
             try:
-                if is_long:
-                    pairs, revision = await self._queue.read_up_to(self._client, self.key)
+                if line:
+                    pairs, revision = await self._queue.read_up_to(self._client, line, is_long=is_long)
                 else:
-                    pairs, revision = await self._queue.read(self._client, keys_only=True)
+                    pairs, revision = await self._queue.read_on_joining(self._client, self.key)
                     is_long = len(pairs) > LONG_QUEUE
             except (*RETRYABLE, OutOfRangeError):
                 continue  # retry as long as the lease lives
             places = [pair.key for pair in pairs if pair.create_revision <= self.token]
             if self.key not in places:
                 raise self._error("its key was deleted")
-            blockers, may_remain = self._queue.blockers(pairs[: places.index(self.key)])
+            line = places[: places.index(self.key) + 1]
+            blockers, may_remain = self._queue.blockers(pairs[: len(line) - 1])
             if not blockers:
                 return
             self._holder = pairs[0]
@@ -319,9 +346,10 @@ class Turn:
         holder = self._holder
         if holder is None:
             return message
+        if self._queue.limit > 1:
+            return f"{message}: its {self._queue.limit} places are taken"
         key = holder.key.decode(errors="replace")
-        held = "it" if self._queue.limit == 1 else f"the oldest of its {self._queue.limit} places"
-        return f"{message}: lease {holder.lease} holds {held} (key {key!r}, token {holder.create_revision})"
+        return f"{message}: lease {holder.lease} holds it (key {key!r}, token {holder.create_revision})"
 
     # ---- holding the turn
 

@@ -40,7 +40,7 @@ async def test_each_holder_has_a_key_a_lease_and_a_token(node, store):
             (other.key, other.token),
         ]
         assert one.key.endswith(b"-%016x-of-2" % pairs[0].lease)
-        with pytest.raises(WaitTimeoutError, match=r"'s' was not free: lease \d+ holds the oldest of its 2"):
+        with pytest.raises(WaitTimeoutError, match="'s' was not free: its 2 places are taken"):
             await semaphore.acquire()
     assert (node.keys(), node.machine.lease_count) == ([], 0)
 
@@ -59,7 +59,7 @@ async def test_the_oldest_contenders_hold_the_places_whoever_leaves(
     rng = random.Random(limit)
     if is_clock_wrong:
         monkeypatch.setattr(lock_queue, "time", SimpleNamespace(time_ns=lambda: rng.getrandbits(63)))
-    monkeypatch.setattr(lock_queue, "LONG_QUEUE", 12)
+    monkeypatch.setattr(lock_queue, "TAIL_KEYS", 2)
     semaphore = store.semaphore("s", limit, ttl=600)
     line = await line_up(node, semaphore, 30)
     while line:
@@ -139,7 +139,7 @@ async def test_a_hold_takes_a_bounded_number_of_requests_and_events(node, store,
     writes = sum(len(batch.commands) for batch in node.batches)
     watches = sum(len(stream.creates) for stream in node.watch_streams)
     assert writes <= 3 * waiters + 1
-    assert len(node.reads) <= 3 * waiters
+    assert len(node.reads) <= 4 * waiters
     assert watches <= 3 * waiters
     assert next(events) <= 2 * 8 * waiters
 
