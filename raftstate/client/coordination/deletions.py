@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from raftstate.errors import DeadlineError, NoLeaderError, OutOfRangeError, ResourceExhaustedError
 from raftstate.protocol.types import KeyValue
@@ -31,7 +31,7 @@ class Deletions:
     def __init__(self, client: AsyncClient, watches: asyncio.Semaphore) -> None:
         self._client = client
         self._watches = watches
-        self._permit: asyncio.Future[bool] | None = None
+        self._permit: asyncio.Future[Any] | None = None
 
     async def wait(self, pairs: Sequence[KeyValue], revision: int, may_remain: int = 0) -> None:
         """Wait until at most `may_remain` of these pairs are left. They existed at `revision`."""
