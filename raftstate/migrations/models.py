@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftstate.migrations.conversations import delete_left_notes, migrate_conversations
+from raftstate.migrations.files import migrate_files
 from raftstate.migrations.jobs import migrate_jobs
 from raftstate.migrations.langgraph_items import migrate_items
 from raftstate.migrations.langgraph_markers import migrate_markers
@@ -17,12 +18,17 @@ async def migrate_models(store: Store, timeout: Timeout) -> None:
     await refuse_missing_keys(store, timeout)
     await migrate_jobs(store, timeout)
     await migrate_conversations(store, timeout)
+    await migrate_files(store, timeout)
     await migrate_markers(store, timeout)
     await migrate_items(store, timeout)
 
 
 async def delete_left_copies(store: Store, timeout: Timeout) -> None:
-    """Run the migrations that remove stale rows with owners' data. Raises as `migrate_models`."""
+    """Run the migrations that remove stale rows with owners' data, or by which a `forget` finds things.
+
+    Raises as `migrate_models`.
+    """
     await refuse_missing_keys(store, timeout)
     await migrate_jobs(store, timeout, is_thorough=False)
     await delete_left_notes(store, timeout)
+    await migrate_files(store, timeout)

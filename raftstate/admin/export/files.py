@@ -38,8 +38,9 @@ class FileLine(ThingLine, frozen=True, kw_only=True, tag="file"):
     @classmethod
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
         """See `ThingLine.export`."""
-        files = Files(store, None, wanted.owner)
-        async for name in named(wanted, (each.name async for each in files.listed(""))):
+        files = Files(store, None)  # an owner's list may be late, and an export must not be
+        names = (each.name async for each in files.listed("") if wanted.owner in (None, each.owner))
+        async for name in named(wanted, names):
             head = await files.heads.get(name)
             if head is None or wanted.owner not in (None, head.owner):
                 continue

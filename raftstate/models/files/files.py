@@ -1,13 +1,17 @@
 """Reads and writes the rows of files. `objects` has the open files that programs use.
 
-    ("file", "record", name)            the head: which content the file has, and its size
-    ("file", "name", start, name)       lists files by the start of their names
-    ("file", "until", deadline, name)   lists files with a `keep`
-    ("file", "piece" | "note", ...)     the contents; see `base.chunks`
+    ("file", "record", name)               the head: which content the file has, and its size
+    ("file", "name", start, name)          lists files by the start of their names
+    ("file", "owner", owner, start, name)  the same for each owner, and for None
+    ("file", "until", deadline, name)      lists files with a `keep`
+    ("file", "piece" | "note", ...)        the contents; see `base.chunks`
 
 A *content* is a sequence of chunks under a random id. Replacing a file writes a new content, and then the
 head. An append writes one chunk and the head in one transaction. Every so often it joins the last small
 chunks, so that a log does not take a row for each line.
+
+A stored file may lack its row in the list by owners, and such a row may have outlived its file, until
+`migrations.files` mends that. So readers use that list only if it has as many rows as there are files.
 """
 
 from __future__ import annotations
@@ -17,20 +21,22 @@ import errno
 import secrets
 from collections.abc import AsyncIterator
 from datetime import datetime
+from functools import partial
 
 import msgspec
 from msgspec.structs import replace
 
-from raftstate.errors import InvalidArgumentError
+from raftstate.errors import InvalidArgumentError, OutOfRangeError
 from raftstate.models.base import records
 from raftstate.models.base.arguments import owner_component, plain_owner
 from raftstate.models.base.change import Change, commit, commit_all
 from raftstate.models.base.chunks import CHUNK_BYTES, ID_BYTES, Chunks, ChunkWriter, clean_up
 from raftstate.models.base.filters import time_of
+from raftstate.models.base.index.trust import was_complete_lately
 from raftstate.models.base.ownership import check_owner, owned, unowned
 from raftstate.models.base.records import ListRow, Record, Records
 from raftstate.models.base.scan import get_with_revision, scan
-from raftstate.models.base.store import Row, Store, Timeout, compare_clocks
+from raftstate.models.base.store import Row, Store, Timeout, compare_clocks, is_moving, refuse_missing_keys
 from raftstate.protocol.operations import Delete
 
 _PLACE = ("file",)
@@ -78,9 +84,18 @@ class FileRecord(Record, frozen=True, kw_only=True):
     owner: str | None = None
 
 
-def _lists(head: FileRecord) -> list[ListRow]:
-    by_name: ListRow = ("name", head.id.encode()[:_LISTED_BYTES])
-    return [by_name, ("until", head.until_ms)] if head.until_ms else [by_name]
+def _owner_list(store: Store, owner: str | None) -> ListRow:
+    return "owner", None if owner is None else owner_component(owner, "file", store)
+
+
+def _start_of(name: str) -> bytes:
+    return name.encode(errors="surrogatepass")[:_LISTED_BYTES]
+
+
+def _lists(store: Store, head: FileRecord) -> list[ListRow]:
+    start = _start_of(head.id)
+    rows: list[ListRow] = [("name", start), (*_owner_list(store, head.owner), start)]
+    return [*rows, ("until", head.until_ms)] if head.until_ms else rows
 
 
 def _with_times(head: FileRecord, store: Store) -> FileRecord:
@@ -115,12 +130,17 @@ class Files:
         self._owner = plain_owner(owner)
         self._store = store
         self.timeout = timeout
-        self.heads = _Heads(store, _PLACE, FileRecord, _lists, what="file")
+        self.heads = _Heads(store, _PLACE, FileRecord, partial(_lists, store), what="file")
         self.chunks = Chunks(store, _PLACE)
 
     def key(self, name: str) -> bytes:
         """Return the key of a file's head. Raises InvalidArgumentError if the name is invalid."""
         return self.heads.key("record", records.id_component(name, "file", "name"))
+
+    def owner_key(self, head: FileRecord) -> bytes:
+        """Return the key of a file's row in the list by owners."""
+        id = records.id_component(head.id, "file")
+        return self.heads.key(*_owner_list(self._store, head.owner), _start_of(head.id), id)
 
     def owned(self, name: str, owner: str | None) -> Files:
         """Return the object through which one file is written; see `base.ownership`. Raises
@@ -159,7 +179,11 @@ class Files:
 
     async def listed(self, prefix: str, *, in_order: bool = True) -> AsyncIterator[FileInfo]:
         """Yield the files whose names begin with a prefix. `in_order`: of their names."""
-        if in_order or prefix != "":
+        if self._owner is not None and await self._may_list_by_owner():
+            await refuse_missing_keys(self._store, self.timeout)
+            span = self.span(prefix, _owner_list(self._store, self._owner))
+            heads = self.heads.listed(*span, timeout=self.timeout)
+        elif in_order or prefix != "":
             heads = self.heads.listed(*self.span(prefix), timeout=self.timeout)
         else:  # the list would only add a read for each file
             rows = scan(self._store, *self.heads.span("record"), timeout=self.timeout)
@@ -172,12 +196,30 @@ class Files:
             ):
                 yield info_of(head)
 
-    def span(self, prefix: str) -> tuple[bytes, bytes]:
+    async def _may_list_by_owner(self) -> bool:
+        if await is_moving(self._store, self.timeout):
+            return False
+        return await was_complete_lately(self._store, self.heads.key("owner"), self._are_all_listed)
+
+    async def _are_all_listed(self) -> bool:
+        # Within `together`, the commit would have to compare each key that was counted.
+        count = partial(self._store.outside.range, limit=1, keys_only=True, timeout=self.timeout)
+        listed, files = await asyncio.gather(
+            count(*self.heads.span("owner")), count(*self.heads.span("record"))
+        )
+        if files.revision != listed.revision:
+            try:
+                files = await count(*self.heads.span("record"), revision=listed.revision)
+            except OutOfRangeError:
+                return False
+        return listed.count == files.count
+
+    def span(self, prefix: str, within: ListRow = ("name",)) -> tuple[bytes, bytes]:
         """Return [start, end) of the rows that list the files with a prefix. A long one lists others, too."""
         if not isinstance(prefix, str):
             raise InvalidArgumentError(f"prefix must be a str, got {prefix!r:.80}", field="prefix")
         # Without its terminator, the element is a prefix of all longer ones.
-        start = self.heads.key("name", prefix.encode(errors="surrogatepass")[:_LISTED_BYTES])[:-1]
+        start = self.heads.key(*within, _start_of(prefix))[:-1]
         return start, start + b"\xff"
 
     def _replace_change(self, old: FileRecord | None, new: FileRecord | None) -> Change:

@@ -171,9 +171,10 @@ class Files(RecordModel):
 
     KIND = "file"
     PLACES = ("file",)
-    LISTS = ("name", "until")
+    LISTS = ("name", "owner", "until")
     EXPIRING = {"files": files.clear_files}
     NAMES_OWNERS = True
+    OWNER_LIST = "owner"
 
     def records(self, path: Names) -> Records[files.FileRecord]:
         return files.Files(self.store, None).heads

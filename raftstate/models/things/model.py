@@ -230,7 +230,7 @@ class RecordModel(Model):
     async def record(self, path: Names) -> Any:
         """Return the thing's record, or None."""
         row = await self.root_row(path)
-        return None if row is None else self.records(path).decode(row.value, row.mod_revision)
+        return None if row is None else self.records(path).of_row(row)
 
     async def owner(self, path: Names) -> str | None:
         """See `Model.owner`."""

@@ -9,7 +9,6 @@ from raftstate.migrations.jobs import mend_lists
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.records import now_ms
-from raftstate.models.queue.stored import newest
 from raftstate.models.queue.stored.rows import JobRows
 from tests.migrations.stopping import stopping_after
 from tests.models.memory_store import StoppedError
@@ -65,7 +64,7 @@ async def test_a_period_keeps_the_order_and_pages_add_up(store, queue, clock, ha
 
 
 async def test_a_client_notices_missing_rows_when_its_trust_ends(store, queue, monkeypatch):
-    monkeypatch.setattr(newest, "TRUST_S", 0)
+    monkeypatch.setattr("raftstate.models.base.index.trust.TRUST_S", 0)
     await queue.add(id="a")
     assert await ids(queue, newest_first=True) == ["a"]
     await unlist(store, queue)

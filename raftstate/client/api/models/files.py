@@ -94,8 +94,8 @@ class FileCalls:
         """Return files in the order of their names, as an async iterator.
 
         Args:
-            prefix: only those whose names begin with this. The other filters read all of these.
-            owner: only this owner's.
+            prefix: only those whose names begin with this.
+            owner: only this owner's. The other filters read all files that these two leave.
             since, until: only those whose last write is from `since` on, and before `until`.
             newest_first: sort them by that time. This reads all of them first.
             timeout: seconds for each request to the store.

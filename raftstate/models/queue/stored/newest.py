@@ -13,41 +13,28 @@ of both, so a client remembers a good result for some minutes.
 from __future__ import annotations
 
 import asyncio
-import time
 from contextlib import suppress
 from functools import partial
-from weakref import WeakKeyDictionary
 
 from raftstate.errors import DataLossError, OutOfRangeError
+from raftstate.models.base.index.trust import was_complete_lately
 from raftstate.models.base.records import ListRow
 from raftstate.models.base.scan import PAGE_ROWS
-from raftstate.models.base.store import Store, Timeout
+from raftstate.models.base.store import Timeout
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.protocol.types import RangeResult
 
 ALL_JOBS: ListRow = ("record",)
 SOURCES = "record", "owner", "label"
-TRUST_S = 300.0
-_TRUSTED_MAX = 1_000
-
-_trusted: WeakKeyDictionary[Store, dict[bytes, float]] = WeakKeyDictionary()
-"""For each client, the prefixes of the sources whose lists were complete, and until when that counts."""
 
 
 async def may_rely_on(rows: JobRows, source: ListRow, timeout: Timeout) -> bool:
     """Like `is_complete`, but it also holds if it has lately."""
-    client = rows.store.outside
-    until_s = _trusted.setdefault(client, {})
-    prefix = rows.key(*source)
-    if time.monotonic() < until_s.get(prefix, 0):
-        return True
     # Within `together`, the commit would have to compare each key that was counted.
-    if not await is_complete(rows.on(client) if rows.store.is_one_commit else rows, source, timeout):
-        return False
-    if len(until_s) >= _TRUSTED_MAX:
-        until_s.clear()
-    until_s[prefix] = time.monotonic() + TRUST_S
-    return True
+    counted = rows.on(rows.store.outside) if rows.store.is_one_commit else rows
+    return await was_complete_lately(
+        rows.store, rows.key(*source), partial(is_complete, counted, source, timeout)
+    )
 
 
 async def is_complete(rows: JobRows, source: ListRow, timeout: Timeout) -> bool:
