@@ -180,7 +180,6 @@ class Files:
     async def listed(self, prefix: str, *, in_order: bool = True) -> AsyncIterator[FileInfo]:
         """Yield the files whose names begin with a prefix. `in_order`: of their names."""
         if self._owner is not None and await self._may_list_by_owner():
-            await refuse_missing_keys(self._store, self.timeout)
             span = self.span(prefix, _owner_list(self._store, self._owner))
             heads = self.heads.listed(*span, timeout=self.timeout)
         elif in_order or prefix != "":
@@ -188,13 +187,17 @@ class Files:
         else:  # the list would only add a read for each file
             rows = scan(self._store, *self.heads.span("record"), timeout=self.timeout)
             heads = (self.heads.of_row(row) async for row in rows)
+        is_empty = True
         async for head in heads:
+            is_empty = False
             if (
                 self._owner in (None, head.owner)
                 and head.id.startswith(prefix)
                 and not head.is_expired(self._store)
             ):
                 yield info_of(head)
+        if self._owner is not None and is_empty:
+            await refuse_missing_keys(self._store, self.timeout)
 
     async def _may_list_by_owner(self) -> bool:
         if await is_moving(self._store, self.timeout):
