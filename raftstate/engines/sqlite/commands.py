@@ -7,7 +7,8 @@ import sqlite3
 import time
 from collections.abc import Sequence
 from contextlib import closing
-from operator import eq, gt, itemgetter, lt, ne
+from itertools import groupby
+from operator import eq, gt, itemgetter, lt, methodcaller, ne
 
 from raftstate.client.connection.errors import not_applied
 from raftstate.engines.sql.changes import NEVER_ENCRYPTED, POSITION_BITS, RAISED_REVISION_MAX, end_of, signed
@@ -19,6 +20,10 @@ from raftstate.protocol import wrapped_keys
 from raftstate.server.machine import limits
 
 _COMPARISONS = eq, ne, gt, lt
+_LOG = "insert into log values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+_key_row = itemgetter(5, 0, 4, 7)
+"""Returns the row of `keys` for a put's row of `log`."""
+_kind_of = methodcaller("WhichOneof", "op")
 _KEY_AND_PUT = (
     "key, coalesce((select log.id from log where log.id = keys.id and log.sum = keys.sum),"
     " (select log.id from log where log.sum = keys.sum), cast(id as integer), 0)"
@@ -100,7 +105,7 @@ class Machine(Snapshot):
 
     def add_empty_revision(self) -> None:
         """Add a revision that changes nothing."""
-        self._append_change(b"", b"", 0, 0, 0, 0)
+        self.db.execute(_LOG, self._next_change(b"", b"", 0, 0, 0, 0))
         self._end_revision()
 
     def load(self, key: bytes, value: bytes, created: int, revision: int, version: int, lease: int) -> None:
@@ -109,8 +114,9 @@ class Machine(Snapshot):
             self.revision = revision - 1
             self._position = 0
         self.key_count += version != 1
-        id, checksum = self._append_change(key, value, 0, created, version, signed(lease))
-        self.db.execute("insert into keys values (?, ?, ?, ?)", (key, id, signed(lease), checksum))
+        change = self._next_change(key, value, 0, created, version, signed(lease))
+        self.db.execute(_LOG, change)
+        self.db.execute("insert into keys values (?, ?, ?, ?)", _key_row(change))
         if lease:
             self._attach(signed(lease), key)
 
@@ -155,7 +161,7 @@ class Machine(Snapshot):
             case "put":
                 self._check_needs([command.put])
                 self._check_leases([command.put])
-                previous = self._put(command.put)
+                [previous] = self._put_all([command.put])
                 if previous is not None:
                     previous.fill(answer.prev_kvs.add())
             case "delete":
@@ -199,21 +205,25 @@ class Machine(Snapshot):
         success_puts = [each.put for each in success if each.HasField("put")]
         failure_puts = [each.put for each in failure if each.HasField("put")]
         self._check_needs(failure_puts + success_puts)
-        succeeded = all(map(self._holds, txn.compares[:]))
+        compares = txn.compares[:]
+        self._read_ahead([each.key for each in compares if not each.range_end])
+        succeeded = all(map(self._holds, compares))
         result.succeeded = succeeded
         self._check_leases(success_puts if succeeded else failure_puts)  # before ranges' revisions, like etcd
-        for operation in success if succeeded else failure:
-            kind = operation.WhichOneof("op")
-            response = result.responses.add()
+        add_response = result.responses.add
+        for kind, operations in groupby(success if succeeded else failure, _kind_of):
             if kind == "put":
-                previous = self._put(operation.put)
-                response.put.SetInParent()
-                if previous is not None:
-                    previous.fill(response.put.prev_kv)
+                for previous in self._put_all([each.put for each in operations]):
+                    response = add_response().put
+                    response.SetInParent()
+                    if previous is not None:
+                        previous.fill(response.prev_kv)
             elif kind == "delete":
-                self._delete(operation.delete, response.delete)
+                for each in operations:
+                    self._delete(each.delete, add_response().delete)
             else:
-                self.select(operation.range, response.range, self._count_pair)
+                for each in operations:
+                    self.select(each.range, add_response().range, self._count_pair)
 
     def _holds(self, compare: txn_pb2.Compare) -> bool:
         """Evaluate a compare. A range without keys counts as one key that does not exist."""
@@ -251,6 +261,13 @@ class Machine(Snapshot):
             self._row_cache[key] = self.find(key, with_value)
         return self._row_cache[key]
 
+    def _read_ahead(self, keys: Sequence[bytes]) -> None:
+        """Let `_current` answer for these keys. One query for many costs a fraction of one for each."""
+        unread = [key for key in keys if key not in self._row_cache]
+        if unread:
+            found = {row.key: row for row in self.find_all(unread)}
+            self._row_cache |= dict.fromkeys(unread) | found
+
     def _check_needs(self, puts: Sequence[txn_pb2.PutCommand]) -> None:
         is_clear = False
         for put in puts:
@@ -261,21 +278,31 @@ class Machine(Snapshot):
         if is_clear and self._current(wrapped_keys.REQUIRED) is not None:
             raise RefusedError("encrypted")
 
-    def _put(self, put: txn_pb2.PutCommand) -> Row | None:
-        """Return the previous row, if the put asks for it."""
-        key = put.key
-        lease = signed(put.lease)
-        old = self._current(key, put.prev_kv)
-        if old is None:
-            id, checksum = self._append_change(key, put.value, 0, self.revision + 1, 1, lease)
-        else:
-            id, checksum = self._append_change(
-                key, put.value, old.id, old.create_revision, old.version + 1, lease
-            )
-        self.db.execute("replace into keys values (?, ?, ?, ?)", (key, id, lease, checksum))
-        if lease and (old is None or old.signed_lease != lease):
+    def _put_all(self, puts: Sequence[txn_pb2.PutCommand]) -> list[Row | None]:
+        """Put different keys. Return the previous row of each put that asks for it."""
+        keys = [put.key for put in puts]
+        self._read_ahead(keys)
+        changes = []
+        attached = []
+        previous = []
+        for key, put in zip(keys, puts, strict=True):
+            lease = put.lease and signed(put.lease)
+            old = self._current(key, put.prev_kv)
+            if old is None:
+                change = self._next_change(key, put.value, 0, self.revision + 1, 1, lease)
+            else:
+                change = self._next_change(
+                    key, put.value, old.id, old.create_revision, old.version + 1, lease
+                )
+            changes.append(change)
+            if lease and (old is None or old.signed_lease != lease):
+                attached.append((lease, key))
+            previous.append(old if old and put.prev_kv and self._count_pair(old) else None)
+        self.db.executemany(_LOG, changes)
+        self.db.executemany("replace into keys values (?, ?, ?, ?)", map(_key_row, changes))
+        for lease, key in attached:
             self._attach(lease, key)
-        return old if old and put.prev_kv and self._count_pair(old) else None
+        return previous
 
     def _delete(
         self, delete: txn_pb2.DeleteCommand, result: pipeline_pb2.Answer | txn_pb2.DeleteResult
@@ -306,24 +333,22 @@ class Machine(Snapshot):
             return take_weighed(rows, itemgetter(0), limits.RANGE_DELETE_KEYS_MAX)
 
     def _remove(self, key: bytes, put_id: int) -> None:
-        self._append_change(key, b"", put_id, 0, 0, 0)
+        self.db.execute(_LOG, self._next_change(key, b"", put_id, 0, 0, 0))
         self.db.execute("delete from keys where key = ?", (key,))
 
-    def _append_change(
+    def _next_change(
         self, key: bytes, value: bytes, prev: int, created: int, version: int, lease: int
-    ) -> tuple[int, int]:
-        """Add a change. Return its id and its sum."""
+    ) -> tuple[object, ...]:
+        """Count a change, and return its row. The caller must add that to the log."""
         id = (self.revision + 1) << POSITION_BITS | self._position
         checksum = row_sum(key, id, prev, created, version, lease, self.time_ms)
         self.key_count += (version == 1) - (version == 0 and key != b"")
         padding = _PADDING if version and key.startswith(wrapped_keys.PREFIX) else None
-        head = id, prev, created, version, lease, key, self.time_ms, checksum, self.key_count
-        insert = "insert into log values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
-        self.db.execute(insert, (*head, value_sum(value, id), padding, value))
         self._position += 1
         self._row_cache.pop(key, None)
         self.changed.append(key)
-        return id, checksum
+        head = id, prev, created, version, lease, key, self.time_ms, checksum, self.key_count
+        return *head, value_sum(value, id), padding, value
 
     def _end_revision(self) -> None:
         if self._position:

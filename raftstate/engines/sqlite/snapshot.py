@@ -49,6 +49,7 @@ _WINDOW_LAST = (
     " where typeof(key) = 'blob'"
 )
 _WINDOW_ROWS = 256
+_KEYS_PER_QUERY = 256
 _SORT_TARGETS = ("key", "version", "create_revision", "mod_revision", "value")
 _pack = struct.Struct("<6q").pack
 
@@ -179,6 +180,14 @@ class Snapshot:
         """Return the last put of a key that exists."""
         found = self.row(_FIND[with_value], key)
         return Row(*found) if found else None
+
+    def find_all(self, keys: Sequence[bytes], with_values: bool = False) -> Iterator[Row]:
+        """Yield the last puts of those of some keys that exist, in any order."""
+        for first in range(0, len(keys), _KEYS_PER_QUERY):
+            part = keys[first : first + _KEYS_PER_QUERY]
+            size = 1 << (len(part) - 1).bit_length()  # few different queries, so that all stay prepared
+            query = f"{_PRESENT[with_values]}keys.key in (?{', ?' * (size - 1)})"
+            yield from starmap(Row, self.db.execute(query, [*part, *[None] * (size - len(part))]).fetchall())
 
     def leases(self, where: str, *values: int) -> list[tuple[int, int, int]]:
         """Return the signed id, `ttl_ms` and `due_ms` of the leases that meet a condition."""
