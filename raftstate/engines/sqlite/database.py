@@ -43,18 +43,24 @@ class File:
         self.store_id = 0
         self.may_make_store = True
         self.spare = SpareConnection(path, _BUSY_S)
+        self._last_read: tuple[Snapshot, object] | None = None
+        """The state of the last read, and its connection's `data_version`, which any commit changes."""
 
     def read_now(self, connection: Connection, work: Callable[[Snapshot], T], ends_leases: bool) -> T:
         """Call a function on the newest state. Raises `_LeasesDueError` if `ends_leases` and some are due."""
         with connection as db, _ReadCheck(connection.pin):
             db.execute("begin")
-            state = Snapshot(db)
+            version = db.execute("pragma data_version").fetchall()
+            last = self._last_read
+            state = last[0] if last and last[0].db is db and last[1] == version else Snapshot(db)
             if not self.store_id:
                 hidden_keys.check_quickly(state)
             self.check(state)
             if ends_leases and cleanup.are_leases_due(state) and not rewrite.is_running(self.path):
                 raise _LeasesDueError
-            return work(state)
+            result = work(state)
+        self._last_read = state, version  # only now is it sure that no checkpoint has overtaken the read
+        return result
 
     def read_here(self, work: Callable[[Snapshot], T]) -> T:
         """Do so on any thread. Raises `NeedsLoopError`: only the loop waits, retries and explains errors."""

@@ -15,7 +15,9 @@ import pytest
 
 import raftstate
 from raftstate.engines.sqlite import cleanup, commands, transport
+from raftstate.engines.sqlite.database import File
 from raftstate.engines.sqlite.snapshot import Snapshot
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.sqlite
 
@@ -32,14 +34,14 @@ def store(tmp_path):
 def readers(monkeypatch):
     """The threads that have begun a read."""
     threads = []
-    begin = Snapshot.__init__
+    check = File.check
 
-    def note(self, db):
-        if type(self) is Snapshot:  # the writer's is a subclass
+    def note(self, state):
+        if type(state) is Snapshot:  # the writer's is a subclass
             threads.append(threading.current_thread())
-        begin(self, db)
+        check(self, state)
 
-    monkeypatch.setattr(Snapshot, "__init__", note)
+    monkeypatch.setattr(File, "check", note)
     return threads
 
 
@@ -48,6 +50,19 @@ def test_reads_of_keys_stay_on_the_calling_thread(store, readers):
     assert [pair and pair.value for pair in store.get_many(iter(["none", "k"]))] == [None, b"1"]
     assert [pair.key for pair in store.range(prefix="k")] == [b"k"]
     assert readers == [threading.current_thread()] * 3
+
+
+def test_the_head_is_read_again_only_after_a_commit(store):
+    def read():
+        statements.clear()
+        return store.range(prefix="k").revision, sum("from meta" in each for each in statements)
+
+    statements = []
+    store._async._in_place.spare._current._db.set_trace_callback(statements.append)
+    for _ in range(2):
+        revision = store.put("k", b"").revision
+        assert read() == (revision, 1)
+        until(lambda revision=revision: read() == (revision, 0))  # cleanup commits, too
 
 
 def test_each_thread_reads_its_own_writes(store):
