@@ -79,9 +79,14 @@ class ExportedThing:
                 yield part
         self.current = self.number
 
+    @property
+    def is_in_memory(self) -> bool:
+        """Whether it has no temporary file. Then a `copy.copy` of it outlives `close`."""
+        return self._spill is None
+
     def close(self) -> None:
         """Drop the parts."""
-        self._held.clear()
+        self._held = []
         if self._spill is not None:
             self._spill.close()
 

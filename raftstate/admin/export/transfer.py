@@ -11,6 +11,7 @@ import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Sequence
 from contextlib import closing, contextmanager
+from copy import copy
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -52,11 +53,14 @@ from raftstate.protocol.operations import Put
 from raftstate.protocol.types import RangeResult
 
 Outcome = Literal["imported", "replaced", "present", "expired"]
+Batches = list[list[ExportedThing]]
 
 _AT_ONCE = 2 * ITEMS_MAX
 """The most things in a batch. They share requests to the store."""
 _AT_ONCE_BYTES = 2 << 20
 """The most bytes in the lines of a batch."""
+_KEPT_BYTES = 8 << 20
+"""Up to this size, a file stays in memory after its check. That saves parsing it again."""
 _ATTEMPTS = 5
 
 
@@ -120,7 +124,7 @@ class Import(NamedTuple):
 
     Attributes:
         store: where the things go.
-        path: the file. It is read twice.
+        path: the file. A large one is read twice.
         kinds: the types of things.
         replaces: whether things that exist are replaced. Otherwise they stay as they are.
         renews: whether things that have expired since the export get their `keep` again.
@@ -132,12 +136,16 @@ class Import(NamedTuple):
     replaces: bool
     renews: bool
 
-    async def check(self, progress: Callable[[ExportedThing], None]) -> None:
-        """Check the whole file, and write nothing. Raises InvalidArgumentError for the first bad line."""
+    async def check(self, progress: Callable[[ExportedThing], None]) -> Batches | None:
+        """Check the whole file, and write nothing. Raises InvalidArgumentError for the first bad line.
+
+        Return the things for `write`; None: they are too large to keep.
+        """
         await compare_clocks(self.store, None)
         await refuse_missing_keys(self.store, None)
         await load_keys(self.store, None)
         seen: dict[bytes, int] = {}  # by hash, because names can be long
+        kept: Batches | None = [] if self.path.stat().st_size <= _KEPT_BYTES else None
         with closing(self._batches()) as found:
             for batch in found:
                 for entry in batch:
@@ -154,8 +162,15 @@ class Import(NamedTuple):
                     progress(entry)
                 if self.replaces:
                     await _gather_all([self._find(entry) for entry in batch])
+                if kept is not None and all(entry.is_in_memory for entry in batch):
+                    kept.append([*map(copy, batch)])
+                else:
+                    kept = None
+        return kept
 
-    async def write(self, report: Callable[[ExportedThing, Outcome], None]) -> None:
+    async def write(
+        self, report: Callable[[ExportedThing, Outcome], None], kept: Batches | None = None
+    ) -> None:
         """Store the things of a file that was checked, and report each."""
         sharing = self._replace(store=SharingStore(self.store))
         leases = NewLeases(self.store)
@@ -175,7 +190,7 @@ class Import(NamedTuple):
                 await _gather_all([write_lane([entry]) for entry, _ in rows])
 
         with closing(self._batches()) as found:
-            for batch in found:
+            for batch in found if kept is None else kept:
                 lanes: dict[object, list[ExportedThing]] = {}
                 rows: list[tuple[ExportedThing, RowThing]] = []
                 for entry in batch:

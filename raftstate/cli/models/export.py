@@ -308,10 +308,10 @@ def import_(
     ):
         work = transfer.Import(client._async, path, KINDS, replaces=replace, renews=renew)
         with _adding_to_errors("Nothing was imported"):
-            client._run(work.check(lambda entry: report(entry, "checked")))
+            kept = client._run(work.check(lambda entry: report(entry, "checked")))
         if not check:
             with _adding_to_errors("The import is not complete; run it again"):
-                client._run(work.write(report))
+                client._run(work.write(report, kept))
     outcomes = ("checked",) if check else _OUTCOMES
     table = new_table("type", *outcomes, right=outcomes)
     for kind, count in counts.items():

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from raftstate.admin.export import file as file_reader
 from raftstate.admin.export import staging, transfer
 from raftstate.admin.export.file import entries_of
 from raftstate.admin.export.lines import Wanted
@@ -51,6 +52,19 @@ def test_the_limits_of_the_models_hold(source: Place) -> None:
         done = source.attempt(lines, "--check")
         assert f"line {len(lines)}: " in done.err
         assert f"limit is {limit}" in done.err
+
+
+@pytest.mark.parametrize(("kept_bytes", "readings"), [(1_000, 1), (10, 2)])
+def test_only_a_large_file_is_parsed_twice(
+    source: Place, monkeypatch: pytest.MonkeyPatch, kept_bytes: int, readings: int
+) -> None:
+    parsed = []
+    parse = file_reader._parse
+    monkeypatch.setattr(transfer, "_KEPT_BYTES", kept_bytes)
+    monkeypatch.setattr(file_reader, "_parse", lambda text, types: parsed.append(text) or parse(text, types))
+    source.take([{"type": "file", "name": "f"}, {"type": "content", "of": "f", "text": "all"}])
+    with source.store.file("f") as file:
+        assert (file.read(), len(parsed)) == ("all", 2 * readings)
 
 
 @pytest.mark.slow
