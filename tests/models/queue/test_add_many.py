@@ -64,6 +64,15 @@ async def test_an_id_that_is_taken_or_repeated_adds_nothing_unless_it_has_expire
         await queue.add_many([1], ids=["b"], owner="ann")
 
 
+async def test_a_refused_commit_takes_back_the_batch_that_was_prepared_meanwhile(store, queue):
+    await queue.add("older", id=IDS[5])
+    jobs = await queue.add_many(range(200), ids=IDS)
+    assert [job.id for job in jobs if not job.new] == [IDS[5]]
+    rows = await store.get_many([queue._rows.key_of(id) for id in IDS if id != IDS[5]])
+    revisions = [row.mod_revision for row in rows]
+    assert revisions == sorted(revisions)
+
+
 async def test_a_call_that_fails_halfway_leaves_the_first_jobs_and_can_be_repeated(store, queue):
     with pytest.raises(StoppedError):
         await queue_on(stopping_after(1, store), "q").add_many(range(200), ids=IDS)

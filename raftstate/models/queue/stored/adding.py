@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
@@ -19,6 +20,7 @@ from raftstate.models.base.middleware import send
 from raftstate.models.base.records import ID_BYTES_MAX, id_component, now_ms
 from raftstate.models.base.store import Timeout, as_one_commit, operations_max
 from raftstate.models.codec.shapes import PLAIN, Shape
+from raftstate.models.queue.pacing import let_loop_turn
 from raftstate.models.queue.stored.identity import RANDOM_ID
 from raftstate.models.queue.stored.labels import LABELS_ROW, Labels, prepare_labels, unlist
 from raftstate.models.queue.stored.limits import takes_turns
@@ -47,6 +49,10 @@ class Added(NamedTuple):
     job: JobRecord
     data: bytes
     is_new: bool = True
+
+
+_Batch = tuple[list[Added], Change]
+"""The jobs that need a commit, and its change."""
 
 
 def in_order(items: Iterable[T], call: str, field: str) -> Iterable[T]:
@@ -175,14 +181,35 @@ class Adder:
         self._missing.extend(each for each in wanted if first[each.job.id] is each)
         if self._replaces:
             await self._read_older(wanted)
-        while self._missing:
-            batch, change = await self._prepare_batch()
-            if batch and not (await send(self._rows.store, change, self._timeout)).succeeded:
-                self._missing.extendleft(reversed(batch))
+        batch, change = await self._prepare_batch()
+        while batch:
+            is_done, (next_batch, change) = await self._send(change)
+            if not is_done:
+                self._missing.extendleft(reversed(batch + next_batch))
                 if not await self._read_older(batch) or self._replaces:
                     await self._rows.read_limits(self._timeout)
+            batch, change = (next_batch, change) if is_done and next_batch else await self._prepare_batch()
         outcomes = ((self._outcomes[each.job.id], first[each.job.id] is each) for each in wanted)
         return [each if is_first else each._replace(is_new=False) for each, is_first in outcomes]
+
+    async def _send(self, change: Change) -> tuple[bool, _Batch]:
+        """Return whether a commit has succeeded, and the batch that was prepared while the store worked.
+
+        That batch is empty unless it can be prepared without a request, which must not overtake the commit.
+        """
+        store = self._rows.store
+        if not self._missing or self._older or self._missing[0].job.group is not None or store.is_one_commit:
+            return (await send(store, change, self._timeout)).succeeded, ([], Change())
+
+        async def prepare() -> _Batch:
+            await let_loop_turn()  # the commit leaves first
+            return await self._prepare_batch()
+
+        preparing = asyncio.create_task(prepare())
+        try:
+            return (await send(store, change, self._timeout)).succeeded, await preparing
+        finally:
+            preparing.cancel()
 
     async def _read_older(self, batch: Sequence[Added]) -> bool:
         """Read the jobs that have these ids. Return whether there are any."""
@@ -191,8 +218,10 @@ class Adder:
         self._older.update(zip(ids, found, strict=True))
         return any(found)
 
-    async def _prepare_batch(self) -> tuple[list[Added], Change]:
-        """Take the next missing jobs. Return those that need a commit, and its change."""
+    async def _prepare_batch(self) -> _Batch:
+        """Take the next missing jobs. The batch is empty only if none is left."""
+        if not self._missing:
+            return [], Change()
         fit, change = await _limits_for_adds(self._rows, self._timeout)
         batch: list[Added] = []
         weight = 0
