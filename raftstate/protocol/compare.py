@@ -100,6 +100,11 @@ def where(key: Key | None = None, *, range_end: Key | None = None, prefix: Key |
     return Subject(*requests.interval_to_compare(key, range_end, prefix))
 
 
+def written_at(key: bytes, revision: int) -> Compare:
+    """Return `where(key).mod_revision == revision` in half the time. The revision is not checked."""
+    return Compare(limits.encode_key(key), b"", "mod_revision", _EQUAL, revision)
+
+
 class Subject:
     """The keys of a compare; see `where`. Compare one of its attributes with a number or with bytes to get a
     `Compare`.

@@ -134,6 +134,8 @@ def _operation_json(message: pipeline_pb2.Command | txn_pb2.RequestOp, command: 
     """Return an operation as JSON. Also note in `command` which encryption keys it needs or deletes."""
     kind = message.WhichOneof("op") or ""
     op = getattr(message, kind)
+    if kind == "put":
+        return _put_json(op, command)
     if kind == "range":
         return range_json(op)
     if kind in ("compact", "raise_revision"):
@@ -142,21 +144,25 @@ def _operation_json(message: pipeline_pb2.Command | txn_pb2.RequestOp, command: 
         return {"kind": kind, "key": bytea(op.key), "keep_other_history": op.keep_other_history}
     if kind.startswith("lease"):
         return {"kind": kind, "lease": signed(op.id) or None, "ttl_ms": getattr(op, "ttl_ms", None)}
-    key = op.key
-    if kind == "delete":
-        found = _span(key, op.range_end) | {"kind": kind}
-        if key.startswith(wrapped_keys.PREFIX):
-            command.setdefault("wrapped_keys", []).append(bytea(key))
-    else:
-        found = {"kind": kind, "key": bytea(key), "value": bytea(op.value)}
-        if op.lease:
-            found["lease"] = signed(op.lease)
-        if op.needs:
-            if (needed := bytea(op.needs)) not in command.setdefault("needs", []):
-                command["needs"].append(needed)
-        elif not key.startswith(NEVER_ENCRYPTED):
-            command["is_clear"] = True
+    found = _span(op.key, op.range_end) | {"kind": kind}
+    if op.key.startswith(wrapped_keys.PREFIX):
+        command.setdefault("wrapped_keys", []).append(bytea(op.key))
     if op.prev_kv:
+        found["prev_kv"] = True
+    return found
+
+
+def _put_json(put: txn_pb2.PutCommand, command: Json) -> Json:
+    key = put.key
+    found: Json = {"kind": "put", "key": bytea(key), "value": bytea(put.value)}
+    if put.lease:
+        found["lease"] = signed(put.lease)
+    if put.needs:
+        if (needed := bytea(put.needs)) not in command.setdefault("needs", []):
+            command["needs"].append(needed)
+    elif not key.startswith(NEVER_ENCRYPTED):
+        command["is_clear"] = True
+    if put.prev_kv:
         found["prev_kv"] = True
     return found
 
@@ -169,8 +175,8 @@ def command_json(command: pipeline_pb2.Command) -> Json:
         return found
     txn = command.txn
     if txn.compares:
-        found["compares"] = [_compare_json(each) for each in txn.compares]
-    found["success"] = [_operation_json(each, found) for each in txn.success]
+        found["compares"] = [_compare_json(each) for each in txn.compares[:]]
+    found["success"] = [_operation_json(each, found) for each in txn.success[:]]
     found["failure"] = [_operation_json(each, found) for each in txn.failure]
     return found
 
@@ -226,8 +232,9 @@ def answer_of(command: pipeline_pb2.Command, answer: Answer, pairs: Pairs) -> pi
             found.prev_kvs.extend(kvs.get(0, ()))
         return found
     found.txn.succeeded = bool(answer.succeeded)
-    for place, op in enumerate(command.txn.success if answer.succeeded else command.txn.failure):
-        response = found.txn.responses.add()
+    add_response = found.txn.responses.add
+    for place, op in enumerate((command.txn.success if answer.succeeded else command.txn.failure)[:]):
+        response = add_response()
         if op.HasField("put"):
             response.put.SetInParent()
             if kvs.get(place):

@@ -24,7 +24,7 @@ from raftstate.models.base.scan import ListReader
 from raftstate.models.base.store import Row, Store, Timeout, clocks_of
 from raftstate.models.base.tuples import Element, pack, span_behind, unpack
 from raftstate.models.codec.codec import decode_row, encode_row
-from raftstate.protocol.compare import where
+from raftstate.protocol.compare import written_at
 from raftstate.protocol.operations import Delete, Put
 from raftstate.protocol.types import RangeResult
 
@@ -198,7 +198,7 @@ class Records(Generic[R]):
                 is_copied = row[0] in self._copied
                 if is_copied or row not in before:
                     operations.append(Put(self.key(*row) + suffix, raw if is_copied else b""))
-        return Change((where(key).mod_revision == (0 if old is None else old.revision),), tuple(operations))
+        return Change((written_at(key, 0 if old is None else old.revision),), tuple(operations))
 
     async def of(self, rows: Sequence[Row], *, timeout: Timeout = None, read_at: int = 0) -> list[R]:
         """Return the records that some list rows refer to, expired ones included.

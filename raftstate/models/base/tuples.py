@@ -38,7 +38,20 @@ def pack(elements: tuple[Element, ...]) -> bytes:
         InvalidArgumentError: an element has another type, an integer needs more than 64 bits, or a string
             contains a lone surrogate.
     """
-    return b"".join(map(_packed, elements))
+    key = b""
+    for element in elements:  # models spend much of their time here
+        if isinstance(element, str):
+            try:
+                key += _STR_START + element.encode().replace(b"\x00", b"\x00\xff") + b"\x00"
+            except UnicodeEncodeError:
+                raise InvalidArgumentError(
+                    f"a key can't hold {element!r}: it is not valid Unicode; use bytes"
+                ) from None
+        elif isinstance(element, int) and not isinstance(element, bool):
+            key += _packed_int(element)
+        else:
+            key += _packed_other(element)
+    return key
 
 
 def unpack(key: bytes) -> tuple[Element, ...]:
@@ -71,19 +84,9 @@ def span_behind(prefix: bytes) -> tuple[bytes, bytes]:
     return prefix + b"\x01", prefix + b"\xff"
 
 
-def _packed(element: Element) -> bytes:
-    """Return the encoding of one element. Models spend much of their time here."""
-    if isinstance(element, str):
-        try:
-            return _STR_START + element.encode().replace(b"\x00", b"\x00\xff") + b"\x00"
-        except UnicodeEncodeError:
-            raise InvalidArgumentError(
-                f"a key can't hold {element!r}: it is not valid Unicode; use bytes"
-            ) from None
+def _packed_other(element: object) -> bytes:
     if isinstance(element, bytes):
         return b"%c%b\x00" % (_BYTES, element.replace(b"\x00", b"\x00\xff"))
-    if isinstance(element, int) and not isinstance(element, bool):
-        return _packed_int(element)
     if element is None:
         return b"%c" % _NONE
     if isinstance(element, tuple):
@@ -100,8 +103,8 @@ def _packed_int(number: int) -> bytes:
             f"a key can't hold the integer {number}: it needs {number.bit_length()} bits, over 64"
         )
     if number < 0:
-        return b"%c%b" % (_INT_ZERO - size, (number + (1 << 8 * size) - 1).to_bytes(size, "big"))
-    return b"%c%b" % (_INT_ZERO + size, number.to_bytes(size, "big"))
+        return (((_INT_ZERO - size + 1) << 8 * size) + number - 1).to_bytes(size + 1)
+    return (((_INT_ZERO + size) << 8 * size) + number).to_bytes(size + 1)
 
 
 def _unpack_element(key: bytes, at: int) -> tuple[Element, int]:

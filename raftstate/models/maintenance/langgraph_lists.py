@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
+from functools import lru_cache
 from hashlib import blake2b
 
 import msgspec
@@ -66,12 +67,12 @@ def list_span(namespace: Namespace) -> tuple[bytes, bytes]:
 
 def list_key(namespace: Namespace, key: bytes, time_us: int) -> bytes:
     """Return the key that lists an item of this time in a namespace."""
-    return pack((PLACE, "list", _hash(pack(namespace)), -time_us, _hash(key)))
+    return _list_prefix(namespace) + _list_suffix(key, time_us)
 
 
 def checked_key(namespace: Namespace) -> bytes:
     """Return the key of a list's last check."""
-    return pack((PLACE, "list", _hash(pack(namespace)), None))
+    return _list_prefix(namespace) + pack((None,))
 
 
 def store_check(namespace: Namespace, checked: Checked) -> Change:
@@ -112,13 +113,13 @@ def valid_check(row: Row | None) -> Checked | None:
 def list_rows(key: bytes, time_us: int, owner: str | None, *, is_late: bool = False) -> list[Put]:
     """Return the puts that list an item."""
     value = encode_row(Listed(key, time_us, is_late))
-    return [Put(list_key(each, key, time_us), value, owner=owner) for each in _lists_of(key)]
+    return [Put(each, value, owner=owner) for each in _list_keys(key, time_us)]
 
 
 def unlist(key: bytes, times_us: Iterable[int | None]) -> list[Delete]:
     """Return the deletes of the rows that list an item at these times."""
     times = [time_us for time_us in times_us if time_us is not None]
-    return [Delete(list_key(each, key, time_us)) for time_us in times for each in _lists_of(key)]
+    return [Delete(each) for time_us in times for each in _list_keys(key, time_us)]
 
 
 def repairs(key: bytes, row: Row | None, times_us: Collection[int]) -> list[Change]:
@@ -139,6 +140,20 @@ async def force_checks(store: Store) -> None:
     """Make the next searches check their lists. Call this after writing items without their rows."""
     with suppress(PermissionDeniedError):  # then the checks run out, or `upkeep` lists the items
         await delete_checks(store, lambda _: True, None)
+
+
+def _list_keys(key: bytes, time_us: int) -> list[bytes]:
+    suffix = _list_suffix(key, time_us)
+    return [_list_prefix(each) + suffix for each in _lists_of(key)]
+
+
+@lru_cache(maxsize=256)
+def _list_prefix(namespace: Namespace) -> bytes:
+    return pack((PLACE, "list", _hash(pack(namespace))))
+
+
+def _list_suffix(key: bytes, time_us: int) -> bytes:
+    return pack((-time_us, _hash(key)))
 
 
 def _lists_of(key: bytes) -> list[Namespace]:

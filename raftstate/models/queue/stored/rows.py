@@ -81,7 +81,7 @@ from raftstate.models.queue.stored.record import (
 )
 from raftstate.models.queue.stored.wait_keys import MESSAGE_COUNT, JobKeys
 from raftstate.models.queue.stored.wait_record import HELD, NEVER_MS
-from raftstate.protocol.compare import Compare, where
+from raftstate.protocol.compare import Compare, where, written_at
 from raftstate.protocol.operations import Delete, Put
 from raftstate.protocol.types import RangeResult
 from raftstate.protocol.waiting import limiting_requests
@@ -124,17 +124,24 @@ class JobRows(Records[JobRecord]):
         super().__init__(store, ("queue", key), JobRecord, lists_of, what="job", copied=COPIED)
         self.store = store
         self.name = key
-        self._of_prefix = self.key("of")
         self.limits_key = self.key("workers", "limits")
-        self.look_key = self.key("workers", "look")
         self.limits = NO_LIMITS
         self.stored_limits = StoredLimits()
         """The limits as last read. Adds and claims compare `same_limits`, so they notice a change."""
         self.limits_revision = 0
-        self.same_limits = Change((unmoved(self.limits_key, None),))
+        self.same_limits = Change((written_at(self.limits_key, 0),))
         self._limits_read_at = 0
         self.may_unlist = True
         """Whether `repair` takes a job that it can't read out of the lists. Otherwise it raises."""
+
+    @cached_property
+    def _of_prefix(self) -> bytes:
+        return self.key("of")
+
+    @cached_property
+    def look_key(self) -> bytes:
+        """The key that tells the workers that a job was taken from one."""
+        return self.key("workers", "look")
 
     @cached_property
     def group_locks(self) -> WeakValueDictionary[object, asyncio.Lock]:
@@ -151,7 +158,7 @@ class JobRows(Records[JobRecord]):
 
     def key_in(self, id: str, *elements: Element) -> bytes:
         """Return the key of a row that belongs to a job."""
-        return self.key("of", id_component(id, "job"), *elements)
+        return self._of_prefix + pack((id_component(id, "job"), *elements))
 
     def name_of(self, id: str) -> str:
         """Return a job's name in messages."""
@@ -205,14 +212,14 @@ class JobRows(Records[JobRecord]):
 
     def unmoved(self, job: JobRecord) -> Compare:
         """Return a compare that holds while a job is as it was read."""
-        return where(self.key_of(job.id)).mod_revision == job.revision
+        return written_at(self.key_of(job.id), job.revision)
 
     def has_no_message(self, job: JobRecord) -> Compare:
         """Return a compare that holds until a job's first message.
 
         Every job needs one when it ends, so the key is built from a cached prefix.
         """
-        return where(self._of_prefix + pack((id_component(job.id, "job"),)) + MESSAGE_COUNT).mod_revision == 0
+        return written_at(self._of_prefix + pack((id_component(job.id, "job"),)) + MESSAGE_COUNT, 0)
 
     def change(self, old: JobRecord | None, new: JobRecord | None) -> Change:
         """See `Records.change`. It stores `new` as `to_store` returns it."""
@@ -252,7 +259,7 @@ class JobRows(Records[JobRecord]):
             self.limits = self.stored_limits.in_force
             self.limits_revision = row.mod_revision if row else 0
             self._limits_read_at = revision
-            self.same_limits = Change((unmoved(key, row),))
+            self.same_limits = Change((written_at(key, self.limits_revision),))
         return self.limits
 
     def limits_in(self, row: Row | None) -> StoredLimits:
@@ -575,9 +582,12 @@ def in_batches(changes: list[Change]) -> list[Change]:
 
 def weight_of(change: Change) -> int:
     """Return how much of a transaction a change takes. A job with waits or labels has more operations."""
-    puts = [each for each in change.operations if isinstance(each, Put)]
-    has_key = any(each.owner for each in puts)  # an etcd counts an owner's key against both lists
-    size_bytes = sum([len(each.value) for each in puts])
+    has_key = False  # an etcd counts an owner's key against both lists
+    size_bytes = 0
+    for each in change.operations:
+        if isinstance(each, Put):
+            size_bytes += len(each.value)
+            has_key = has_key or bool(each.owner)
     count = max(len(change.operations), len(change.compares)) + has_key
     return max(count, math.ceil(size_bytes / _BYTES_PER_OPERATION))
 
