@@ -128,7 +128,7 @@ async def test_an_owners_lists_read_nothing_of_others(store: Store, monkeypatch:
 
 
 @pytest.mark.in_clear
-async def test_the_newest_files_and_a_plain_forget_read_one_row_of_each_file(store: Store) -> None:
+async def test_of_others_files_an_owner_s_list_reads_none_and_a_plain_forget_one_row(store: Store) -> None:
     calls: list[Call] = [
         lambda _: anext(store.files(owner="ann", newest_first=True), None),
         lambda _: store.forget("ann", plain=True),
@@ -136,8 +136,9 @@ async def test_the_newest_files_and_a_plain_forget_read_one_row_of_each_file(sto
     await file(store, 0)
     before = [await cost_of(store, call) for call in calls]
     await asyncio.gather(*(file(store, number) for number in range(1, 11)))
-    after = [await cost_of(store, call) for call in calls]
-    assert after == [Cost(reads=each.reads, writes=each.writes, rows=each.rows + 10) for each in before]
+    listing, forget = [await cost_of(store, call) for call in calls]
+    assert listing == before[0]
+    assert forget == Cost(reads=before[1].reads, writes=before[1].writes, rows=before[1].rows + 10)
 
 
 async def others(store: Store, number: int) -> None:

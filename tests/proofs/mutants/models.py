@@ -10,8 +10,8 @@ MUTANTS = (
         "a record is written without comparing its revision",
         Edit(
             "raftstate/models/base/records.py",
-            "where(key).mod_revision == (0 if old is None else old.revision),",
-            "where(key).mod_revision == 0 if old is None else where(key).exists(),",
+            "written_at(key, 0 if old is None else old.revision),",
+            "written_at(key, 0 if old is None else old.revision),) if old is None else (",
         ),
         caught_by="test_a_job_is_claimed_once",
     ),
