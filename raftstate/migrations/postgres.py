@@ -4,8 +4,8 @@ The upgrade is one statement, so a kill leaves it done or undone. A client runs 
 after a dump was restored. `postgres.sql` finds the installed version, and then runs each of the engine's
 files that has changed since.
 
-    version   1       2       3       4       5
-    since     0.2.0   0.3.0   0.4.0   0.5.0   0.8.0
+    version   1       2       3       4       5       6
+    since     0.2.0   0.3.0   0.4.0   0.5.0   0.8.0   0.9.0
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from importlib.resources import files
 
-FILES = {"tables": 1, "cuts": 4, "reads": 5, "commands": 5, "writes": 5, "joining": 3, "triggers": 1}
+FILES = {"tables": 1, "cuts": 4, "reads": 5, "commands": 6, "writes": 5, "joining": 3, "triggers": 1}
 """The files of `engines/postgres/sql/` in their order, each with the version that last changed it.
 
 To change tables, add a file. To change functions, edit their file, and give it the next version.

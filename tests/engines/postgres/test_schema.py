@@ -20,6 +20,7 @@ DIGESTS = {
     3: "9978c22b688e2d41",
     4: "28c8fbf197787c48",
     5: "a8dc399591d1a5e8",
+    6: "931429599215a3c8",
 }
 """Of the SQL of each version, without comments."""
 

@@ -123,7 +123,9 @@ begin
     end loop;
 end $$;
 
--- Puts keys, as the changes with these ids.
+-- Puts keys, as the changes with these ids, which ascend.
+--
+-- `width_bucket` is a binary search. The subquery keeps it from copying the array for each row.
 create or replace function raftstate.put_all(ids int8[], puts raftstate.operation[]) returns void language plpgsql as $$
 begin
     with put as (
@@ -135,7 +137,7 @@ begin
         returning *
     )
     insert into raftstate.log
-    select id, prev, created, version, lease, clock_timestamp(), key, puts[array_position(ids, id)].value from put;
+    select id, prev, created, version, lease, clock_timestamp(), key, puts[width_bucket(id, (select ids))].value from put;
 end $$;
 
 -- Counts a put for its lease; call it `key_weight` times. Only near the limit does it count the lease's keys.
