@@ -24,11 +24,7 @@ async def migrate_models(store: Store, timeout: Timeout) -> None:
 
 
 async def delete_left_copies(store: Store, timeout: Timeout) -> None:
-    """Run the migrations that remove stale rows with owners' data, or by which a `forget` finds things.
-
-    Raises as `migrate_models`.
-    """
+    """Run the migrations that remove stale rows with owners' data. Raises as `migrate_models`."""
     await refuse_missing_keys(store, timeout)
     await migrate_jobs(store, timeout, is_thorough=False)
     await delete_left_notes(store, timeout)
-    await migrate_files(store, timeout)
