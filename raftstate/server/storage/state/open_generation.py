@@ -389,6 +389,8 @@ class OpenGeneration:
         if any(self._version.rows):
             with self.write() as tables:
                 tables.flush()
+        # A run that was killed may have left any of the pages dirty.
+        unsynced_bytes = self.size_bytes() if self._pin is None else self._written_bytes
         pin = Pin(self.environment, self._data_fd, self.page_bytes, self.path)
         self._written_bytes_at_begin = self._written_bytes
         self._checkpoint = Checkpoint(
@@ -396,7 +398,7 @@ class OpenGeneration:
             self.generation,
             pin,
             applied_index,
-            paced_fd=self._data_fd if self._written_bytes > 2 * PIECE_BYTES else None,
+            paced_fd=self._data_fd if unsynced_bytes > 2 * PIECE_BYTES else None,
             stop=self._stop,
             finished=self._finished,
         )

@@ -53,6 +53,15 @@ def test_pieces_come_before_the_sync_unless_little_was_written(
     assert steps == [*((number * PIECE_BYTES, PIECE_BYTES) for number in range(4)), "sync", "sync"]
 
 
+def test_a_start_sends_what_a_killed_run_has_left_in_pieces(
+    state: StateStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state.close(clean=False)
+    steps = record(monkeypatch)
+    StateStore.open(tmp_path).close(clean=False)
+    assert steps == [*((number * PIECE_BYTES, PIECE_BYTES) for number in range(4)), "sync"]
+
+
 def test_a_large_file_is_covered_by_a_limited_number_of_pieces(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
