@@ -4,6 +4,7 @@ longer."""
 from __future__ import annotations
 
 import gc
+import os
 import sys
 from collections.abc import Callable
 from typing import NamedTuple
@@ -29,6 +30,7 @@ def run(monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[byte
     """Return a function that runs the `raftstate` command with the given arguments."""
 
     monkeypatch.setattr(gc, "freeze", lambda: None)  # the garbage of other tests must still be collected
+    monkeypatch.setattr(os, "nice", lambda _: 0, raising=False)  # it would slow all later tests
 
     def run_command(*arguments: object) -> Result:
         monkeypatch.setattr(sys, "argv", ["raftstate", *map(str, arguments)])

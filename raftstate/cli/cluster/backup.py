@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import sys
 from collections.abc import Callable, Coroutine, Iterator
@@ -37,6 +38,8 @@ from raftstate.cli._shared.common import (
 )
 from raftstate.cli._shared.parameters import Argument, Option
 from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.client.connection.engine import CLUSTER, engine_of
+from raftstate.client.connection.url import endpoints_of
 from raftstate.client.runtime.event_loops import runner_for
 from raftstate.errors import DataLossError, InvalidArgumentError, OutOfRangeError, RaftstateError
 from raftstate.models.base.filters import seconds_of
@@ -44,6 +47,8 @@ from raftstate.models.base.filters import seconds_of
 FOLLOW_S = 1.0
 """With --follow, changes are stored after this time at the latest. Storing takes additional time."""
 EVERY_S_DEFAULT = 3_600.0
+NICENESS = 5
+"""On a busy processor, a backup gets a third of another process's time. With less, it might never end."""
 
 _STOP_SIGNALS = () if sys.platform == "win32" else (signal.SIGINT, signal.SIGTERM)
 """Windows' event loops handle no signals. There, asyncio cancels at Ctrl-C, and raises KeyboardInterrupt."""
@@ -143,6 +148,7 @@ def backup(
         if every_s is not None:
             every_s = min(every_s, full_every_s)
         require_store(options.url)
+        _yield_to_nodes(options.url)
         # One event loop for both: gRPC prints a traceback if it meets a call of a loop that is closed.
         with runner_for(options.url) as runner, _recording_failure(to, options, runner):
             files = open_place(to, machine_identity=machine_identity)
@@ -183,6 +189,15 @@ def _seconds(text: str, option: str) -> float:
 
 
 # ---- taking
+
+
+def _yield_to_nodes(url: str | None) -> None:
+    """Lower the priority of a cluster's backup, which often runs beside a node. On other stores, programs may
+    wait for this process, because it hosts their folder or holds their database's lock.
+    """
+    if sys.platform != "win32" and engine_of(endpoints_of(url)) is CLUSTER:
+        with suppress(OSError):  # a sandbox may forbid it
+            os.nice(NICENESS)
 
 
 @contextmanager

@@ -35,6 +35,10 @@ SHORT_RANGE_KEYS = 256
 """A range of up to this many keys is read on the event loop. On the thread, each row would wait for the
 interpreter while the loop is busy.
 """
+_YIELDING_KEYS = 64
+"""The keys in a slice of a page that yields to writes. A write needs several turns of the loop until readers
+see it, and may wait for a slice in each.
+"""
 _RANGE_KEYS_MIN = 128
 """A shorter range counts as this many keys, because each read has a fixed cost."""
 _SLICE_ROWS_MAX = 4 * SHORT_RANGE_KEYS
@@ -79,6 +83,7 @@ class LocalReader:
         require_may_read: raises if the node may not serve its data (any more).
         on_damage: called with damage found by a read.
         sleep_s: see `Pacer.sleep_s`. It paces the slices of a page.
+        node_index: returns the index that the node has applied by now.
     """
 
     def __init__(
@@ -93,6 +98,7 @@ class LocalReader:
         require_may_read: Callable[[], None],
         on_damage: Callable[[DataLossError], object],
         sleep_s: Callable[[float], float] = lambda _: 0.0,
+        node_index: Callable[[], int] = lambda: 0,
     ) -> None:
         self.reader = reader
         self._bound_us = bound_us
@@ -104,6 +110,7 @@ class LocalReader:
         self._require_may_read = require_may_read
         self._on_damage = on_damage
         self._sleep_s = sleep_s
+        self._node_index = node_index
 
     @property
     def revision(self) -> int:
@@ -183,7 +190,8 @@ class LocalReader:
         descending = sort == BY_KEY_DESCENDING
         is_plain = (sort is None or descending) and not count_only
         if is_plain and skip_count:
-            return await self._page_in_slices(partial(read, skip_count=True), limit, bytes_max, descending)
+            read = partial(read, skip_count=True)
+            return await self._page_in_slices(read, limit, bytes_max, descending, may_yield=revision > 0)
         read = partial(read, limit=limit, bytes_max=bytes_max)
         if is_plain and not revision and self._short_ranges.take(0):
             count = await self._short(lambda: self.reader.count_up_to(start, end, SHORT_RANGE_KEYS + 1))
@@ -200,17 +208,23 @@ class LocalReader:
         return count > SHORT_RANGE_KEYS
 
     async def _page_in_slices(
-        self, read: Callable[..., RangePage], limit: int, bytes_max: int, descending: bool
+        self, read: Callable[..., RangePage], limit: int, bytes_max: int, descending: bool, *, may_yield: bool
     ) -> RangePage:
         """Read a page as short ranges, one in each turn of the loop.
 
         A thread would trade the interpreter with the loop at each row. Under writes, that slows both down.
+
+        `may_yield`: the page is at a given revision, like those of a scan or a backup. Once a write has come
+        in between, the rest takes shorter slices, and half of the time at most. The pacer alone is too late,
+        because it only acts when the lag is high already.
         """
         kvs: list[KeyValue] = []
         while True:
             left = limit and limit - len(kvs)
+            is_yielding = may_yield and bool(kvs) and self._node_index() > self.applied_index
+            keys_max = _YIELDING_KEYS if is_yielding else SHORT_RANGE_KEYS
             began_s = time.thread_time()
-            page, is_rest = await self._slice(partial(read, bytes_max=bytes_max), left)
+            page, is_rest = await self._slice(partial(read, bytes_max=bytes_max), left, keys_max)
             if is_rest and not kvs:
                 return page
             bytes_max -= sum([len(kv.key) + len(kv.value) for kv in page.kvs])
@@ -222,11 +236,14 @@ class LocalReader:
                 return RangePage(kvs, page.more, count=0)
             last = kvs[-1].key
             read = partial(read, end=last) if descending else partial(read, start=last + b"\0")
-            await asyncio.sleep(self._sleep_s(_SLICE_COST * (time.thread_time() - began_s)))
+            step_s = _SLICE_COST * (time.thread_time() - began_s)
+            await asyncio.sleep(max(self._sleep_s(step_s), step_s if is_yielding else 0))
 
-    async def _slice(self, read: Callable[..., RangePage], left: int) -> tuple[RangePage, bool]:
+    async def _slice(
+        self, read: Callable[..., RangePage], left: int, keys_max: int
+    ) -> tuple[RangePage, bool]:
         """Return the next pairs of a page, and whether they are all the rest. `left`: 0 means no limit."""
-        limit = min(left or SHORT_RANGE_KEYS, SHORT_RANGE_KEYS)
+        limit = min(left or keys_max, keys_max)
         if self._short_ranges.take(limit):
             with suppress(LongReadError):
                 page = await self._short(lambda: read(limit=limit, rows_max=_SLICE_ROWS_MAX))

@@ -164,6 +164,7 @@ class Readers:
             self._require_may_read,
             self._on_damage,
             self._sleep_s,
+            lambda: self._driver.applied_index,
         )
         return local_reader, tables
 

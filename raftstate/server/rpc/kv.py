@@ -45,6 +45,8 @@ RANGE_PAIRS_MAX = 10_000
 """Converting a pair takes about 1 us on the event loop. A reply of many small pairs must not delay
 heartbeats.
 """
+SLICE_PAIRS = 512
+"""A page is converted in slices of this size, one in each turn of the loop, so that writes get in between."""
 RANGE_ROOM_BYTES = VALUE_BYTES_MAX + (1 << 10)
 """The largest Range reply has one pair with the largest value."""
 LARGE_BYTES_MIN = 64 << 10
@@ -231,8 +233,12 @@ class KVHandlers:
         answer.hold(size_bytes)
         response = kv_pb2.RangeResponse(header=head, more=found.more, count=found.count)
         await self._pace_if_large(size_bytes)
-        await self.loop_budget.spend(len(found.kvs))
-        fill_kvs(response.kvs, found.kvs)
+        for at in range(0, len(found.kvs), SLICE_PAIRS):
+            if at:
+                await asyncio.sleep(0)
+            pairs = found.kvs[at : at + SLICE_PAIRS]
+            await self.loop_budget.spend(len(pairs))
+            fill_kvs(response.kvs, pairs)
         return response
 
     async def _read_page(

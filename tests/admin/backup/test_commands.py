@@ -57,6 +57,19 @@ def new_store(folder: Path) -> str:
     return url
 
 
+@pytest.mark.parametrize(("store", "is_lowered"), [("cluster", True), ("folder", False), ("sqlite", False)])
+def test_only_the_backup_of_a_cluster_lowers_its_priority(
+    store: str, is_lowered: bool, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    urls = {"cluster": "127.0.0.1:1", "folder": "embedded:store", "sqlite": "sqlite:///store.db"}
+    lowered: list[int] = []
+    monkeypatch.setattr(os, "nice", lowered.append)
+    monkeypatch.setattr("raftstate.cli.cluster.backup.require_store", lambda _: None)
+    monkeypatch.setattr("raftstate.cli.cluster.backup._run_backups", lambda *_, **__: None)
+    done(run("backup", tmp_path / "backup", "--url", urls[store]))
+    assert bool(lowered) == is_lowered
+
+
 def metric(store: Client, name: str) -> float:
     """Return a metric of a node."""
     with urlopen(f"http://{store.status()[0].metrics_address}/metrics") as answer:

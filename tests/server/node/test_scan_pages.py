@@ -117,3 +117,20 @@ async def test_a_long_page_asks_the_pacer_between_its_slices_and_a_short_one_doe
             == limit
         )
         assert state._sleep_s.call_count == sleeps
+
+
+@pytest.mark.parametrize(
+    ("is_at_revision", "is_written", "slices"), [(True, True, 5), (True, False, 2), (False, True, 2)]
+)
+async def test_a_page_at_a_revision_yields_once_a_write_has_come_in_between(
+    is_at_revision: bool, is_written: bool, slices: int, thread: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rig = Rig()
+    revision = fill(rig, b"a", 512)
+    state, sleeps_s, sleep = local(rig.reader, thread), [], asyncio.sleep
+    state._node_index = lambda: state.applied_index + is_written
+    monkeypatch.setattr(reader_module.time, "thread_time", iter(range(100)).__next__)
+    monkeypatch.setattr(asyncio, "sleep", lambda seconds: sleeps_s.append(seconds) or sleep(0))
+    asked = {"limit": 512, "bytes_max": 1 << 20, "revision": revision if is_at_revision else 0, **PAGE}
+    assert await state.range(b"", None, **asked) == rig.reader.range(b"", None, **asked)
+    assert sleeps_s == [0] + [reader_module._SLICE_COST] * (slices - 2)

@@ -64,6 +64,7 @@ async def test_every_answer_that_may_hold_many_pairs_waits_for_its_turn(
         spent.append(pairs)
 
     monkeypatch.setattr(LoopBudget, "spend", spend)
+    monkeypatch.setattr("raftstate.server.rpc.kv.SLICE_PAIRS", 5)
     command = pipeline_pb2.Command
     puts = [
         command(serial=serial, put=txn_pb2.PutCommand(key=b"k%d" % serial, prev_kv=True))
@@ -80,7 +81,7 @@ async def test_every_answer_that_may_hold_many_pairs_waits_for_its_turn(
     await served.kv.Txn(kv_pb2.TxnRequest(txn=txn))
     await served.kv.Range(kv_pb2.RangeRequest(key=b"k", range_end=b"l"))
     await served.kv.Delete(kv_pb2.DeleteRequest(key=b"k", range_end=b"l", prev_kv=True))
-    assert spent == [14, 14, 7, 7]
+    assert spent == [14, 14, 5, 2, 7], "a page is converted in slices"
 
 
 def test_the_pairs_of_all_operations_of_a_transaction_count() -> None:
