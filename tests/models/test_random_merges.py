@@ -7,11 +7,20 @@ import random
 from collections import Counter
 from typing import Any
 
+from raftstate.client.api.models.models import ModelCalls
 from raftstate.models.codec.diff import merge
-from tests.models.web_session.test_web_session import Store, opened, stored
+from tests.models.memory_store import MemoryStore
 
 PLACES = [(outer, *inner) for outer in "ab" for inner in ((), ("x",), ("x", "y"))]
 """The paths of dicts."""
+
+
+class Store(MemoryStore, ModelCalls):
+    pass
+
+
+async def opened(store: Store, id: str) -> Any:
+    return await store.session(id).__aenter__()
 
 
 def at(state: Any, place: tuple[str, ...]) -> Any:
@@ -51,7 +60,9 @@ async def test_concurrent_requests_of_a_session_act_as_if_each_ran_at_its_save()
     for seed in range(60):
         rng = random.Random(seed)
         store = Store()
-        id = await stored(store, {"cart": [{"id": number, "n": 0} for number in range(3)]})
+        async with store.session() as first:
+            first["cart"] = [{"id": number, "n": 0} for number in range(3)]
+        id = first.id
         requests = [(await opened(store, id), []) for _ in range(3)]
         numbers, cart = Counter[Any](), Counter[Any]()
         for step in range(1, 40):

@@ -267,6 +267,7 @@ async def test_the_node_measures_each_field_of_its_status(rig: Rig, monkeypatch:
     monkeypatch.setattr(cluster_pb2, "StatusResponse", Recorded)
     rig.node.client_figures = lambda: RpcServer.figures(SimpleNamespace(gate=Gate(rig.node)))
     of_the_call = {"header", "restricted", "user", "rights", "can_wait_for_leader", "no_room", "peers"}
+    of_the_call |= {"contended_key", "contended_key_failures"}
     assert vars(rig.node.status()).keys() | of_the_call == {*fields}
 
 
