@@ -25,10 +25,10 @@ async def test_a_node_counts_each_transaction_once_and_names_the_key_that_has_fa
     holds, fails = where("cold").missing(), where("hot").missing()
     await asyncio.gather(
         store.txn().when(holds).then(Put("k", b"")).commit(),
+        store.txn().when(where("absent").value == b"").commit(),
         store.txn().when(holds, fails).then(Put("k", b"")).commit(),
         store.txn().when(holds, fails).otherwise(Get("hot")).commit(),  # it leaves the fast path
         store.txn().when(where(prefix="hot").missing()).commit(),
-        store.txn().when(where("absent").value == b"").commit(),
     )
     [status] = await store.status()
     assert counts(status) == (5, 4, b"hot", 3)
