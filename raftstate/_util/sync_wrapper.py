@@ -9,6 +9,7 @@ object, and blocks its thread until it is done. Type checkers, editors and `help
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import re
 import sys
@@ -20,6 +21,8 @@ from functools import partial, update_wrapper
 from types import FunctionType, TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
+from raftstate._util.loop_calls import Outcome, cut_off_error
+from raftstate._util.tasks import mark_error_seen
 from raftstate.errors import ClosedError, DeadlineError, RaftstateError
 
 A_co = TypeVar("A_co", covariant=True)
@@ -83,6 +86,53 @@ def acquire_or_undo(
         with suppress(RaftstateError):  # the interrupt matters more, and a lease ends by itself
             run(end())
         raise
+
+
+def calling_back(
+    run: Run,
+    function: Callable[[A], F],
+    work: Callable[[Callable[[A], Awaitable[F]]], Coroutine[Any, Any, T]],
+) -> T:
+    """Run a coroutine that calls a program's function, and let the function run on this thread.
+
+    There it finds its thread's state, may use the client, and doesn't block the loop. `work`: makes the
+    coroutine, and gets a coroutine function that stands for `function`.
+    """
+    asked: asyncio.Queue[tuple[A, Outcome[F]] | None] = asyncio.Queue()
+    tasks: list[asyncio.Task[T]] = []
+
+    async def call(argument: A) -> F:
+        outcome: Outcome[F] = Outcome()
+        asked.put_nowait((argument, outcome))
+        return await outcome
+
+    async def next_call() -> tuple[A, Outcome[F]] | None:
+        if not tasks:
+            tasks.append(asyncio.create_task(work(call)))
+            tasks[0].add_done_callback(mark_error_seen)
+            tasks[0].add_done_callback(lambda _: asked.put_nowait(None))
+        return await asked.get()
+
+    async def cancel() -> None:
+        for task in tasks:
+            task.cancel()
+
+    try:
+        while (waiting := run(next_call())) is not None:
+            argument, outcome = waiting
+            try:
+                outcome.succeed(function(argument))
+            except Exception as error:  # noqa: BLE001 - the coroutine raises it
+                outcome.fail(error)
+    except BaseException as error:
+        with suppress(RaftstateError):  # the client is closed, which has ended the task
+            run(cancel())
+        if isinstance(error, ClosedError) and tasks:
+            raise cut_off_error() from error  # the task may have written
+        raise
+    if tasks[0].cancelled():
+        raise cut_off_error()
+    return tasks[0].result()
 
 
 def repr_of_async(wrapper: SyncWrapper[object]) -> str:

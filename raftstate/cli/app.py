@@ -32,6 +32,7 @@ TASKS = {
         "scan": Entry("data.txn:scan", "Print a range of any size, as it was at one revision."),
         "txn": Entry("data.txn:txn", "Check conditions and run operations in one step."),
         "watch": Entry("data.watch:watch", "Print each change to the keys with a prefix."),
+        "counter": Entry("data.counter:app", "Read a counter, add to it, or set it."),
         "lease": Entry("data.lease:app", "Manage leases, whose keys end with them."),
         "lock": Entry("data.lock:lock", "Hold a lock while a command runs."),
     },

@@ -23,6 +23,10 @@ from raftstate.client.coordination.lock import AsyncLock, Lock
 from raftstate.client.coordination.registration import AsyncRegistration, Registration
 from raftstate.client.coordination.semaphore import AsyncSemaphore, AsyncSlot, Semaphore, Slot
 from raftstate.client.scan import AsyncScan, Scan
+from raftstate.client.shared.counter import AsyncCounter, Counter
+from raftstate.client.shared.mapping import AsyncTypedMapping, TypedMapping
+from raftstate.client.shared.rate_limit import AsyncRateLimit, RateLimit, RateLimitResult
+from raftstate.client.shared.typed_mirror import AsyncTypedMirror, TypedMirror
 from raftstate.client.sync_client import Client
 from raftstate.client.together import AsyncTogether, Together
 from raftstate.client.txn import AsyncTxn, Txn
@@ -60,22 +64,27 @@ from raftstate.protocol.types import (
 
 __all__ = [
     "AsyncClient",
+    "AsyncCounter",
     "AsyncElection",
     "AsyncLeadership",
     "AsyncLease",
     "AsyncLock",
     "AsyncMirror",
     "AsyncObserver",
+    "AsyncRateLimit",
     "AsyncRegistration",
     "AsyncScan",
     "AsyncSemaphore",
     "AsyncSlot",
     "AsyncTogether",
     "AsyncTxn",
+    "AsyncTypedMapping",
+    "AsyncTypedMirror",
     "AsyncWatch",
     "Client",
     "Compare",
     "Consistency",
+    "Counter",
     "Delete",
     "DeleteResult",
     "Election",
@@ -102,6 +111,8 @@ __all__ = [
     "PutResult",
     "Range",
     "RangeResult",
+    "RateLimit",
+    "RateLimitResult",
     "Registration",
     "RevisionAt",
     "RevisionTime",
@@ -113,6 +124,8 @@ __all__ = [
     "Together",
     "Txn",
     "TxnResult",
+    "TypedMapping",
+    "TypedMirror",
     "UserList",
     "UserStatus",
     "Watch",

@@ -25,11 +25,13 @@ from raftstate.client.coordination.lock_queue import TTL_S_DEFAULT
 from raftstate.client.coordination.registration import AsyncRegistration
 from raftstate.client.coordination.semaphore import AsyncSemaphore
 from raftstate.client.runtime.borrowing import Loan
+from raftstate.client.shared.rate_limit import AsyncRateLimit
 from raftstate.client.together import AsyncTogether, joinable
 from raftstate.client.watch.inbox import EventKind
 from raftstate.client.watch.mirror import AsyncMirror
 from raftstate.client.watch.watch import AsyncWatch, watch_request
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.models.base.turns import Turn
 from raftstate.pb.v1 import common_pb2, kv_pb2, lease_pb2, watch_pb2
 from raftstate.protocol import limits
 from raftstate.protocol.clocks import without_deadlines
@@ -313,6 +315,22 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         """
         return AsyncElection(self, name, limits.as_seconds(ttl))
 
+    def rate_limit(self, key: Key, limit: int, *, per: float | timedelta) -> AsyncRateLimit:
+        """Return a rate limit that all programs share which name its key. Nothing is sent yet.
+
+        Args:
+            key: 1 to 2,048 bytes. It need not exist, and it expires by itself.
+            limit: how many tokens there are for each period, and at once; from 1 to 1e12.
+            per: the period in seconds, up to a year.
+
+        Returns:
+            See `raftstate.AsyncRateLimit`.
+
+        Raises:
+            InvalidArgumentError: an argument is out of its limits.
+        """
+        return AsyncRateLimit(self, key, limit, per)
+
     # ---- across the models
 
     async def together(
@@ -336,6 +354,9 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         it should do nothing else that can't be repeated. Revisions that it gets for its own writes are
         placeholders. If it puts a key without a `get` before, it may see the `version` and `create_revision`
         of a new key.
+
+        Calls of one client that read and write the same key take turns, so each usually runs twice at most.
+        Nobody waits for a function that takes over a second.
 
         With `connection`, these are the rare cases:
 
@@ -362,7 +383,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             guard_lists: also notice the delete of a key that the function has only listed or counted. Without
                 `connection`, each such key takes room in the commit. False, for lists that are too long: the
                 keys that don't fit are counted just before the commit, and with `connection` not at all.
-            timeout: in seconds, for the requests that begin and commit; None: the client's.
+            timeout: in seconds, for the requests that begin and commit, and for the wait for a turn. None:
+                the client's for the requests, and the wait lasts as long as other calls get their turns.
 
         Returns:
             What the function has returned. If it raises an error, nothing is written.
@@ -371,6 +393,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             InvalidArgumentError: it has more than about 1,000 reads and writes of keys, or 8 MiB; on an etcd,
                 more than 120 keys or 1.5 MB. Listed keys count, and a model's call uses several keys. Nothing
                 was written.
+            DeadlineError: it did not get its turn in time. Nothing was written.
             ConflictError: the function ran 200 times, and each commit met a conflict.
             IndefiniteError: the answer to the commit was lost, and its outcome could not be found out.
             RaftstateError: otherwise as `put`.
@@ -378,29 +401,31 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         attempts = count()
         loan = Loan(self)
         transaction = None if connection is None else joinable(self).join(connection, loan, None)
-        while True:
-            attempt = AsyncTogether(self, timeout, guard_lists)
-            try:
-                with nullcontext() if transaction is None else loan.in_context():
-                    await attempt._begin(next(attempts), transaction)
-                    with AwaitCheck("together() leaves it out of its commit") as check:
-                        running = function(check.watch(attempt))
-                        if not inspect.isawaitable(running):
-                            raise InvalidArgumentError(
-                                "together() needs a coroutine function (async def) here; nothing was written",
-                                field="function",
-                            )
-                        result = await running
-                    if await attempt._commit():
-                        return result
-            except Exception:
-                if not attempt.is_outdated:
-                    raise
-            finally:
-                attempt._end()
-                if transaction is not None:
-                    loan.end()
-                    await transaction.wait_idle()
+        with Turn(self, timeout) as turn:
+            while True:
+                attempt = AsyncTogether(self, timeout, guard_lists)
+                try:
+                    with nullcontext() if transaction is None else loan.in_context():
+                        await attempt._begin(next(attempts), transaction)
+                        with AwaitCheck("together() leaves it out of its commit") as check:
+                            running = function(check.watch(attempt))
+                            if not inspect.isawaitable(running):
+                                raise InvalidArgumentError(
+                                    "together() needs a coroutine function (async def) here; nothing was"
+                                    " written",
+                                    field="function",
+                                )
+                            result = await running
+                        if await attempt._commit(turn):
+                            return result
+                except Exception:
+                    if not attempt.is_outdated:
+                        raise
+                finally:
+                    attempt._end()
+                    if transaction is not None:
+                        loan.end()
+                        await transaction.wait_idle()
 
     async def forget(
         self,

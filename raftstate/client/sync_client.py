@@ -34,11 +34,13 @@ from raftstate.client.runtime.greenlets import require_threads
 from raftstate.client.runtime.in_place import run_in_place
 from raftstate.client.runtime.loop_thread import LoopThread, SharedLoop
 from raftstate.client.scan import Scan
+from raftstate.client.shared.rate_limit import RateLimit
 from raftstate.client.together import AsyncTogether, Together, joinable
 from raftstate.client.txn import Txn
 from raftstate.client.watch.mirror import Mirror
 from raftstate.client.watch.sync import Watch
 from raftstate.errors import ClosedError, FailedPreconditionError, InvalidArgumentError
+from raftstate.models.base.turns import Turn
 from raftstate.protocol import limits
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT, BytesLike, Key
 from raftstate.protocol.types import KeyValue, PutResult, Timeout
@@ -174,6 +176,7 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
     lock = opening(AsyncClient.lock, Lock)
     semaphore = opening(AsyncClient.semaphore, Semaphore)
     election = opening(AsyncClient.election, Election)
+    rate_limit = opening(AsyncClient.rate_limit, RateLimit)
     watch = opening(AsyncClient.watch, Watch)
     mirror = opening(AsyncClient.mirror, Mirror)
 
@@ -221,7 +224,10 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
             )
         attempts = count()
         loan = Loan(self._async)
-        with closing(CallerThread(loan, self._finish)) as caller:
+        with (
+            closing(CallerThread(loan, self._finish)) as caller,
+            Turn(self._async, timeout).from_thread() as turn,
+        ):
             transaction = (
                 None if connection is None else joinable(self._async).join(connection, loan, caller.call)
             )
@@ -231,7 +237,7 @@ class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
                 try:
                     run(attempt._begin(next(attempts), transaction))
                     result = function(Together(attempt, run))
-                    if run(attempt._commit()):
+                    if run(attempt._commit(turn)):
                         return result
                 except Exception:
                     if not attempt.is_outdated:

@@ -48,6 +48,7 @@ from raftstate.errors import (
     ResourceExhaustedError,
 )
 from raftstate.models.base.scan import delete_in_batches
+from raftstate.models.base.turns import Turn
 from raftstate.pb.v1 import txn_pb2
 from raftstate.protocol import limits, wrapped_keys
 from raftstate.protocol.compare import Compare, where
@@ -69,7 +70,7 @@ from raftstate.protocol.waiting import limiting_requests
 log = get_logger("raftstate.client")
 
 ATTEMPTS_MAX = 200
-"""How often a function runs. Each conflict has one winner, so this many callers can change the same key."""
+"""How often a function runs. Each conflict has one winner, so this many clients can change the same key."""
 _PAUSE_S_MAX = 0.1
 _OUTCOME_TRIES_MAX = 5
 """How often to ask for the outcome of a commit. Each try takes up to the timeout."""
@@ -155,6 +156,7 @@ class AsyncTogether(ModelCalls):
         self.encryption = client.encryption
         self.timeout_s = client.timeout_s
         self._timeout = timeout
+        self._attempt = 0
         self._revision = 0
         self._steps = 0
         """The number of the latest transaction in this attempt. Each gets its own placeholder revision."""
@@ -423,7 +425,7 @@ class AsyncTogether(ModelCalls):
             )
         if attempt:
             log.debug("together runs again", attempt=attempt + 1)
-            await asyncio.sleep(random.uniform(0, min(_PAUSE_S_MAX, 0.001 * 2**attempt)))
+        self._attempt = attempt
         client = self._client
         self._transaction = transaction
         if transaction is None:
@@ -462,17 +464,17 @@ class AsyncTogether(ModelCalls):
         self._is_open = False
         self._transaction = None
 
-    async def _commit(self) -> bool:
+    async def _commit(self, turn: Turn) -> bool:
         """Write everything in one step, or add it to the application's transaction. Return False if something
-        that was read has changed.
+        that was read has changed, or another call of this client was about to change it.
         """
         self._is_open = False
-        if self._transaction is None:
-            self._is_committed = not self.is_outdated and (
-                not self._written or await self._guard_and_commit()
-            )
-        else:
+        if self._transaction is not None:
             await self._add_to(self._transaction)
+        elif not self.is_outdated and not await turn.is_outrun(self._compares(), self._writes()):
+            self._is_committed = not self._written or await self._guard_and_commit()
+            if not self._is_committed:
+                await asyncio.sleep(random.uniform(0, min(_PAUSE_S_MAX, 0.002 * 2**self._attempt)))
         return self._is_committed
 
     async def _add_to(self, transaction: Transaction) -> None:

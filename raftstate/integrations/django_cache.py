@@ -11,9 +11,11 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 from msgspec.structs import replace
 
+from raftstate.client.shared.writer import Edited, change
 from raftstate.integrations import django_values
 from raftstate.integrations.django_client import client
 from raftstate.models.base import records
+from raftstate.models.codec.codec import encode_row
 from raftstate.models.maintenance.cache_rows import CacheEntry, CacheRows
 
 T = TypeVar("T")
@@ -78,25 +80,28 @@ class RaftCache(BaseCache):
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Store a value for `timeout` seconds, unless the key has one. Return whether it was stored."""
         entry = self._entry(key, value, timeout, version)
-        before, _ = self._update(entry.id, lambda old: old or entry)
-        return before is None
+        return self._update(entry.id, lambda old: old or entry) is None
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Let a key live for `timeout` seconds from now. Return whether it has a value."""
         id = self.make_and_validate_key(key, version)
         until_ms = self._until_ms(timeout)
-        before, _ = self._update(id, lambda old: replace(old, until_ms=until_ms) if old else None)
-        return before is not None
+        return self._update(id, lambda old: replace(old, until_ms=until_ms) if old else None) is not None
 
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
         """Add to a value, and return the sum. Its timeout stays. Raises ValueError if there is no value."""
-        _, new = self._update(
-            self.make_and_validate_key(key, version),
-            lambda old: self._with_value(old, self._value_of(old) + delta) if old else None,
-        )
-        if new is None:
-            raise ValueError(f"the cache has no key {key!r}")
-        return self._value_of(new)
+        store = client(self._url)
+        rows = CacheRows(store._async)
+
+        def edit(raw: bytes | None) -> Edited[Any]:
+            old = None if raw is None else rows.decode(raw, revision=0)
+            if old is None or old.is_overdue:
+                raise ValueError(f"the cache has no key {key!r}")
+            new = self._with_value(old, self._value_of(old) + delta)
+            return encode_row(new), self._value_of(new)  # its deadline stays, and so does its list row
+
+        row_key = rows.key_of(self.make_and_validate_key(key, version))
+        return store._run(change(store._async, row_key, edit, None))
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
         """See `incr`. Django's own version is not atomic."""
@@ -140,8 +145,8 @@ class RaftCache(BaseCache):
             return _NEVER_MS
         return records.now_ms() + round(seconds * 1_000) if seconds > 0 else _EXPIRED_MS
 
-    def _update(self, id: str, make: _Make) -> tuple[CacheEntry | None, CacheEntry | None]:
-        """Replace a key's entry atomically by the result of `make`. Return the entries before and after.
+    def _update(self, id: str, make: _Make) -> CacheEntry | None:
+        """Replace a key's entry atomically by the result of `make`. Return the entry before.
 
         An expired entry counts as None. `make` is called again if another process has written the key
         meanwhile.

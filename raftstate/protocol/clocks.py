@@ -43,8 +43,15 @@ _MISSED_MAX = 10
 """A node's time counts until it has missed this many comparisons."""
 _RESOLUTION_S = 1.0
 """An etcd tells whole seconds. A smaller change of this machine's clock is no jump, either."""
+_FINE_RESOLUTION_S = 0.001
 _CLOCK_REALTIME_COARSE = 5
 _WINDOWS_EPOCH_S = -11_644_473_600
+
+
+def announce_refusal() -> None:
+    """Call this before a `ClockOffsetError` is raised; see `on_refusal`."""
+    if (leave := on_refusal.get()) is not None:
+        leave()
 
 
 @contextmanager
@@ -130,10 +137,10 @@ class Sample(NamedTuple):
     high_s: float
 
     @classmethod
-    def of(cls, wall_clock_ms: int, asked_s: float) -> Sample | None:
+    def of(cls, wall_clock_ms: int, asked_s: float, *, is_rough: bool = False) -> Sample | None:
         """Return the sample for an answer that has just come; None: it has no usable time.
 
-        `asked_s`: `boot_s` before the request.
+        `asked_s`: `boot_s` before the request. `is_rough`: the time comes from an etcd.
         """
         told_s = wall_clock_ms / 1_000
         python_s = time.time()
@@ -141,7 +148,8 @@ class Sample(NamedTuple):
         is_faked = abs(told_s - python_s) <= _RESOLUTION_S < abs(python_s - system_time_s())
         if not wall_clock_ms or is_faked:
             return None
-        return cls(told_s - boot_s(), told_s + _RESOLUTION_S - asked_s)
+        resolution_s = _RESOLUTION_S if is_rough else _FINE_RESOLUTION_S
+        return cls(told_s - boot_s(), told_s + resolution_s - asked_s)
 
     def offset_s(self, booted_s: float) -> float:
         """Return how far the other clock is certainly ahead of this machine's; negative: behind.
@@ -233,13 +241,16 @@ class Clocks:
         offset_s = self._offset_of_most_s(booted_s)
         if abs(offset_s) <= self.limit_s:
             return
-        if (leave := on_refusal.get()) is not None:
-            leave()
+        announce_refusal()
         raise ClockOffsetError(
             f"{describe(offset_s)}, and {OFFSET_VARIABLE} allows {self.limit_s:g} s; nothing was written. Set"
             " the wrong clock right",
             detail={"offset_s": offset_s},
         )
+
+    def store_ms(self) -> int:
+        """Return the time of day in ms since 1970: this machine's, moved as far as most nodes differ."""
+        return time.time_ns() // 1_000_000 + round(1_000 * self._offset_of_most_s(booted_at_s()))
 
     def _offset_of_most_s(self, booted_s: float) -> float:
         return 0.0 if self._most is None else self._most.offset_s(booted_s)

@@ -7,7 +7,7 @@ raftstate.where(prefix="jobs/").lease != 0
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Literal, cast
 
@@ -76,6 +76,13 @@ class Compare:
             " a < b < c",
             field="compares",
         )
+
+
+def covers_any(ranges: Iterable[tuple[bytes, bytes]], keys: Collection[bytes]) -> bool:
+    """Return whether a key lies in one of the ranges of some compares."""
+    return any(
+        start <= key and (key < end or end == limits.ALL_KEYS) for start, end in ranges for key in keys
+    )
 
 
 def where(key: Key | None = None, *, range_end: Key | None = None, prefix: Key | None = None) -> Subject:

@@ -213,6 +213,16 @@ class BaseClient(HoldsClient):
         if self._has_two_clocks and not self._clocks.is_compared:
             await self._connected().clock_check.compare(self._timeout_s(timeout))
 
+    async def _follow_clock(self, timeout: Timeout) -> float:
+        """Prepare for `Clocks.store_ms`. Return what is left of the timeout."""
+        timeout_s = self._timeout_s(timeout)
+        if self._has_two_clocks:
+            check = self._connected().clock_check
+            if not self._clocks.is_compared:
+                return await check.compare(timeout_s)
+            check.refresh()
+        return timeout_s
+
     async def _ask_once(
         self,
         address: str,
@@ -345,6 +355,7 @@ class BaseClient(HoldsClient):
         """Go on after the store has lost commits. Watches end, because their positions mean nothing now."""
         for connections in list(self._connections.values()):
             connections.watcher.end_all_soon(error)
+            connections.writers.forget()
 
     def _reset_after_fork(self) -> None:
         fork.kept += [self._connections, self._closing]

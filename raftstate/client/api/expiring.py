@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from copy import copy
 from dataclasses import dataclass, field
 from itertools import count, islice
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from raftstate.client.api.base import BaseClient
 from raftstate.client.connection.engine import engine_of
@@ -41,8 +41,10 @@ from raftstate.pb.v1 import lease_pb2
 from raftstate.protocol.clocks import boot_s
 from raftstate.protocol.limits import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, SHORT_LEASE_TTL_MS_MAX
 from raftstate.protocol.operations import GrantLease, RenewLease
-from raftstate.protocol.types import PutResult, Timeout
+from raftstate.protocol.types import Timeout
 from raftstate.protocol.waiting import acquire_within
+
+T = TypeVar("T")
 
 SLOTS_PER_TTL = 20
 SLOT_S_MIN = 0.5
@@ -93,10 +95,10 @@ class ExpiringPuts:
     async def put(
         self,
         client: BaseClient,
-        send: Callable[[int, Timeout], Awaitable[PutResult]],
+        send: Callable[[int, Timeout], Awaitable[T]],
         ttl_s: float,
         timeout: Timeout,
-    ) -> PutResult:
+    ) -> T:
         """Call `send` with a lease that lives for at least `ttl_s`, and with the rest of the timeout."""
         timeout_s = client._timeout_s(timeout)
         called_s = boot_s()

@@ -21,6 +21,7 @@ from typing import Any, Literal, NamedTuple
 from raftstate._util.logs import hiding_logger
 from raftstate.client.connection.backoff import backoff_s
 from raftstate.client.connection.balancers import SILENT_S
+from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.errors import RpcFailure, is_retryable
 from raftstate.client.connection.leader import LeaderTracker
 from raftstate.client.connection.methods import STATUS
@@ -197,7 +198,8 @@ class ClockCheck:
             return "failed"
         offset_s = 0.0
         node_id = reply.header.node_id
-        sample = Sample.of(reply.wall_clock_ms, asked_s)
+        is_etcd = not engine_of(self._tracker.endpoints).has("history")
+        sample = Sample.of(reply.wall_clock_ms, asked_s, is_rough=is_etcd)
         if sample is not None:
             clocks.note(node_id, sample, [member.id for member in reply.members])
             offset_s = sample.offset_s(booted_at_s())

@@ -18,6 +18,7 @@ from raftstate.client.connection.leader import LeaderTracker
 from raftstate.client.connection.tcp_streams import TcpStreams
 from raftstate.client.connection.token import NO_TOKEN, Token
 from raftstate.client.connection.transport import Transport
+from raftstate.client.shared.writer import Writers
 from raftstate.client.watch.checks import Checks
 from raftstate.client.watch.stream import Watcher
 from raftstate.protocol.clocks import Clocks
@@ -65,6 +66,7 @@ class Connections:
         self.reads = Reads(self.transport, self.tracker)
         self.watcher = Watcher(self.transport, self.tracker, timeout_s)
         self.mirror_checks = Checks()
+        self.writers = Writers()
         self.expiring_puts = asyncio.Semaphore(EXPIRING_PUTS_MAX)
         self.holder_watches = asyncio.Semaphore(HOLDERS_WATCHED_MAX)
         self.waiter_watches = asyncio.Semaphore(WAITING_WATCHES_MAX)

@@ -22,9 +22,9 @@ from typing import Any
 import msgspec
 
 from raftstate.models.base import records
-from raftstate.models.base.append_result import AppendResult
 from raftstate.models.base.arguments import name_component, owner_component
 from raftstate.models.base.filters import moment_of
+from raftstate.models.base.log.append_result import AppendResult
 from raftstate.models.base.log.log import Log, LogEntry
 from raftstate.models.base.middleware import send
 from raftstate.models.base.ownership import owned

@@ -14,6 +14,7 @@ import msgspec
 from raftstate._util.logs import get_logger
 from raftstate.errors import ConflictError
 from raftstate.models.base.store import Row, Store, Timeout
+from raftstate.models.base.turns import Turn
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.operations import Put
 
@@ -58,8 +59,8 @@ async def commit(store: Store, prepare: Callable[[], Awaitable[Change]], *, time
 
     Args:
         store: the store to change.
-        prepare: returns the change. Called again if the transaction is refused.
-        timeout: seconds for each request to the store.
+        prepare: returns the change. Called again if the transaction is refused, or has waited for its turn.
+        timeout: seconds for each request to the store, and for that wait.
 
     Raises:
         ConflictError: the transaction was refused repeatedly, though nothing that the change compares has
@@ -67,19 +68,22 @@ async def commit(store: Store, prepare: Callable[[], Awaitable[Change]], *, time
     """
     refused: tuple[Any, ...] | None = None
     refusals = 0
-    while True:
-        change = await prepare()
-        if not change.operations:
-            return 0
-        refusals = refusals + 1 if change.compares == refused else 0
-        if refusals == _REFUSALS_MAX:
-            raise claim_ended()
-        txn = store.txn().when(*change.compares).then(*change.operations)
-        done = await txn.commit(timeout=timeout)
-        if done.succeeded:
-            return done.revision
-        log.debug("somebody else wrote first, reading again", compares=len(change.compares))
-        refused = change.compares
+    with Turn(store, timeout) as turn:
+        while True:
+            change = await prepare()
+            if not change.operations:
+                return 0
+            if await turn.is_outrun(change.compares, change.operations):
+                continue
+            refusals = refusals + 1 if change.compares == refused else 0
+            if refusals == _REFUSALS_MAX:
+                raise claim_ended()
+            txn = store.txn().when(*change.compares).then(*change.operations)
+            done = await txn.commit(timeout=timeout)
+            if done.succeeded:
+                return done.revision
+            log.debug("somebody else wrote first, reading again", compares=len(change.compares))
+            refused = change.compares
 
 
 async def commit_all(

@@ -30,8 +30,7 @@ from raftstate.errors import (
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.store import SHORT_RANGE_ROWS, Row, Store, range_many
-from raftstate.protocol.compare import Compare
-from raftstate.protocol.limits import ALL_KEYS
+from raftstate.protocol.compare import Compare, covers_any
 from raftstate.protocol.operations import Delete, Put
 from raftstate.protocol.types import RangeResult
 
@@ -81,8 +80,8 @@ class _Group:
             or size_bytes > BYTES_MAX
             or not self._written.isdisjoint(compared | written)
             or not self._compared.isdisjoint(written)
-            or _covers_any(ranges, self._written)
-            or _covers_any(self._ranges, written)
+            or covers_any(ranges, self._written)
+            or covers_any(self._ranges, written)
         ):
             return False
         self._ranges |= ranges
@@ -183,10 +182,6 @@ class Merger:
                 outcome.cancel()  # no effect once it has its result
             elif not outcome.done():
                 outcome.set_exception(error)
-
-
-def _covers_any(ranges: set[_Range], keys: set[bytes]) -> bool:
-    return any(start <= key and (key < end or end == ALL_KEYS) for start, end in ranges for key in keys)
 
 
 def _writes_single_keys(change: Change) -> bool:

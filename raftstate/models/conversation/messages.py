@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from raftstate.models.base.append_result import AppendResult
+from raftstate.models.base.log.append_result import AppendResult
 from raftstate.models.base.log.log import LogEntry
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import decode_row

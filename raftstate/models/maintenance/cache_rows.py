@@ -76,13 +76,12 @@ class CacheRows(Records[CacheEntry]):
 
     async def update(
         self, key: str, make: Callable[[CacheEntry | None], CacheEntry | None]
-    ) -> tuple[CacheEntry | None, CacheEntry | None]:
-        """Replace an entry by what `make` returns for it, in one step. Return both. None: no valid entry."""
+    ) -> CacheEntry | None:
+        """Replace an entry by what `make` returns for it, in one step. Return the old one, if valid."""
         old: CacheEntry | None = None
-        new: CacheEntry | None = None
 
         async def prepare() -> Change:
-            nonlocal old, new
+            nonlocal old
             stored = await self.stored(key, timeout=self.timeout)
             old = None if stored is None or stored.is_overdue else stored
             new = make(old)
@@ -93,7 +92,7 @@ class CacheRows(Records[CacheEntry]):
             return self.change(stored, new and _with_slot(new))
 
         await commit(self.store, prepare, timeout=self.timeout)
-        return old, new
+        return old
 
     async def delete_many(self, keys: Iterable[str]) -> int:
         """Delete entries, valid or not. Return the number of valid ones."""

@@ -6,7 +6,7 @@ changes the secret, so a concurrent request notices them when it saves.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import nullcontext
 from hmac import compare_digest
 from typing import Any
@@ -19,6 +19,7 @@ from raftstate.models.base.change import Change, commit, unmoved
 from raftstate.models.base.middleware import send
 from raftstate.models.base.store import Row, clocks_of
 from raftstate.models.base.tuples import pack
+from raftstate.models.base.turns import Turn
 from raftstate.models.codec import codec
 from raftstate.models.codec.migrations import Migrations, check_schema
 from raftstate.models.web_session.contents import Contents, Write
@@ -196,7 +197,9 @@ class SessionRequest:
             await commit(self.rows.store, self._prepare_migration, timeout=self.rows.timeout)
         if self.handle != handle:
             return False  # another task of this request has logged out
-        if await self._write(writes, contents._saved):
+        with Turn(self.rows.store, self.rows.timeout) as turn:
+            is_written = await self._write(writes, contents._saved, turn)
+        if is_written:
             contents._note_saved(writes)
             return True
         if not await self._has_lost_a_race_for_the_id():
@@ -220,7 +223,7 @@ class SessionRequest:
         """Return whether the loser of a race keeps the login that it has read. Its cookie may be stolen."""
         return False
 
-    async def _write(self, writes: dict[str, Write], known: Collection[str]) -> bool:
+    async def _write(self, writes: dict[str, Write], known: Collection[str], turn: Turn) -> bool:
         """Commit the writes, merged with those of other requests. False: the session has ended."""
         handle = self.handle
         key = self.rows.key_of(handle)
@@ -255,20 +258,19 @@ class SessionRequest:
                 change += Change((), (Delete(keys[name]) if raw is None else Put(keys[name], raw),))
             try:
                 change = await self._with_owner(change, old, new, writes)
-                reads = Get(key), *(Get(keys[name]) for name in compared)
                 with without_deadlines() if _only_removes(old, new, writes) else nullcontext():
-                    done = await send(self.rows.store, change, self.rows.timeout, reads)
+                    revision, found = await self._send(change, [key, *map(keys.__getitem__, compared)], turn)
             except NeededKeyMissingError:
                 return False  # its owner was forgotten
             if self.handle != handle:
                 return False  # another task of this request has logged out
-            if done.succeeded:
-                self.record = old if new is old else replace(new, revision=done.revision)
+            if revision:
+                self.record = old if new is old else replace(new, revision=revision)
                 self.owner = new.owner
                 self.has_new_secret = False
                 return True
             # Another request has saved first. Take over what it wrote, and try again.
-            head, *rows = done.responses
+            head, *rows = found
             fresh = None if head is None else self.rows.decode(head.value, head.mod_revision)
             if old is None and fresh is not None and self._matches_secret(fresh):
                 raise FailedPreconditionError(
@@ -278,6 +280,15 @@ class SessionRequest:
                 return False
             self._seen = {name: row for name, row in self._seen.items() if name not in compared}
             self._seen |= {name: row for name, row in zip(compared, rows, strict=True) if row is not None}
+
+    async def _send(self, change: Change, keys: list[bytes], turn: Turn) -> tuple[int, Sequence[Row | None]]:
+        """Return the revision of a change. If another request was first, return 0, and the rows of `keys`."""
+        store = self.rows.store
+        timeout = self.rows.timeout
+        if await turn.is_outrun(change.compares, change.operations):
+            return 0, await store.get_many(keys, timeout=timeout)
+        done = await send(store, change, timeout, [*map(Get, keys)])
+        return (done.revision, ()) if done.succeeded else (0, done.responses)
 
     def _filter_writes(
         self, writes: dict[str, Write], known: Collection[str]

@@ -19,11 +19,11 @@ import msgspec
 
 from raftstate._util.sync_wrapper import SyncWrapper, blocking, opening
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError, PermissionDeniedError
-from raftstate.models.base.append_result import AppendResult
 from raftstate.models.base.arguments import check_whole
 from raftstate.models.base.change import Change, commit
 from raftstate.models.base.filters import Period
 from raftstate.models.base.follow import AsyncFollower, Follower
+from raftstate.models.base.log.append_result import AppendResult
 from raftstate.models.base.log.follow import follow_log
 from raftstate.models.base.log.log import Append, Log, LogEntry
 from raftstate.models.base.log.rows import OPEN, LogHead

@@ -13,10 +13,11 @@ from raftstate.client.api.models.agents import AgentCalls, SyncAgentCalls
 from raftstate.client.api.models.files import FileCalls, SyncFileCalls
 from raftstate.client.api.models.memory import MemoryCalls, SyncMemoryCalls
 from raftstate.client.api.models.queues import QueueCalls, SyncQueueCalls
+from raftstate.client.api.models.shared import SharedCalls, SyncSharedCalls
 from raftstate.protocol.types import Timeout
 
 
-class ModelCalls(AgentCalls, FileCalls, MemoryCalls, QueueCalls):
+class ModelCalls(AgentCalls, FileCalls, MemoryCalls, QueueCalls, SharedCalls):
     """A client's access to the state models, which are imported on first use."""
 
     def workflows(
@@ -260,7 +261,13 @@ def _sessions(inner: AsyncIterator[models.AsyncWebSession], run: Run) -> Iterato
 M_co = TypeVar("M_co", bound=ModelCalls, covariant=True)
 
 
-class SyncModelCalls(SyncAgentCalls[M_co], SyncFileCalls[M_co], SyncMemoryCalls[M_co], SyncQueueCalls[M_co]):
+class SyncModelCalls(
+    SyncAgentCalls[M_co],
+    SyncFileCalls[M_co],
+    SyncMemoryCalls[M_co],
+    SyncQueueCalls[M_co],
+    SyncSharedCalls[M_co],
+):
     """The same for threads."""
 
     workflows = opening(ModelCalls.workflows, SyncIterator[str])
