@@ -140,6 +140,7 @@ chaos: $(VENV)/.dev  ## [Prove] Cut off, kill and pause real nodes under load, a
 	@$(PY) -m chaos run folder --seconds 30 --out out/folder
 	@$(PY) -m chaos run models --seconds 30 --out out/models
 	@$(PY) -m chaos run discovery --seconds 135 --out out/discovery
+	@$(PY) -m chaos run values --seconds 60 --out out/values
 	@$(PY) -m chaos run fleet --seconds 180 --out out/fleet
 
 # ARGS="--only models-sqlite" runs one part.

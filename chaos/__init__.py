@@ -4,7 +4,7 @@
     checker/     decides whether a history is linearizable. If not, it finds the smallest part that shows why
     sim/         the deterministic simulator: real consensus, driver and machine in a simulated world
     live/        runs real nodes under faults, and judges what their clients saw
-    runner/      runs the scenarios whose programs keep notes: folder/, models/, discovery/ and fleet/
+    runner/      runs the scenarios whose programs keep notes: folder/, models/, discovery/, values/, fleet/
     logs         keeps the logs of a run of real processes
     invariants/  the rules that must hold, one per module
     ledger/      the newest recorded run of the simulator, and of real nodes

@@ -139,6 +139,14 @@ class LocalServices:
                 if other in upstream:
                     proxies.add((name, other), listen, upstream[other])
 
+    def proxy_client(self, client: str) -> dict[str, str]:
+        """Add a link from a client to each node, for `cut` and `slow`. Return each endpoint's proxy."""
+        listeners = {}
+        for (name, endpoint), port in zip(self.endpoints.items(), free_ports(len(self.names)), strict=True):
+            listeners[endpoint] = f"{HOST}:{port}"
+            self._links().add((client, name), listeners[endpoint], endpoint)
+        return listeners
+
     def close(self) -> None:
         """Stop all nodes, and then the proxies."""
         self.heal_disks()

@@ -1,4 +1,4 @@
-"""Runs the scenarios whose programs keep notes: `folder`, `models`, `discovery`, `fleet` and `restarts`.
+"""Runs the scenarios whose programs keep notes, such as `folder`, `models` and `values`.
 
 Most of them start *members*, make faults, and then compare the members' notes with the store.
 

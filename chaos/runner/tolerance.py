@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import raftstate
 
 TIMEOUT_S = 30.0
-_PASSING_ERRORS = (
+PASSING_ERRORS = (
     raftstate.NoLeaderError,
     raftstate.DeadlineError,
     raftstate.IndefiniteError,
@@ -24,5 +24,5 @@ def tolerating_outages(*others: type[Exception]) -> Iterator[None]:
     """Log an error that an outage explains, or one of the `others`, and go on after the block."""
     try:
         yield
-    except _PASSING_ERRORS + others as error:
+    except PASSING_ERRORS + others as error:
         log.info("going on after %r", error)

@@ -27,6 +27,7 @@ CACHES = {
     "raftstate.admin.backup.retention": {"POINTS_LISTED": 2},
     "raftstate.admin.local_ports": {"_RESERVED_MAX": 24},
     "raftstate.client.runtime.plaintext": {"IDLE_S": KEEP_S, "SWEEP_S": 1},
+    "raftstate.client.shared.writer": {"KEYS_REMEMBERED_MAX": 4},
     "raftstate.encryption.keys": {"_KNOWN_MAX": 2},
     "raftstate.engines.postgres.joining": {"_UNCONFIRMED_MAX": 9},
     "raftstate.integrations.langgraph.listing": {"_THREADS_KEPT": 8},

@@ -43,6 +43,23 @@ async def locks(world: World, n: int) -> None:
         pass
 
 
+async def shared_values(world: World, n: int) -> None:
+    """Use a counter, a rate limit, a mapping and a semaphore: one that stays, and one under a new name."""
+    client = world.client
+    tenants = client.mapping("tenants/", int)
+    for name in "lasting", str(n):
+        await client.counter(f"usage/{name}").add()
+        await client.rate_limit(f"rate/{name}", 2, per=0.5).take()
+        await tenants.update(name, lambda count: count + 1, default=0)
+        with suppress(raftstate.WaitTimeoutError):
+            async with client.semaphore(f"slots/{name}", 2, timeout=TIMEOUT_S if n % 3 else 0):
+                pass
+    async with tenants.mirror() as live:
+        live.snapshot()
+    await client.counter(f"usage/{n}").delete()
+    await tenants.delete(str(n))
+
+
 async def keep_watching(world: World) -> None:
     """Keep a watch and a mirror, so that their stream stays."""
     await world.stack.enter_async_context(world.client.watch("never written"))
@@ -94,6 +111,7 @@ ALL = (
     Activity(passing_keys, times=3),
     Activity(leases),
     Activity(locks),
+    Activity(shared_values, times=0.5),
     Activity(watches, prepare=(keep_watching,)),
     CLIENTS,
     Activity(sync_clients, times=0.25, at_once=1),

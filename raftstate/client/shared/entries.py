@@ -6,14 +6,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Generic, TypeVar
 
-from raftstate._util.logs import get_logger, warn_once
+from raftstate._util.logs import hiding_logger, warn_once
 from raftstate.errors import InvalidArgumentError
 from raftstate.protocol import limits
 from raftstate.protocol.limits import Key
 
 T = TypeVar("T")
 
-log = get_logger("raftstate.client")
+log = hiding_logger("raftstate.client")
 
 
 class Entries(Generic[T]):

@@ -37,7 +37,7 @@ async def test_clients_get_each_total_once(store, other) -> None:
         return [await client.counter("c").add() for _ in range(10)]
 
     totals = await asyncio.gather(*map(count, [store, other] * 8))
-    assert sorted(sum(totals, [])) == [*range(1, 161)]
+    assert sorted(total for each in totals for total in each) == [*range(1, 161)]
 
 
 async def test_callers_share_a_write_and_the_last_writer_reads_nothing(store) -> None:
@@ -209,8 +209,11 @@ async def test_a_distant_client_does_not_starve_beside_a_busy_one(store, other, 
     async def travel(send):
         """Arrive only after another write, unless the other client pauses."""
         before = await other.counter("c").get()
-        while await other.counter("c").get() == before and not await other.leases():
-            await asyncio.sleep(0.01)
+
+        async def may_arrive() -> bool:
+            return await other.counter("c").get() != before or not await _has_no_lease(other)
+
+        await until_async(may_arrive)
         await asyncio.sleep(0.05)
         return await send()
 
