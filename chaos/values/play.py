@@ -117,7 +117,12 @@ class _Stage:
         number = self._running[role] = next(self._numbers)
         # Behind a balancer, the member knows no node's address.
         proxies = self._cluster.proxy_client(_PROXIED) if role == 0 and not self._cluster.balancer else {}
-        arguments = [number, self._folder / f"{number}.jsonl", self._url, msgspec.json.encode(proxies).decode()]
+        arguments = [
+            number,
+            self._folder / f"{number}.jsonl",
+            self._url,
+            msgspec.json.encode(proxies).decode(),
+        ]
         self._members.start(number, "chaos.values.member", *arguments, *[self._folder] * (role == 1))
 
     def _wait_for_work(self, fault: Fault) -> None:

@@ -140,7 +140,9 @@ def _wrong_counts(what: str, calls: list[_Call], last_total: int) -> Iterator[st
             highest, end = max(highest, end.total), next(ends, None)
         if call.total <= highest:
             yield f"{what} gave an add the total {call.total}, though it had been at {highest} before"
-    last_ns = 1 + max((call.began_ns if call.outcome == "unknown" else call.ended_ns for call in calls), default=0)
+    last_ns = 1 + max(
+        (call.began_ns if call.outcome == "unknown" else call.ended_ns for call in calls), default=0
+    )
     history = [Operation(0, "read", what, last_total, int(last_ns), int(last_ns), "ok")]
     history += (_operation(what, call, is_add=False) for call in done)
     history += (_operation(what, call, is_add=True) for call in calls if call.kind != "read")
@@ -150,7 +152,9 @@ def _wrong_counts(what: str, calls: list[_Call], last_total: int) -> Iterator[st
 
 
 def _operation(key: str, call: _Call, *, is_add: bool) -> Operation:
-    operation = Operation(call.member, "add" if is_add else "read", key, 1 if is_add else call.total, call.began_ns)
+    operation = Operation(
+        call.member, "add" if is_add else "read", key, 1 if is_add else call.total, call.began_ns
+    )
     if call.outcome != "unknown":
         operation.end_ns = int(call.ended_ns)
         operation.outcome = "ok" if call.outcome == "ok" else "fail"
@@ -178,7 +182,7 @@ def _wrong_rates(taken: list[_Call]) -> Iterator[str]:
         for last, tokens in zip(within, accumulate(call.amount for call in within), strict=True):
             span_s = (last.ended_ns - first.began_ns) / 1e9
             if tokens > RATE_LIMIT + (span_s + CLOCK_ERROR_S) * RATE_LIMIT / RATE_PER_S:
-                yield f"the rate limit of {RATE_LIMIT} per {RATE_PER_S:g} s gave {tokens} tokens in {span_s:.2f} s"
+                yield f"the rate limit gave {tokens} tokens in {span_s:.2f} s, which is above its bound"
                 return
 
 

@@ -74,7 +74,10 @@ def test_a_good_history_is_valid() -> None:
         ({"credits": [0, 2, 4]}, "the credits ended at 4"),
         (with_notes(call("take", 500, amount=7)), "gave 27 tokens in 0.49 s"),
         (with_notes(hold(4, 15, 15)), "the semaphore had 4 holders"),
-        ({"faults": [Fault("kill a member", 0, 15 * MS, 2_000 * MS, [0])]}, "no update of member 0 succeeded"),
+        (
+            {"faults": [Fault("kill a member", 0, 15 * MS, 2_000 * MS, [0])]},
+            "no update of member 0 succeeded",
+        ),
         ({"faults": [Fault("kill a member", 0, 31 * MS, 2_000 * MS, [0])]}, "member 0 got no place"),
         ({"faults": [replace(GOOD.faults[0], name="delay a member")]}, "member 0 starved"),
         ({"errors": ["member 0 ended"]}, "member 0 ended"),
