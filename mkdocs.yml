@@ -68,6 +68,7 @@ nav:
       - keys/revisions.md
       - keys/consistency.md
       - keys/transactions.md
+      - keys/values.md
       - keys/watches.md
       - keys/leases.md
       - keys/locks.md

@@ -8,6 +8,7 @@
     python -m bench features --against 9e859e1d
     python -m bench features --only queue,cache.set --seed 7
     python -m bench lone --peers etcd,redis
+    python -m bench counter --peers etcd,redis
     python -m bench native
     python -m bench native --cases put,lone-get --peers etcd --runs 1 --seconds 0.5
     python -m bench native --cases many-put,secure-put --against 9e859e1d
@@ -55,6 +56,7 @@ from bench import (
     agents,
     calls,
     compare,
+    counter,
     durable,
     failover,
     features,
@@ -87,6 +89,7 @@ ALONE = {
     "all": suite,
     "features": features,
     "lone": lone,
+    "counter": counter,
     "native": native,
     "idle": idle,
     "calls": calls,

@@ -16,6 +16,10 @@ TASKS = {
     "Locks, semaphores and elections": (
         "Client.lock Lock Client.semaphore Semaphore Slot Client.election Election Leadership Observer"
     ),
+    "Counters, rate limits and typed mappings": (
+        "Client.counter Counter Client.rate_limit RateLimit RateLimitResult Client.mapping TypedMapping"
+        " TypedMirror"
+    ),
     "Working with several models": "Client.together Together Client.upkeep Follower Update ZonedDatetime",
     "History and disk space": "Client.revision_at RevisionAt RevisionTime Client.compact Client.defragment",
     "Encrypting and erasing": (
@@ -50,6 +54,12 @@ ESSENTIALS = {
         "Client.txn": "Read and write several keys atomically, if conditions hold.",
         "where": "State a condition on a key's value, version or revision.",
         "Put": "Write a key in a transaction.",
+    },
+    "Shared values": {
+        "Client.counter": "Add to a number that many programs share.",
+        "Client.rate_limit": "Admit so many requests per period, across all programs.",
+        "Client.mapping": "Store, update and mirror values of one type.",
+        "Client.semaphore": "Let so many programs at a time do something.",
     },
     "Following changes": {
         "Client.watch": "Receive each change of some keys, in order.",

@@ -32,8 +32,10 @@ class Entries(Generic[T]):
 
     def suffix_of(self, name: str) -> bytes:
         """Return the key of a name without the prefix. Raises `InvalidArgumentError`."""
+        if not isinstance(name, str):
+            raise InvalidArgumentError(f"name must be a str, got {type(name).__name__}", field="name")
         try:
-            return limits.check_str(name, "name").encode(errors="surrogateescape")
+            return name.encode(errors="surrogateescape")
         except UnicodeEncodeError as error:
             raise InvalidArgumentError(
                 f"name must be text that UTF-8 can hold: {error}", field="name"
