@@ -4,8 +4,8 @@
 
 The database must have no schema `compat_sample`, and `pg_dump` must be on PATH. Never replace a sample.
 
-    version   1          2          3          4          5
-    made by   ef8d5cf5   99c2b6cc   434de23a   708c6cac   9e859e1d
+    version   1          2          3          4          5          6
+    made by   ef8d5cf5   99c2b6cc   434de23a   708c6cac   9e859e1d   caa44ee4
 """
 
 from __future__ import annotations
