@@ -20,6 +20,7 @@ from pathlib import Path
 from threading import Barrier
 from typing import Any
 
+import grpc
 import uvloop
 from rich.box import SIMPLE_HEAD
 from rich.console import Console
@@ -31,6 +32,7 @@ from bench.etcd_members import Members
 from bench.options import positive, positive_int
 from bench.output import progress
 from bench.systems import OURS, UnavailableError, parse_peers
+from raftstate.pb.etcd import rpc_pb2
 from raftstate.supervisor import LocalCluster, free_ports
 
 HELP = "measure one counter that many callers add to"
@@ -102,8 +104,7 @@ def _our_nodes(scratch: Path) -> Iterator[str]:
 @contextmanager
 def _etcd_members(scratch: Path) -> Iterator[str]:
     with closing(Members([scratch / f"e{number}" for number in range(3)], ["etcd"])) as members:
-        for number in range(3):
-            members.start(number)
+        members.start_all()
         with raftstate.connect(f"etcd://{','.join(members.addresses)}", timeout=TIMEOUT_S) as store:
             store.put("ready", b"")
         yield members.addresses[0]
@@ -136,27 +137,31 @@ async def _our_counter(url: str, key: str) -> AsyncIterator[Add]:
 
 @asynccontextmanager
 async def _etcd_counter(address: str, key: str) -> AsyncIterator[Add]:
-    import aetcd
-
-    host, port = address.split(":")
     name = key.encode()
-    async with aetcd.Client(host, int(port)) as client:
-        parts = client.transactions
+    read = rpc_pb2.RangeRequest(key=name)
+    async with grpc.aio.insecure_channel(address) as channel:
+        get, txn = (
+            channel.unary_unary(f"/etcdserverpb.KV/{method}", request.SerializeToString, response.FromString)
+            for method, request, response in (
+                ("Range", rpc_pb2.RangeRequest, rpc_pb2.RangeResponse),
+                ("Txn", rpc_pb2.TxnRequest, rpc_pb2.TxnResponse),
+            )
+        )
 
         async def add() -> int:
-            pair = await client.get(name)
-            total, revision = (int(pair.value), pair.mod_revision) if pair else (0, 0)
+            pairs = (await get(read)).kvs
             while True:
-                put = parts.put(name, b"%d" % (total + 1))
-                is_done, answers = await client.transaction(
-                    [parts.mod(name) == revision], [put], [parts.get(name)]
-                )
-                if is_done:
+                total, revision = (int(pairs[0].value), pairs[0].mod_revision) if pairs else (0, 0)
+                swap = rpc_pb2.TxnRequest()
+                swap.compare.add(key=name, target=rpc_pb2.Compare.MOD, mod_revision=revision)
+                swap.success.add(request_put=rpc_pb2.PutRequest(key=name, value=b"%d" % (total + 1)))
+                swap.failure.add(request_range=read)
+                done = await txn(swap)
+                if done.succeeded:
                     return total + 1
-                [[(value, pair)]] = answers
-                total, revision = int(value), pair.mod_revision
+                pairs = done.responses[0].response_range.kvs
 
-        await client.get(name)
+        await get(read)
         yield add
 
 
