@@ -19,6 +19,7 @@ from rich.console import Console
 from bench import (
     agents,
     compare,
+    counter,
     durable,
     failover,
     features,
@@ -80,6 +81,7 @@ def _parts(args: argparse.Namespace) -> Parts:
     lag_options = {"seconds": 3 * seconds, "runs": 2 * runs - 1, "peers": lag.BATCHED}
     return {
         "lone": _part(lone, turns=math.ceil(seconds * 20), runs=runs, peers="etcd,redis"),
+        "counter": _part(counter, seconds=2 * seconds, runs=runs, peers="etcd,redis"),
         "native": _part(native, seconds=seconds, runs=2 * runs - 1),
         "lag": _part(lag, **lag_options, rates=LAG_RATES),
         "lag_one_core": _part(lag, **lag_options, rates=ONE_CORE_LAG_RATES, cores=1),

@@ -12,6 +12,11 @@ from large_sections import describe_runs, further_trials, large_store
 from native_section import native
 from text_blocks import prose, table
 
+COUNTER = """
+{processes} processes with {callers} callers each add to one number, and each caller learns its total
+(`counter`). On etcd they compare and swap. Redis is one server that syncs each write, and keeps one copy. A
+process with an even part of the adds has a *share* of 1. Waits and shares are the worst of all runs.
+"""
 METHOD = """
 This page compares raftstate with other systems. [`bench/results.json`](../../bench/results.json) has all raw
 figures, their ranges, and each system's settings.
@@ -199,6 +204,8 @@ def measurements(results: dict[str, Any]) -> str:
     blocks += ["## How far followers are behind", *_lag(results["lag"], results["lag_one_core"])]
     for heading, part, blocks_of in sections:
         blocks += [f"## {heading}", *blocks_of(results[part])]
+    if "counter" in results:
+        blocks += ["## A hot counter", *_own_run(results["counter"]), *_counter(results["counter"])]
     if "features" in results:
         blocks += ["## Single features", *_own_run(results["features"]), *features(results["features"])]
     if "fleet" in results:
@@ -345,6 +352,23 @@ def _own_run(figures: dict[str, Any]) -> Iterator[str]:
     if "commit" in figures:
         runs = describe_runs(figures["runs"])
         yield f"This part had {runs} at commit `{figures['commit']}`: {figures['machine']}."
+
+
+def _counter(figures: dict[str, Any]) -> Iterator[str]:
+    systems = figures["systems"]
+    ours = exactly(systems["raftstate"]["adds_per_s"])
+    rows = [
+        (
+            name,
+            short(its["adds_per_s"]),
+            "" if name == "raftstate" else ratio(ours, exactly(its["adds_per_s"]), is_rate=True),
+            short(its["longest_wait_s"]),
+            short(its["smallest_share"]),
+        )
+        for name, its in systems.items()
+    ]
+    yield prose(COUNTER.format(**figures))
+    yield table(("system", "adds/s", "raftstate over it", "longest wait, s", "smallest share"), rows)
 
 
 def _durable(figures: dict[str, Any]) -> Iterator[str]:

@@ -403,3 +403,17 @@ def test_the_right_to_one_namespace_is_enough_for_its_items(closed: Closed) -> N
         memory.delete(("ann", "notes"), "b")
         assert [item.key for item in memory.search(("ann",))] == ["c", "a"]
         assert memory.list_namespaces(prefix=("ann",)) == [("ann", "notes")]
+
+
+@pytest.mark.gate
+def test_shared_values_need_only_the_right_to_their_prefix(closed: Closed) -> None:
+    for user in "gateway", "another_gateway":  # each has leases of its own
+        with raftstate.connect(closed.address, token=closed.token_for(user, ["rw acme/"])) as store:
+            total = store.counter("acme/usage").add()
+            assert store.rate_limit("acme/rate", 5, per=6_000).take().remaining == 5 - total
+            settings = store.mapping("acme/settings/", int)
+            assert settings.update("slots", lambda slots: slots + 1, default=0) == total
+            with settings.mirror() as live, store.semaphore("acme/slots", 2):
+                assert dict(live) == dict(settings.items()) == {"slots": total}
+            with pytest.raises(PermissionDeniedError):
+                store.counter("other/usage").add()

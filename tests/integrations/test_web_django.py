@@ -19,9 +19,11 @@ import pytest
 
 import raftstate
 from raftstate.errors import InvalidArgumentError
+from raftstate.integrations import django_client
 from raftstate.models.base import records
 from raftstate.models.codec import codec
 from raftstate.models.maintenance.cache_rows import CacheRows
+from tests.support.costs import counting
 from tests.system.docs.pages import blocks
 
 django = pytest.importorskip("django")
@@ -38,7 +40,6 @@ from django.template import Context, Engine  # noqa: E402
 from django.test import RequestFactory, override_settings  # noqa: E402
 from django.utils.safestring import SafeString  # noqa: E402
 
-from raftstate.integrations import django_client  # noqa: E402
 from raftstate.integrations.django_cache import RaftCache  # noqa: E402
 from raftstate.integrations.django_sessions import SessionStore  # noqa: E402
 
@@ -180,6 +181,19 @@ def test_add_and_incr_are_atomic() -> None:
         return await asyncio.gather(*(cache.aincr("n") for _ in range(4)))
 
     assert sorted(asyncio.run(count())) == [17, 18, 19, 20]
+
+
+def test_incr_takes_one_request_and_keeps_the_timeout(store: raftstate.Client, clock_ms: list[int]) -> None:
+    cache = RaftCache("", {})
+    cache.set("n", 0, timeout=100)
+    cache.incr("n")
+    with counting(django_client.client("")) as cost:
+        assert cache.incr("n", 5) == 6
+    assert (cost.reads, cost.writes) == (0, 1)
+    clock_ms[0] += 200_000
+    with pytest.raises(ValueError, match="has no key 'n'"):
+        cache.incr("n")
+    assert store.upkeep()["django cache"] == 1
 
 
 @pytest.mark.gate

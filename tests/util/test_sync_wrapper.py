@@ -22,6 +22,8 @@ FACES = [
     (raftstate.Leadership, raftstate.AsyncLeadership),
     (raftstate.Election, raftstate.AsyncElection),
     (raftstate.Mirror, raftstate.AsyncMirror),
+    (raftstate.Counter, raftstate.AsyncCounter),
+    (raftstate.RateLimit, raftstate.AsyncRateLimit),
     (Workflow, AsyncWorkflow),
     (Conversation, AsyncConversation),
     (Events, AsyncEvents),

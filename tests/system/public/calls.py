@@ -56,6 +56,7 @@ OBJECTS: dict[str, Callable[[Client, str], Any]] = {
     "Agent": agent,
     "Client": lambda store, name: store,
     "Conversation": conversation,
+    "Counter": lambda store, name: store.counter(name),
     "Election": lambda store, name: store.election(name),
     "Events": lambda store, name: workflow(store, name).events,
     "Follower": lambda store, name: workflow(store, name).follow(),
@@ -65,10 +66,13 @@ OBJECTS: dict[str, Callable[[Client, str], Any]] = {
     "Lock": lambda store, name: store.lock(name),
     "Mirror": lambda store, name: store.mirror(name).__enter__(),
     "Queue": lambda store, name: store.queue(name),
+    "RateLimit": lambda store, name: store.rate_limit(name, 5, per=HOUR),
     "Registration": lambda store, name: store.register(name, b"", ttl=HOUR).__enter__(),
     "Semaphore": lambda store, name: store.semaphore(name, 2),
     "Slot": lambda store, name: store.semaphore(name, 2).slot(),
     "Txn": lambda store, name: store.txn().then(raftstate.Put(name, b"")),
+    "TypedMapping": lambda store, name: store.mapping(name),
+    "TypedMirror": lambda store, name: store.mapping(name).mirror().__enter__(),
     "Watch": watch,
     "Workflow": workflow,
     "WorkflowRun": lambda store, name: workflow(store, name).claim(ttl=HOUR).__enter__(),
@@ -117,10 +121,14 @@ def arguments(store: Client, call: str, method: Callable[..., Any], name: str) -
         "rights": [],
         "roles": [],
         "time": datetime.now(UTC),
+        "total": 1,
         "upto": 1,
         "value": b"a",
         "target": 1,
     }
+    if isinstance(getattr(method, "__self__", None), raftstate.TypedMapping | raftstate.AsyncTypedMapping):
+        by_call["update"] = {"name": name, "function": str, "default": 1}
+        by_parameter["value"] = "a"
     if call == "hand_over":
         return {"to": store.agent(f"{name} other", states=STATES)}
     required = [it.name for it in inspect.signature(method).parameters.values() if it.default is it.empty]

@@ -72,6 +72,7 @@ OUTCOMES = {
         ("Follower.next", "Mirror.sync", "Mirror.wait_changed", "Watch.next"),
         "DeadlineError",
     ),
+    **dict.fromkeys(("TypedMirror.sync", "TypedMirror.wait_changed"), "DeadlineError"),
     **dict.fromkeys(("Leadership.wait_lost", "Lease.wait_ended", "Lock.wait_lost"), "WaitTimeoutError"),
     **dict.fromkeys(("Together.erase", "WorkflowRun.claim"), "FailedPreconditionError"),
     **{
@@ -85,7 +86,7 @@ OUTCOMES = {
 WITH_A_TIMER = {
     *("Client.semaphore", "Semaphore.acquire", "Slot.acquire"),
     *("Client.lock", "Election.campaign", "Follower.next", "Lock.acquire", "Mirror.wait_changed"),
-    "Watch.next",
+    *("TypedMirror.wait_changed", "Watch.next"),
 }
 """These waits cancel their reads when the time is over."""
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from bench import failover, lone
+from bench import counter, failover, lone
 from bench.compare import Case, figures_of, in_turns
 from bench.load import Keys, Measurement, UsageError, prefill, run_closed
 from bench.plots import LAG_PLOT, RATES_PLOT, RESULTS, is_drawn_from
@@ -235,3 +235,19 @@ def test_an_image_in_the_docs_shows_the_stored_figures(plot: Path) -> None:
 def test_failover_accepts_only_systems_that_elect_a_new_leader() -> None:
     with pytest.raises(UnavailableError, match="redis is not known here; known: etcd"):
         parse_peers("redis", failover.PEERS)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_counter_returns_the_rate_the_longest_wait_and_the_smallest_share() -> None:
+    done = bench("counter", "--processes", "2", "--seconds", "0.2", "--runs", "1", "--json", "-")
+    assert done.returncode == 0, done.stderr
+    ours = json.loads(done.stdout)["systems"]["raftstate"]
+    assert (ours["adds_per_s"] > 0, ours["longest_wait_s"] > 0, 0 < ours["smallest_share"] <= 1) == (
+        True,
+    ) * 3
+
+
+def test_a_counter_that_gives_a_total_twice_is_not_measured() -> None:
+    with pytest.raises(UnavailableError, match="exactly once"):
+        counter.figures_of("redis", [([(1, 0.1)], 1.0), ([(1, 0.1)], 1.0)])

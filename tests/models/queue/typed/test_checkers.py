@@ -1,4 +1,4 @@
-"""mypy and pyright each find twelve mistakes in a program of typed jobs, and nothing else."""
+"""mypy and pyright each find the mistakes in a program of typed jobs and mappings, and nothing else."""
 
 import json
 import os
@@ -97,6 +97,20 @@ async def web(store: raftstate.AsyncClient) -> None:
     print(job.data.user)  # wrong
     await store.work(search)  # wrong
     await store.queue(ask).add(Request("bees"))  # wrong
+
+
+async def settings(store: raftstate.AsyncClient) -> None:
+    hits = store.mapping("hits/", Hit)
+    assert_type(await hits.get("a"), Hit | None)
+    assert_type(await hits.update("a", lambda hit: Hit(hit.title), default=Hit("")), Hit)
+    async for _, hit in hits.items():
+        assert_type(hit, Hit)
+    async with hits.mirror() as live:
+        assert_type(live["a"].title, str)
+    assert_type(await store.mapping("words/", list[str]).get("a", 0), list[str] | int)
+    await store.mapping("either/", Hit | None).put("a", None)
+    await hits.put("a", Request("bees"))  # wrong
+    await hits.update("a", lambda hit: Hit(hit.topic))  # wrong
 """
 
 
@@ -111,7 +125,7 @@ def programs(tmp_path):
         wrong |= {(name, at) for at, line in enumerate(text.splitlines(), 1) if line.endswith("# wrong")}
     for name in ("agent.py", "flow.py", "web.py"):
         shutil.copy(ROOT / "examples" / "research_agent" / name, tmp_path)
-    assert len(wrong) == 2 * 12
+    assert len(wrong) == 2 * 14
     return wrong
 
 

@@ -69,6 +69,7 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
     return {
         "processes": args.processes,
         "callers": args.callers,
+        "runs": args.runs,
         "systems": {
             name: {
                 "adds_per_s": statistics.median(each["adds_per_s"] for each in its),
