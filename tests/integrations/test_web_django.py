@@ -193,7 +193,7 @@ def test_incr_takes_one_request_and_keeps_the_timeout(store: raftstate.Client, c
     clock_ms[0] += 200_000
     with pytest.raises(ValueError, match="has no key 'n'"):
         cache.incr("n")
-    assert store.upkeep()["django cache"] == 1
+    assert store.upkeep()["cache"] == 1
 
 
 @pytest.mark.gate
