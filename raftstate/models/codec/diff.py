@@ -137,7 +137,8 @@ def _merge(
         return ours
     if same(ours, base):
         return theirs
-    is_new = isinstance(base, _Missing)
+    # A field that has no value yet is often None. Other changes of it stay a conflict as a whole.
+    is_new = isinstance(base, _Missing) or (base is None and (() in rules.counters or same(ours, theirs)))
     if isinstance(ours, dict) and isinstance(theirs, dict) and (is_new or isinstance(base, dict)):
         merged = {}
         for key in {**ours, **theirs}:

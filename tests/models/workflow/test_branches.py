@@ -51,6 +51,8 @@ def test_differences_names_each_changed_part(old: object, new: object, told: lis
         ({"a": 1, "b": 1}, {"b": 1}, {"a": 1, "b": 1, "c": 3}, {"b": 1, "c": 3}, []),
         ({"a": 1}, {"a": 2}, {"a": 2}, {"a": 2}, ["a: 1 became 2 here and 2 there"]),
         ({}, {"a": {"b": 2}}, {"a": {"b": 2}}, {"a": {"b": 2}}, ["a.b: None became 2 here and 2 there"]),
+        ({"a": None}, *[{"a": 2}] * 3, ["a: None became 2 here and 2 there"]),
+        ({"a": None}, *[{"a": {"b": 2}}] * 3, ["a.b: None became 2 here and 2 there"]),
         ({"a": "x", "b": False}, *[{"a": "y", "b": True}] * 3, []),
         ({"a": [1, 2]}, {"a": [0, 2]}, {"a": [1, 3]}, {"a": [0, 3]}, []),
         ({"a": 1}, {"a": 2}, {"a": 3}, {"a": 4}, []),
@@ -71,6 +73,11 @@ def test_merge_takes_changes_of_both_sides_and_lists_conflicts(
 ) -> None:
     state, left = merge(base, ours, theirs)
     assert (state, list(map(str, left))) == (merged, undecided)
+
+
+@pytest.mark.parametrize("theirs", [100, 50])
+def test_a_counter_that_was_none_counts_from_zero(theirs: int) -> None:
+    assert merge({"n": None}, {"n": 100}, {"n": theirs}, counters=[("n",)]) == ({"n": 100 + theirs}, [])
 
 
 async def test_a_fork_starts_from_a_checkpoint_and_can_be_merged_back() -> None:
