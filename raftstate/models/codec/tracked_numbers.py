@@ -12,22 +12,25 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 
 class Tracked:
-    """An int or a float with an `origin`. Sums and differences keep it; all other results are plain."""
+    """An int or a float with `origins`. A sum has those of both terms, and a difference those of the first.
+    All other results are plain.
+    """
 
-    origin: object
+    origins: frozenset[object]
 
     def __add__(self, other: Any) -> Any:
-        return tracked(untracked(self) + untracked(other), self.origin)
+        others = other.origins if isinstance(other, Tracked) else ()
+        return tracked(untracked(self) + untracked(other), *self.origins, *others)
 
     def __radd__(self, other: Any) -> Any:
-        return tracked(untracked(other) + untracked(self), self.origin)
+        return tracked(untracked(other) + untracked(self), *self.origins)
 
     def __sub__(self, other: Any) -> Any:
-        return tracked(untracked(self) - untracked(other), self.origin)
+        return tracked(untracked(self) - untracked(other), *self.origins)
 
     def __reduce__(self) -> tuple[Any, ...]:
         number = untracked(self)
@@ -45,27 +48,33 @@ class TrackedFloat(Tracked, float):
 _KINDS: dict[type, Any] = {int: TrackedInt, float: TrackedFloat}
 
 
-def tracked(value: Any, origin: object) -> Any:
-    """Return a number with an origin. Anything else, bools included, is returned as it is."""
+def tracked(value: Any, *origins: object) -> Any:
+    """Return a number with origins. Anything else, bools included, is returned as it is."""
     kind = _KINDS.get(type(value))
     if kind is None:
         return value
     number = kind(value)
-    number.origin = origin
+    number.origins = frozenset(origins)
     return number
 
 
 def untracked(value: Any) -> Any:
-    """Return a number without its origin. Anything else is returned as it is."""
+    """Return a number without its origins. Anything else is returned as it is."""
     if isinstance(value, TrackedInt):
         return int(value)
     return float(value) if isinstance(value, TrackedFloat) else value
 
 
+class Start(NamedTuple):
+    """The number that was added to; None: the one last saved. `is_default`: it stood in for a missing one."""
+
+    number: float | None = None
+    is_default: bool = False
+
+
 @dataclass(slots=True, eq=False)
 class _Origin:
-    default: float | None = None
-    """The number that stood in for a missing one."""
+    start: Start
     has_sum: bool = False
     """Whether a number with this origin was assigned to its key."""
 
@@ -82,15 +91,15 @@ class TrackedDict(dict[Any, Any]):
 
     def __getitem__(self, key: Any) -> Any:
         value = super().__getitem__(key)
-        origin = self._origins.setdefault(key, _Origin()) if type(value) in _KINDS else None
+        origin = self._origins.setdefault(key, _Origin(Start(value))) if type(value) in _KINDS else None
         return value if origin is None else tracked(value, origin)
 
     def __setitem__(self, key: Any, value: Any) -> None:
         origin = self._origins.get(key)
-        if origin is not None and isinstance(value, Tracked) and value.origin is origin:
+        if origin is not None and isinstance(value, Tracked) and origin in value.origins:
             origin.has_sum = True
         elif type(value) in _KINDS and not value and key not in self:  # as in `if key not in d: d[key] = 0`
-            self._origins[key] = _Origin(value, has_sum=True)
+            self._origins[key] = _Origin(Start(value, is_default=True), has_sum=True)
         else:
             self._origins[key] = None
         super().__setitem__(key, untracked(value))
@@ -100,7 +109,7 @@ class TrackedDict(dict[Any, Any]):
         if key in self:
             return self[key]
         if type(default) in _KINDS:
-            self._origins[key] = _Origin(default)
+            self._origins[key] = _Origin(Start(default, is_default=True))
             return tracked(default, self._origins[key])
         return tracking_default(default)
 
@@ -125,7 +134,7 @@ class TrackedDict(dict[Any, Any]):
 
 Sums = dict[Any, Any]
 """Where a value has numbers that were only added to, by keys and positions. Each entry is the `Sums` of that
-part, or for a number its default; None: it had none.
+part, or a number's `Start`.
 """
 
 
@@ -158,7 +167,7 @@ def sums_in(value: Any) -> Sums:
             if below := sums_in(part):
                 sums[key] = below
         elif type(value) is TrackedDict and (origin := value._origins.get(key)) and origin.has_sum:
-            sums[key] = origin.default
+            sums[key] = origin.start
     return sums
 
 
@@ -175,7 +184,7 @@ def start_over(value: Any) -> None:
         if type(part) is TrackedDict:
             part._origins = {key: origin for key, origin in part._origins.items() if origin is not None}
             for origin in filter(None, part._origins.values()):
-                origin.default = None
+                origin.start = Start()
 
 
 def _parts(value: Any) -> Iterable[tuple[Any, Any]]:

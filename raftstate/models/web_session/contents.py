@@ -101,11 +101,11 @@ def _merge(start: Any, ours: Any, theirs: Any, sums: Sums) -> Any:
         below = sums.get(key, {})
         if type(below) is dict:
             merged[key] = _merge(old, our_part, their_part, below)
-        elif below is None:
+        elif not below.is_default and (below.number is None or same(below.number, old)):
             merged[key] = _add(old, our_part, their_part)
-        elif old is _MISSING and their_part is not _MISSING:  # we have begun with a default
-            merged[key] = _add(below, our_part, their_part)
-        else:  # nobody else has made the number, or we have deleted it and begun anew
+        elif below.is_default and old is _MISSING and their_part is not _MISSING:
+            merged[key] = _add(below.number, our_part, their_part)
+        else:  # nobody else has made the number, or we have begun anew, or moved its dict here
             merged[key] = our_part
     return {key: value for key, value in merged.items() if value is not _MISSING}
 
@@ -314,7 +314,7 @@ def _comes_from(value: Any, start: _Start) -> bool:
     A change is a number that was computed from the start, the same list or dict, or a list that extends it.
     """
     if isinstance(value, Tracked):
-        return value.origin is start
+        return start in value.origins
     if value is start.value:
         return isinstance(value, list | dict)
     if not start.was_read or type(value) is not list or type(start.value) is not list:
