@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import NamedTuple
 
 from raftstate.pb.v1 import common_pb2
@@ -47,8 +48,9 @@ def end_of(key: bytes, range_end: bytes) -> bytes:
     return _AFTER_ALL_KEYS if range_end == ALL_KEYS else range_end
 
 
+@lru_cache(maxsize=8)
 def header_of(store: int, revision: int) -> common_pb2.ResponseHeader:
-    """Return the header of a response."""
+    """Return a header to copy into a response. All reads at one revision share it, so don't change it."""
     return common_pb2.ResponseHeader(
         cluster_id=store, node_id=1, term=1, revision=revision, applied_index=revision, staleness_bound_us=0
     )
