@@ -60,7 +60,7 @@ class AsyncCounter:
             IndefiniteError: the write was sent, and its outcome is unknown. Another call may count twice.
             RaftstateError: otherwise as `AsyncClient.put`.
         """
-        _check(amount, "amount")
+        amount = _check(amount, "amount")
         least = TOTAL_MIN if at_least is None else _check(at_least, "at_least")
         most = TOTAL_MAX if at_most is None else limits.check_count(at_most, "at_most", least, TOTAL_MAX)
 

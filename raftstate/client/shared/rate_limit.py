@@ -76,7 +76,7 @@ class AsyncRateLimit:
                 f"per must be a number of seconds from {PER_S_MIN} to {PER_S_MAX} (a year), got {per!r:.80}",
                 field="per",
             )
-        self._per_s = per_s
+        self._per_s = float(per_s)
 
     def __repr__(self) -> str:
         return f"<AsyncRateLimit {self._key!r} {self._limit} per {self._per_s:g} s>"
@@ -95,7 +95,7 @@ class AsyncRateLimit:
             IndefiniteError: the write was sent, and the tokens may have been taken.
             RaftstateError: otherwise as `AsyncClient.put`.
         """
-        limits.check_count(cost, "cost", 0, self._limit)
+        cost = limits.check_count(cost, "cost", 0, self._limit)
         client = self._client
         ttl_s = self._per_s + _SPARE_S
         tokens_per_ms = self._limit / self._per_s / 1_000
@@ -121,7 +121,7 @@ class AsyncRateLimit:
     def _bucket_in(self, value: bytes) -> _Bucket:
         try:
             return msgspec.json.decode(value, type=_Bucket)
-        except (msgspec.DecodeError, UnicodeError) as error:
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise InvalidArgumentError(
                 f"the key {self._key!r:.200} is no rate limit: {error}. Use another key, or delete it",
                 field="key",

@@ -39,6 +39,6 @@ class JsonValues:
         """Return the value of some JSON. `InvalidArgumentError` names `what`."""
         try:
             plain = msgspec.json.decode(raw)
-        except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise InvalidArgumentError(f"{what} is not JSON: {error}") from None
         return self._shape.convert(plain, what)

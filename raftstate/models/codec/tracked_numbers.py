@@ -10,7 +10,7 @@ The dicts inside a session do the same for their own numbers. They hold plain on
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Self
 
@@ -82,12 +82,14 @@ class _Origin:
 class TrackedDict(dict[Any, Any]):
     """A dict that knows which of its numbers were only changed by `+` and `-`."""
 
-    __slots__ = ("_origins",)
+    __slots__ = ("_origins", "_replaced")
 
     def __init__(self, *others: Any, **values: Any) -> None:
         super().__init__(*others, **values)
         self._origins: dict[Any, _Origin | None] = {}
         """None: the key's value was replaced."""
+        self._replaced: tuple[dict[Any, Any], dict[Any, Any]] | None = None
+        """The program's dict in whose place this one stands, and what was last taken over from it."""
 
     def __getitem__(self, key: Any) -> Any:
         value = super().__getitem__(key)
@@ -140,7 +142,22 @@ part, or a number's `Start`.
 
 def tracking_default(default: Any) -> Any:
     """Return the value to use for a missing one. An empty dict is replaced by one that tracks its numbers."""
-    return TrackedDict() if type(default) is dict and not default else default
+    if type(default) is not dict or default:
+        return default
+    tracking = TrackedDict()
+    tracking._replaced = default, {}
+    return tracking
+
+
+def take_over_defaults(value: Any) -> None:
+    """Copy what a program has put into its own defaults to the dicts that `tracking_default` has made."""
+    for part in _tracked_dicts(value):
+        if part._replaced is not None:
+            default, taken = part._replaced
+            for key in taken.keys() - default.keys():
+                part.pop(key, None)
+            part.update({key: each for key, each in default.items() if taken.get(key, part) is not each})
+            part._replaced = default, dict(default)
 
 
 def tracking(value: Any) -> Any:
@@ -173,18 +190,23 @@ def sums_in(value: Any) -> Sums:
 
 def start_over(value: Any) -> None:
     """Note that a value was saved: each number is now a start, even one that was new or replaced."""
+    for part in _tracked_dicts(value):
+        part._origins = {key: origin for key, origin in part._origins.items() if origin is not None}
+        for origin in filter(None, part._origins.values()):
+            origin.start = Start()
+
+
+def _tracked_dicts(value: Any) -> Iterator[TrackedDict]:
     parts = [value]
-    seen: set[int] = set()  # since the save began, it may have come to hold itself
+    seen: set[int] = set()  # it may hold itself
     while parts:
         part = parts.pop()
         if id(part) in seen:
             continue
         seen.add(id(part))
-        parts += [each for _, each in _parts(part) if isinstance(each, dict | list)]
         if type(part) is TrackedDict:
-            part._origins = {key: origin for key, origin in part._origins.items() if origin is not None}
-            for origin in filter(None, part._origins.values()):
-                origin.start = Start()
+            yield part
+        parts += [each for _, each in _parts(part) if isinstance(each, dict | list)]
 
 
 def _parts(value: Any) -> Iterable[tuple[Any, Any]]:

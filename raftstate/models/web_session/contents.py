@@ -30,6 +30,7 @@ from raftstate.models.codec.tracked_numbers import (
     TrackedDict,
     start_over,
     sums_in,
+    take_over_defaults,
     tracked,
     tracking,
     tracking_default,
@@ -278,6 +279,7 @@ class Contents(dict[str, Any]):
     def _writes(self) -> dict[str, Write]:
         """Return what has changed. Raises InvalidArgumentError if a value can't be stored."""
         values = {key_as_text(key): value for key, value in self.items()}
+        take_over_defaults(values)
         writes = {key: Write(None) for key in self._saved if key not in values}
         for key, value in values.items():
             raw = self._encode(key, value)

@@ -90,3 +90,12 @@ async def test_another_value_is_no_rate_limit(store, value: bytes) -> None:
 async def test_bad_arguments_are_refused(store, limit, per, cost, field: str) -> None:
     with pytest.raises(InvalidArgumentError, match=f"^{field} must be"):
         await store.rate_limit("r", limit, per=per).take(cost)
+
+
+async def test_the_numbers_of_a_session_are_plain_numbers_here(store) -> None:
+    async with store.session() as session:
+        session["plan"] = {"limit": 5, "cost": 2}
+    async with store.session(session.id) as session:
+        plan = session["plan"]
+        assert (await store.rate_limit("r", plan["limit"], per=600).take(plan["cost"])).remaining == 3
+        assert type(await store.counter("c").add(plan["cost"])) is int

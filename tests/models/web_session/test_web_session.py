@@ -238,6 +238,8 @@ async def test_a_new_session_whose_answer_was_lost_is_not_saved_twice(in_memory:
             {"l": [{"id": 2, "n": 4}]},
         ),
         ({}, "s.setdefault('l', []).append(1)", "", {"l": [1, 1]}),
+        ({}, "d = {}; s.setdefault('d', d); d['a'] = 1", "", {"d": {"a": 1}}),
+        ({"d": {}}, "e = {}; s['d']['e'] = s['d'].get('e', e); e['a'] = 1", "", {"d": {"e": {"a": 1}}}),
         ({}, "s['l'] = s.get('l', []) + [1]", "", {"l": [1, 1]}),
         ({}, "l = s.get('l', []); l.append(1); s['l'] = l", "", {"l": [1, 1]}),
         ({}, "if 'l' not in s: s['l'] = []\ns['l'].append(1)", "", {"l": [1, 1]}),

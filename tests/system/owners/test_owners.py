@@ -128,7 +128,7 @@ def test_each_class_that_takes_an_owner_is_tried(connect):
         tried = {type(each.open(store, "ann")).__name__ for each in SUBJECTS.values()}
     taking = (name for name, it in public_functions().items() if "owner" in inspect.signature(it).parameters)
     assert {name.split(".")[-2].removeprefix("Async") for name in taking} - tried == {
-        *("Put", "RaftStore", "WebSession"),  # each write may set another owner
+        *("Put", "RaftStore", "TypedMapping", "WebSession"),  # each write may set another owner
         *("Together", "lists", "Schedule"),  # other ways to the calls of `Client` and `Queue`
     }
 
