@@ -100,7 +100,7 @@ def test_a_recorded_run_gets_on_the_page_and_leaves_other_figures_alone(
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not (shutil.which("etcd") and shutil.which("etcdctl")), reason="needs etcd and etcdctl")
-@pytest.mark.parametrize("part", ["fleet", "tls", "workers", "lock", "watches", "files", "expiry"])
+@pytest.mark.parametrize("part", ["fleet", "silent", "tls", "workers", "lock", "watches", "files", "expiry"])
 def test_a_part_gives_all_its_figures(part: str) -> None:
     args = parse_arguments(["fleet", "--programs=10", "--rounds=1", f"--parts={part}"])
     figures = fleet.run(args)
