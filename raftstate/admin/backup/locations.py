@@ -28,6 +28,8 @@ T = TypeVar("T")
 
 _TEMPORARY = ".new"
 """The suffix of a file that is still being written. It is renamed when it is complete."""
+_PIECE_BYTES = 1 << 20
+"""A file is synced in pieces of this size, because a node's log on the same disk waits behind each sync."""
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+://")
 _PLAIN_URL = re.compile(rf"{_URL.pattern}[^/:@?#]*(/[^?#]*)?")
 """A URL without a user, a password and a query."""
@@ -210,9 +212,10 @@ class Folder:
             make_folder(target.parent)
             try:
                 with open(temporary, "wb", opener=opener) as file:
-                    file.write(content)
-                    file.flush()
-                    sync_file(file.fileno())
+                    for start in range(0, max(1, len(content)), _PIECE_BYTES):
+                        file.write(content[start : start + _PIECE_BYTES])
+                        file.flush()
+                        sync_file(file.fileno())
                 self._give_to_owner([temporary, *made])
                 publish(temporary, target)
             except BaseException:

@@ -96,3 +96,14 @@ def test_files_that_root_writes_belong_to_the_owner_of_the_folder(tmp_path: Path
     os.chown(place, 1_234, 1_234)
     open_place(str(place)).write("a/part", b"")
     assert [path.stat().st_uid for path in (place / "a", place / "a" / "part")] == [1_234, 1_234]
+
+
+@pytest.mark.parametrize(("content", "sizes"), [(b"", [0]), (b"1234", [4]), (b"123456789", [4, 8, 9])])
+def test_a_large_file_is_synced_in_pieces(
+    content: bytes, sizes: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced: list[int] = []
+    monkeypatch.setattr(locations, "_PIECE_BYTES", 4)
+    monkeypatch.setattr(locations, "sync_file", lambda fd: synced.append(os.fstat(fd).st_size))
+    open_place(str(tmp_path)).write("part", content)
+    assert (synced, (tmp_path / "part").read_bytes()) == (sizes, content)
