@@ -82,7 +82,8 @@ class AsyncTypedMapping(Generic[T]):
 
         Args:
             name: the value's name.
-            function: gets a copy of the value, and returns the new one. If it raises, nothing is changed.
+            function: gets a copy of the value, and returns the new one, which can't be None. If it raises,
+                nothing is changed.
             default: what the function gets if the name has no value.
             timeout: seconds for the whole call, with the function; None: the client's.
 
@@ -100,6 +101,12 @@ class AsyncTypedMapping(Generic[T]):
         initial = None if default is ... else entries.encode(key, default)
 
         def encode(new: T, stored: bytes | None) -> Edited[T]:
+            if new is None:
+                raise InvalidArgumentError(
+                    "the function of update() must return the new value, and has returned None; nothing was"
+                    " changed",
+                    field="function",
+                )
             raw = entries.encode(key, new)
             return None if raw == stored else raw, new
 

@@ -6,15 +6,20 @@ outside, and is refused unless it comes back equal that way.
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Collection, Iterator, Mapping
+from itertools import repeat
+from typing import Any, get_args, get_origin
 
 import msgspec
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.codec import codec
-from raftstate.models.codec.plain import UnsupportedError
+from raftstate.models.codec.hints import is_typed_dict, members_of
+from raftstate.models.codec.plain import DIRECT, UnsupportedError
+from raftstate.models.codec.pydantic_models import is_model
 from raftstate.models.codec.round_trip import compare
 from raftstate.models.codec.shapes import shape_of
+from raftstate.models.codec.typed import has_fields, hints_of
 
 
 class JsonValues:
@@ -22,6 +27,7 @@ class JsonValues:
 
     def __init__(self, hint: Any) -> None:
         self._shape = shape_of(hint, "a value")
+        self._hint = hint
 
     def encode(self, value: object, what: str) -> bytes:
         """Return the JSON of a value. `InvalidArgumentError` names `what`."""
@@ -41,4 +47,46 @@ class JsonValues:
             plain = msgspec.json.decode(raw)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise InvalidArgumentError(f"{what} is not JSON: {error}") from None
-        return self._shape.convert(plain, what)
+        value = self._shape.convert(plain, what)
+        place = _wrong_int(value, self._hint)
+        if place is not None:
+            raise InvalidArgumentError(f"{what} has a number or a bool that is not an int - at `${place}`")
+        return value
+
+
+def _wrong_int(value: Any, hint: Any) -> str | None:
+    """Return the path to a float or a bool in the place of an int, if there is one.
+
+    The codec lets these pass, because a job must get back whatever it has stored. Here, people write values.
+    """
+    kind = type(value)
+    if kind in (float, bool):
+        members = members_of(hint)
+        return "" if int in members and kind not in members and Any not in members else None
+    for name, part, its_hint in () if kind in DIRECT else _parts(value, hint):
+        place = _wrong_int(part, its_hint)
+        if place is not None:
+            return name + place
+    return None
+
+
+def _parts(value: Any, hint: Any) -> Iterator[tuple[str, object, Any]]:
+    """Yield the place, the value and the type of each part. Pydantic's models check their own."""
+    members = [each for each in members_of(hint) if each is not type(None)]
+    # Of several kinds of lists or dicts in a union, any may have taken the value.
+    for member in members if len(members) == 1 or has_fields(type(value)) else ():
+        kind = get_origin(member) or member
+        args = get_args(member)
+        if is_typed_dict(kind):
+            if type(value) is dict and value.keys() <= (hints := hints_of(member)).keys():
+                yield from ((f"[{key!r}]", part, hints[key].hint) for key, part in value.items())
+        elif kind is type(value) and has_fields(kind) and not is_model(value):
+            yield from (
+                (f".{name}", getattr(value, name, None), it.hint) for name, it in hints_of(member).items()
+            )
+        elif args and isinstance(kind, type) and isinstance(value, kind):
+            if isinstance(value, Mapping):
+                yield from ((f"[{key!r}]", part, args[-1]) for key, part in value.items())
+            elif isinstance(value, Collection):
+                types = args if kind is tuple and args[-1] is not ... else repeat(args[0])
+                yield from ((f"[{at}]", *each) for at, each in enumerate(zip(value, types, strict=False)))
