@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any
 
-from raftstate.errors import DeadlineError
+from raftstate.errors import DeadlineError, IndefiniteError, NoLeaderError
 from raftstate.models.base.store import Store, Timeout
 from raftstate.protocol import limits
 from raftstate.protocol.compare import Compare, covers_any
@@ -26,6 +26,9 @@ TURN_S = 1.0
 """How long others wait for one attempt. If it takes longer, they all go on: its function is slow, or the
 store is down, which each of them should learn within its own timeout.
 """
+
+_OF_OUTAGE = DeadlineError, IndefiniteError, NoLeaderError
+"""After these errors they all go on, too. Otherwise each would wait for the timeouts of all before it."""
 
 _Span = tuple[bytes, bytes]
 """A key and b"", or the start and the end of a range."""
@@ -54,21 +57,27 @@ class Turn:
         _current.set(self)
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         _current.set(self._outer)  # `reset` would raise if the garbage collector closes the call
+        if isinstance(error, _OF_OUTAGE):
+            self._break_up()
         self._leave()
 
     @contextmanager
     def from_thread(self) -> Iterator[Turn]:
         """Like `with`, on a thread that waits for the client's event loop."""
         _current.set(self)
+        end = self._leave
         try:
             yield self
+        except _OF_OUTAGE:
+            end = self._break_up
+            raise
         finally:
             _current.set(self._outer)
             if names := self._names:
                 with suppress(RuntimeError):  # that loop is closed, so nobody waits there
-                    names[0][0].call_soon_threadsafe(self._leave)
+                    names[0][0].call_soon_threadsafe(end)
 
     async def is_outrun(self, compares: Sequence[Compare], operations: Sequence[Any]) -> bool:
         """Take the turn for a transaction. Return whether others came first, so that it needs fresh reads.
@@ -84,10 +93,11 @@ class Turn:
             has_waited = not self._is_first()
             if has_waited:
                 await self._wait()
-        if self._names:
-            if self._timer is not None:
-                self._timer.cancel()
-            self._timer = loop.call_later(TURN_S, self._break_up)
+        if not self._names:
+            return False  # also if its line was broken up: after fresh reads it would only wait again
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = loop.call_later(TURN_S, self._break_up)
         return has_waited
 
     def _is_nested(self) -> bool:

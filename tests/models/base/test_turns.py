@@ -10,6 +10,7 @@ import pytest
 
 import raftstate
 from raftstate.models.base import turns
+from tests.client.shared.writes import around_transactions
 from tests.support.costs import counting
 from tests.support.waiting import until, until_async
 
@@ -138,3 +139,35 @@ async def test_nobody_waits_long_for_a_slow_function(store, monkeypatch) -> None
     released.set()
     await holding
     assert await store.counter("c").get() == 104
+
+
+@pytest.mark.parametrize("is_silent", [True, False])
+async def test_in_an_outage_callers_do_not_try_one_after_another(store, monkeypatch, is_silent: bool) -> None:
+    await store.together(lambda t: spend(t, "c"))
+    monkeypatch.setattr(turns, "TURN_S", 0.01 if is_silent else 600)
+    everybody = asyncio.Barrier(CALLERS - 1)
+    sent = []
+
+    async def fail(_) -> None:
+        monkeypatch.setattr(turns, "TURN_S", 600)
+        sent.append(None)
+        if len(sent) > 1:
+            await everybody.wait()
+        elif is_silent:
+            await until_async(lambda: len(sent) == CALLERS)
+        else:
+            await until_async(lambda: [*map(len, turns._lines.values())] == [CALLERS])
+        raise raftstate.NoLeaderError("out of reach")
+
+    prepared = asyncio.Barrier(CALLERS)
+    runs = []
+
+    async def call(t: raftstate.AsyncTogether) -> None:
+        await spend(t, "c")
+        runs.append(t)
+        if len(runs) <= CALLERS:
+            await prepared.wait()
+
+    with around_transactions(store, fail):
+        calls = asyncio.gather(*(store.together(call) for _ in range(CALLERS)), return_exceptions=True)
+        assert {*map(type, await asyncio.wait_for(calls, 10))} == {raftstate.NoLeaderError}
