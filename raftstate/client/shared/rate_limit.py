@@ -98,17 +98,18 @@ class AsyncRateLimit:
         cost = limits.check_count(cost, "cost", 0, self._limit)
         client = self._client
         ttl_s = self._per_s + _SPARE_S
-        tokens_per_ms = self._limit / self._per_s / 1_000
+        per_ms = 1_000 * self._per_s
 
         def edit(value: bytes | None) -> Edited[RateLimitResult]:
             now_ms = client._clocks.store_ms()
             bucket = self._bucket_in(value) if value is not None else _Bucket(self._limit, now_ms)
-            tokens = min(self._limit, bucket.tokens + max(0, now_ms - bucket.at_ms) * tokens_per_ms)
             at_ms = max(now_ms, bucket.at_ms)
-            if tokens < cost:
-                wait_ms = at_ms - now_ms + math.ceil((cost - tokens) / tokens_per_ms)
-                return None, RateLimitResult(False, int(tokens), min(wait_ms / 1_000, ttl_s))
-            left = _Bucket(tokens - cost, at_ms)
+            tokens = min(self._limit, bucket.tokens + (at_ms - bucket.at_ms) * self._limit / per_ms)
+            # The time decides, and not the rounded tokens. So `retry_after` is always enough.
+            ready_ms = bucket.at_ms + math.ceil(max(0, cost - bucket.tokens) * per_ms / self._limit)
+            if at_ms < ready_ms:
+                return None, RateLimitResult(False, int(tokens), min((ready_ms - now_ms) / 1_000, ttl_s))
+            left = _Bucket(max(0.0, tokens - cost), at_ms)
             return msgspec.json.encode(left) if cost else None, RateLimitResult(True, int(left.tokens), 0.0)
 
         left_s = await client._follow_clock(timeout)

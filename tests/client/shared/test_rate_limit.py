@@ -39,6 +39,18 @@ def test_a_bucket_fills_evenly(store: raftstate.Client, clock) -> None:
     assert (limit.delete(), limit.take().remaining) == (True, 599)
 
 
+@pytest.mark.parametrize(("size", "per_s"), [(1, 3_600), (1, 7), (3, 10), (7, 0.3)])
+async def test_tokens_are_there_on_time(store, clock, size: int, per_s: float) -> None:
+    limit = store.rate_limit("r", size, per=per_s)
+    assert await limit.take(size)
+    assert (await limit.take(size)).retry_after == per_s
+    clock.ms += round(1_000 * per_s)
+    assert await limit.take(size)
+    for _ in range(10):
+        clock.ms += round(1_000 * (await limit.take()).retry_after)
+        assert await limit.take()
+
+
 async def test_two_clients_share_the_tokens_and_a_refusal_writes_nothing(store, other, clock) -> None:
     takes = [client.rate_limit("r", 25, per=600).take() for client in [store, other] * 20]
     assert sum(map(bool, await asyncio.gather(*takes))) == 25
