@@ -54,6 +54,10 @@ class Entries(Generic[T]):
         value: T = self._values.decode(raw, _describe(key))
         return value
 
+    def is_frozen(self, value: T) -> bool:
+        """Return whether readers may share a result of `decode`, because it can't change."""
+        return self._values.is_frozen(value)
+
     @contextmanager
     def skipping_invalid(self) -> Iterator[None]:
         """Return a block that logs the error of `decode`, so that one value doesn't end a list."""

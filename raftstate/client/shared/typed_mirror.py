@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, ItemsView, Iterator, Mapping, ValuesView
+from collections.abc import ItemsView, Iterator, Mapping, ValuesView
 from datetime import timedelta
 from typing import Self, TypeVar
 
@@ -84,7 +84,7 @@ class AsyncTypedMirror(AsyncClosing, Mapping[str, T]):
         if known is not None and known[0] == raw:
             return known[1]
         value = self._entries.decode(self._entries.key_of(name), raw)
-        if _is_frozen(value):
+        if self._entries.is_frozen(value):
             if len(self._frozen) > 2 * len(self._mirror):  # most of these names were deleted
                 self._frozen = {}
             self._frozen[name] = raw, value
@@ -107,17 +107,6 @@ class AsyncTypedMirror(AsyncClosing, Mapping[str, T]):
     ) -> int:
         """Wait until a value has changed, and return the revision; see `AsyncMirror.wait_changed`."""
         return await self._mirror.wait_changed(after, timeout=timeout)
-
-
-def _is_frozen(value: object) -> bool:
-    """Return whether a value is hashed by its contents. Python allows that only for what doesn't change."""
-    if not isinstance(value, Hashable) or type(value).__hash__ is object.__hash__:
-        return False
-    try:
-        hash(value)
-    except TypeError:  # a part of it can change
-        return False
-    return True
 
 
 class TypedMirror(UntilClosed[AsyncTypedMirror[T]], Mapping[str, T]):

@@ -128,6 +128,8 @@ class _Call:
     """The last run of an edit that is a coroutine."""
     edited: bytes | None = None
     """The value that this run has got."""
+    is_slow: bool = False
+    """Whether the last run that has ended took longer than a turn. Then nobody waits for the next one."""
 
     @property
     def is_ready(self) -> bool:
@@ -138,20 +140,29 @@ class _Call:
         if not self.done.done():
             self.done.set_result(outcome)
 
-    async def apply(self, value: bytes | None, wake: Callable[[Any], object]) -> _Outcome | None:
-        """Return what the edit makes of a value; None: it is slow, and calls `wake` when it is done."""
+    async def apply(self, value: bytes | None, until: float, wake: Callable[[], object]) -> _Outcome | None:
+        """Return what the edit makes of a value; None: it is not done by `until`, and calls `wake` later."""
         if self.editing is None or self.edited != value:
             try:
                 edited = self.context.run(self.edit, value)
-            except Exception as error:  # noqa: BLE001 - its caller raises it
+            except (KeyboardInterrupt, SystemExit):
+                raise
+            except BaseException as error:  # noqa: BLE001 - its caller raises it
                 return _Outcome(error=error)
             if isinstance(edited, tuple):
                 return _Outcome(*edited)
+            now = asyncio.get_running_loop().time
+            began = now()
+
+            def note_end(_: object) -> None:
+                self.is_slow = now() - began >= TURN_S
+                wake()
+
             self.editing = asyncio.create_task(edited, context=self.context)
             self.edited = value
             self.editing.add_done_callback(mark_error_seen)
-            self.editing.add_done_callback(wake)
-            await asyncio.wait([self.editing], timeout=TURN_S)
+            self.editing.add_done_callback(note_end)
+            await asyncio.wait([self.editing], timeout=0 if self.is_slow else until - began)
         if not self.editing.done():
             return None
         failure = asyncio.CancelledError() if self.editing.cancelled() else self.editing.exception()
@@ -176,7 +187,7 @@ class Writers:
         """The least recently used comes first."""
 
     def of(self, client: raftstate.AsyncClient, key: bytes, may_guess: bool) -> Writer:
-        """Return the writer of a key. It ends unless it gets a call at once."""
+        """Return the writer of a key. It must get a call at once."""
         writer = self._running.get(key)
         if writer is None:
             seen = self._seen.pop(key, None) or _Seen(Fairness(key))
@@ -252,7 +263,7 @@ class Writer:
             call.end(_Outcome(error=DeadlineError(f"{what}, and was not applied: {why}")))
 
     async def _run(self) -> None:
-        while self._calls:
+        while self._calls or not self._count:  # an eager task begins before the first call is added
             if any(call.is_ready for call in self._calls):
                 if await self._seen.fairness.wait(self._client):
                     self._seen.is_known = False
@@ -284,11 +295,12 @@ class Writer:
         row = self._seen.row
         value = row.value if row else None
         outcomes: dict[_Call, _Outcome] = {}
-        until = self._loop.time() + _EDITS_S_MAX
+        began = self._loop.time()
+        turn_end = began + TURN_S  # for all edits together, or many slow ones would keep any from its write
         for call in [*self._calls]:
-            if outcomes and (call.is_alone or self._loop.time() > until):
+            if outcomes and (call.is_alone or self._loop.time() > began + _EDITS_S_MAX):
                 break
-            outcome = await call.apply(value, lambda _: self._changed.set()) if call.is_ready else None
+            outcome = await call.apply(value, turn_end, self._changed.set) if call.is_ready else None
             if outcome is not None:
                 outcomes[call] = outcome
                 value = value if outcome.value is None else outcome.value

@@ -6,7 +6,8 @@ outside, and is refused unless it comes back equal that way.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Hashable, Iterator, Mapping
+from enum import Enum
 from itertools import repeat
 from typing import Any, get_args, get_origin
 
@@ -14,11 +15,13 @@ import msgspec
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.codec import codec
+from raftstate.models.codec.fields import fields, is_record
 from raftstate.models.codec.hints import is_typed_dict, members_of
 from raftstate.models.codec.plain import DIRECT, UnsupportedError
-from raftstate.models.codec.pydantic_models import is_model
+from raftstate.models.codec.pydantic_models import is_model, values_of
 from raftstate.models.codec.round_trip import compare
 from raftstate.models.codec.shapes import shape_of
+from raftstate.models.codec.type_notes import split, with_zones
 from raftstate.models.codec.typed import has_fields, hints_of
 
 
@@ -31,7 +34,7 @@ class JsonValues:
 
     def encode(self, value: object, what: str) -> bytes:
         """Return the JSON of a value. `InvalidArgumentError` names `what`."""
-        plain = codec.decode(self._shape.encode(value, what))
+        plain = split(with_zones(codec.decode_noted(self._shape.encode(value, what))))[0]
         try:
             raw = msgspec.json.encode(plain)
             compare(value, self.decode(raw, "its JSON"), what)
@@ -52,6 +55,26 @@ class JsonValues:
         if place is not None:
             raise InvalidArgumentError(f"{what} has a number or a bool that is not an int - at `${place}`")
         return value
+
+    def is_frozen(self, value: object) -> bool:
+        """Return whether no part of a decoded value can change. A hash alone doesn't show that."""
+        if not isinstance(value, Hashable):
+            return False
+        if isinstance(value, tuple | frozenset):
+            return all(map(self.is_frozen, value))
+        if isinstance(value, Enum) or not (is_model(value) or is_record(value)):
+            return value is None or type(value).__hash__ is not object.__hash__
+        parts = values_of(value) if is_model(value) else dict(fields(value))
+        return all(self.is_frozen(part) and not _can_set(value, name, part) for name, part in parts.items())
+
+
+def _can_set(value: object, name: str, part: object) -> bool:
+    """Each library marks its frozen classes in another way, but all of them refuse an assignment."""
+    try:
+        setattr(value, name, part)
+    except (AttributeError, ValueError):
+        return False
+    return True
 
 
 def _wrong_int(value: Any, hint: Any) -> str | None:

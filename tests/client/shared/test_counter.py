@@ -52,6 +52,17 @@ async def test_callers_share_a_write_and_the_last_writer_reads_nothing(store) ->
     assert cost.writes == 1
 
 
+@pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="needs Python 3.12")
+async def test_tasks_may_begin_eagerly(store) -> None:
+    loop = asyncio.get_running_loop()
+    before = loop.get_task_factory()
+    loop.set_task_factory(asyncio.eager_task_factory)
+    try:
+        assert await asyncio.gather(store.counter("c").add(), store.counter("c").add()) == [1, 2]
+    finally:
+        loop.set_task_factory(before)
+
+
 async def test_a_bound_refuses_one_caller_alone(store) -> None:
     credits = store.counter("credits")
     await credits.set(25)

@@ -11,6 +11,7 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -81,6 +82,14 @@ async def test_a_value_comes_back(store, kind, value) -> None:
     assert await store.mapping("m/", kind).get("x", "missing") == value
 
 
+async def test_a_time_keeps_its_hour_and_offset(store) -> None:
+    noon = datetime(2027, 3, 1, 12, tzinfo=ZoneInfo("Europe/Berlin"))
+    accounts = store.mapping("a/", Account)
+    await accounts.put("acme", replace(ACCOUNT, since=noon))
+    await accounts.update("acme", lambda account: replace(account, tags=["new"]))
+    assert (await accounts.get("acme")).since.isoformat() == noon.isoformat()
+
+
 @pytest.mark.parametrize(
     ("kind", "value"),
     [
@@ -131,6 +140,23 @@ def test_a_mirror_follows_and_its_values_cannot_be_spoiled(store: raftstate.Clie
         assert (live.get("acme"), "acme" in live, live.snapshot()) == (None, False, {})
 
 
+@dataclass(unsafe_hash=True)
+class Hashed:
+    slots: int = 1
+
+
+@dataclass(frozen=True)
+class Tagged:
+    tags: list[str] = field(default_factory=list, compare=False)
+
+
+def test_a_mirror_copies_what_has_a_hash_but_can_change(store: raftstate.Client) -> None:
+    store.put("t/acme", b"[[{}], {}]")
+    for kind in tuple[tuple[Hashed], Tenant], tuple[tuple[Tenant], Tagged]:
+        with store.mapping("t/", kind).mirror() as live:
+            assert live["acme"] is not live["acme"]
+
+
 async def test_updates_share_a_write_and_one_that_raises_fails_alone(store) -> None:
     tenants = store.mapping("t/", Tenant)
     with pytest.raises(NotFoundError, match="default="):
@@ -174,6 +200,50 @@ async def test_a_slow_function_does_not_hold_its_turn(store, monkeypatch) -> Non
         return Tenant(tenant.slots + 10)
 
     assert (await tenants.update("acme", nesting), seen) == (Tenant(11), [0, 1])
+
+
+async def test_many_slow_functions_hold_the_others_up_only_once(store, monkeypatch) -> None:
+    monkeypatch.setattr(writer, "TURN_S", 0.01)
+    tenants = store.mapping("t/", Tenant)
+    await tenants.put("acme", Tenant(0))
+    released = asyncio.Event()
+
+    async def slowly(tenant: Tenant) -> Tenant:
+        monkeypatch.setattr(writer, "TURN_S", 600)
+        await released.wait()
+        return one_more(tenant)
+
+    slow = [asyncio.create_task(tenants.update("acme", slowly)) for _ in range(3)]
+    await asyncio.sleep(0)
+    assert await tenants.update("acme", one_more) == Tenant(1)
+    released.set()
+    assert sorted(each.slots for each in await asyncio.gather(*slow)) == [2, 3, 4]
+
+
+async def test_nobody_waits_for_a_function_that_was_slow_before(store, monkeypatch) -> None:
+    monkeypatch.setattr(writer, "TURN_S", 0.01)
+    tenants = store.mapping("t/", Tenant)
+    await tenants.put("acme", Tenant(0))
+
+    async def slowly(tenant: Tenant) -> Tenant:
+        if tenant.slots < 2:
+            await tenants.update("acme", one_more)
+        if not tenant.slots:
+            await asyncio.sleep(0.02)
+            asyncio.current_task().add_done_callback(lambda _: monkeypatch.setattr(writer, "TURN_S", 600))
+        return Tenant(tenant.slots + 10)
+
+    assert await tenants.update("acme", slowly) == Tenant(12)
+
+
+async def test_a_function_that_meets_a_cancelled_future_fails_alone(store) -> None:
+    tenants = store.mapping("t/", Tenant)
+    future = asyncio.get_running_loop().create_future()
+    future.cancel()
+    functions = one_more, lambda _: future.result(), one_more
+    updates = (tenants.update("acme", each, default=Tenant(0)) for each in functions)
+    first, cancelled, second = await asyncio.gather(*updates, return_exceptions=True)
+    assert (first, type(cancelled), second) == (Tenant(1), asyncio.CancelledError, Tenant(2))
 
 
 async def test_a_caller_that_leaves_during_a_round_is_not_applied(store) -> None:
