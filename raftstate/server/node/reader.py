@@ -215,8 +215,8 @@ class LocalReader:
         A thread would trade the interpreter with the loop at each row. Under writes, that slows both down.
 
         `may_yield`: the page is at a given revision, like those of a scan or a backup. Once a write has come
-        in between, the rest takes shorter slices, and half of the time at most. The pacer alone is too late,
-        because it only acts when the lag is high already.
+        in between, the rest takes shorter slices, and sleeps as long as it works. The pacer would be too
+        late, because it only acts when the lag is high already.
         """
         kvs: list[KeyValue] = []
         while True:
@@ -237,7 +237,7 @@ class LocalReader:
             last = kvs[-1].key
             read = partial(read, end=last) if descending else partial(read, start=last + b"\0")
             step_s = _SLICE_COST * (time.thread_time() - began_s)
-            await asyncio.sleep(max(self._sleep_s(step_s), step_s if is_yielding else 0))
+            await asyncio.sleep(step_s if is_yielding else self._sleep_s(step_s))
 
     async def _slice(
         self, read: Callable[..., RangePage], left: int, keys_max: int
