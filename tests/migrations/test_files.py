@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -11,9 +11,12 @@ import pytest
 import raftstate
 from raftstate.admin.export.files import FileLine
 from raftstate.admin.export.lines import Wanted
+from raftstate.models.base.chunks import CHUNK_BYTES
 from raftstate.models.base.index import trust
 from raftstate.models.base.tuples import pack, unpack
-from raftstate.models.files.files import Files
+from raftstate.models.files.files import FileInfo, Files
+
+pytestmark = pytest.mark.in_clear
 
 LIST = pack(("file", "owner"))
 
@@ -85,3 +88,45 @@ def test_an_export_and_a_forget_miss_no_unlisted_file(store: Any) -> None:
     store.forget("ann", plain=True)
     assert names(store) == ["a/2", "c"]
     assert listed(store) == [(None, "c"), ("bob", "a/2")]
+
+
+def test_a_forget_leaves_a_later_file_in_the_list(store: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    find = Files.listed
+
+    async def find_and_write(self: Files, prefix: str, **options: Any) -> AsyncIterator[FileInfo]:
+        monkeypatch.setattr(Files, "listed", find)
+        async for each in find(self, prefix, **options):
+            yield each
+        async with store._async.file("late", "w", owner="eve"):
+            pass
+
+    assert names(store, owner="eve") == []
+    monkeypatch.setattr(Files, "listed", find_and_write)
+    store.forget("eve", plain=True)
+    assert names(store, owner="eve") == ["late"]
+
+
+@pytest.mark.parametrize("name", ["\0" * 70, "\0" * 150], ids=["whole", "hashed"])
+def test_the_longest_names_fit_into_the_list(store: Any, name: str) -> None:
+    owner = "\0" * 100
+    write(store, name, owner)
+    store.delete(LIST, prefix=True)
+    store.upkeep()
+    assert (names(store, owner=owner), len(listed(store))) == ([name], 5)
+    store.delete(Files(store._async, None).key(name))
+    store.forget(owner, plain=True)
+    assert len(listed(store)) == 4
+
+
+@pytest.mark.parametrize("mode", ["ab", "wb"])
+def test_a_file_that_is_deleted_under_its_writer_is_listed_for_the_owner_that_it_keeps(
+    tmp_path: Path, mode: str
+) -> None:
+    keys = raftstate.Keyring(lambda _: bytes(range(32)), "test")
+    with raftstate.connect(f"sqlite:///{tmp_path}/store.db", keys=keys) as store:
+        write(store, "a", "ann")
+        with store.file("a", mode) as file:
+            file.write(bytes(CHUNK_BYTES + 1))
+            store.delete_file("a")
+        assert [each.owner for each in store.files()] == ["ann"]
+        assert names(store, owner="ann") == ["a"]

@@ -28,12 +28,12 @@ from msgspec.structs import replace
 
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
 from raftstate.models.base import records
-from raftstate.models.base.arguments import owner_component, plain_owner
-from raftstate.models.base.change import Change, commit, commit_all
+from raftstate.models.base.arguments import name_component, owner_component, plain_owner
+from raftstate.models.base.change import Change, commit, commit_all, unmoved
 from raftstate.models.base.chunks import CHUNK_BYTES, ID_BYTES, Chunks, ChunkWriter, clean_up
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.index.trust import was_complete_lately
-from raftstate.models.base.ownership import check_owner, owned, unowned
+from raftstate.models.base.ownership import check_owner, owned, owner_of, unowned
 from raftstate.models.base.records import ListRow, Record, Records
 from raftstate.models.base.scan import get_with_revision, scan
 from raftstate.models.base.store import Row, Store, Timeout, compare_clocks, is_moving, refuse_missing_keys
@@ -85,7 +85,10 @@ class FileRecord(Record, frozen=True, kw_only=True):
 
 
 def _owner_list(store: Store, owner: str | None) -> ListRow:
-    return "owner", None if owner is None else owner_component(owner, "file", store)
+    component = None if owner is None else owner_component(owner, "file", store)
+    if isinstance(component, str) and "\0" in component:  # zeros take twice the room, and the name needs it
+        component = name_component(component, bytes_max=0)
+    return "owner", component
 
 
 def _start_of(name: str) -> bytes:
@@ -166,6 +169,10 @@ class Files:
             return self._owner
         check_owner(f"file {head.id!r}", head.owner, self._owner)
         return head.owner
+
+    async def _owner_after_write(self, head: FileRecord | None) -> str | None:
+        """Like `owner_of`, but an encrypted file that is made again keeps the owner that its writer saw."""
+        return self.owner_of(head) or await owner_of(self._store, self.timeout)
 
     async def find(self, name: str) -> tuple[FileRecord, int]:
         """Return a file's head, and the revision at which it was read. Raises FileNotFoundError."""
@@ -256,7 +263,7 @@ class Files:
             old = await self.heads.stored(name, timeout=self.timeout)
             if must_be_new and old is not None and not old.is_expired(self._store):
                 raise exists_already(name)
-            new = _with_times(replace(head, owner=self.owner_of(old)), self._store)
+            new = _with_times(replace(head, owner=await self._owner_after_write(old)), self._store)
             if times is not None:
                 changed_ms, until_ms = times
                 new = replace(new, changed_ms=changed_ms, until_ms=until_ms)
@@ -279,7 +286,7 @@ class Files:
             nonlocal known, new
             old = known or await self.heads.stored(name, timeout=self.timeout)
             known = None  # a retry must read the head
-            owner = self.owner_of(old)
+            owner = await self._owner_after_write(old)
             if old is None or old.is_expired(self._store):
                 empty = FileRecord(name, content=secrets.token_bytes(ID_BYTES), keep_ms=keep_ms, owner=owner)
                 new, change = await self._prepare_append(empty, data)
@@ -326,6 +333,14 @@ class Files:
         if await commit(self._store, prepare, timeout=self.timeout):
             await self.clean_up()
         return was_there
+
+    async def delete_stale_rows(self) -> None:
+        """Delete the rows of the owner's list that have outlived their files."""
+        span = self.heads.span(*_owner_list(self._store, self._owner))
+        async for row in scan(self._store, *span, keys_only=True, timeout=self.timeout):
+            if not await self.heads.of([row], timeout=self.timeout):
+                change = Change((unmoved(row.key, row),), (Delete(row.key),))
+                await commit_all(self._store, [change], timeout=self.timeout)
 
     async def clean_up(self) -> None:
         """Delete a few expired files, and the contents that no file has. Errors are only logged."""

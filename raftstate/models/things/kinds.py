@@ -198,9 +198,7 @@ class Files(RecordModel):
         # The owner's list may be late, and a forget must not be. Its stale rows still have the owner's name.
         every = files.Files(self.store, timeout).listed("", in_order=False)
         count = sum([await owned.delete(each.name) async for each in every if each.owner == owner])
-        await delete_in_batches(
-            self.store, *owned.heads.span("owner", owner_component(owner, self.KIND)), timeout
-        )
+        await owned.delete_stale_rows()
         return count
 
     async def delete(self, path: Names) -> None:
