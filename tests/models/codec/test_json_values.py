@@ -21,7 +21,7 @@ class Plan:
     slots: int = 1
     share: float = 1.0
     either: int | float | None = None
-    flags: dict[str, list[int | None]] = field(default_factory=dict)
+    flags: dict[str, list[int]] = field(default_factory=dict)
     pair: tuple[float, int] = (0.5, 1)
     extra: Extra | None = None
 
