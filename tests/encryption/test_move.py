@@ -13,6 +13,7 @@ from raftstate.models.base.records import Records
 from raftstate.models.queue.stored.record import JobRecord
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.protocol.operations import Erase, Get
+from raftstate.protocol.wrapped_keys import REQUIRED
 from raftstate.testing import JobDriver
 from tests.encryption.conftest import data_keys, stored
 from tests.encryption.things import add_without_owner, fill, seen
@@ -214,7 +215,7 @@ def test_jobs_get_their_owner_s_key(plain, store):
     assert [job.id for job in queue.jobs(owner="ann")] == ["a", "b", "c"]
     store.forget("ann")
     rows = queue._async._rows
-    assert [rows.elements(row.key) for row in store.range(*rows.span()).kvs] == [("workers", "limits")]
+    assert [rows.elements(row.key) for row in store.range(*rows.span()).kvs] == []
 
 
 @pytest.mark.slow
@@ -260,17 +261,18 @@ def test_a_restore_into_the_moved_store_says_that_it_wrote_values_in_clear(url, 
 
 
 @pytest.mark.slow
-def test_upkeep_keeps_the_lists_of_jobs_that_it_cannot_read(url, plain, store, raw, tmp_path, run):
+def test_upkeep_keeps_the_lists_of_jobs_that_it_cannot_read(plain, store, raw):
     """Without the keys it can't read any job. With them, it can't read those that were restored in clear."""
     rows = plain.queue("q")._async._rows
     for id in ("ready", "delayed"):
         old = JobRecord(id, data=b"\xc0", due_ms=int(id == "delayed"), is_restricted=True)
         plain._run(rows.commit(Records.change(rows, None, old)))
-    assert run("backup", tmp_path / "backup", "--url", url).code == 0
+    in_clear = list(plain.scan())
     plain.delete("", prefix=True)
     _init(store)
     _move(store)
-    assert run("restore", tmp_path / "backup", "--into", url, "--prefix", "").code == 0
+    for row in in_clear:  # as a restore by 0.8.0 writes them
+        raw.put(row.key, row.value, needs=REQUIRED)
     before = data_keys(raw)
     with pytest.raises(raftstate.ConfigError, match="without keys"):
         plain.upkeep()
