@@ -35,6 +35,7 @@ from raftstate.admin.backup.locations import BucketFullError, Files, NoRoomError
 from raftstate.admin.backup.pending import PendingChanges
 from raftstate.admin.backup.proof import LOCKS_PREFIX, count_keys, read_birth
 from raftstate.admin.backup.retention import listed_points
+from raftstate.admin.backup.source import choose_source
 from raftstate.admin.backup.status_notes import note_success
 from raftstate.admin.backup.times import latest
 from raftstate.admin.backup.users import UserSaver, newest_users
@@ -430,10 +431,10 @@ async def begin_backup(
     require_history(client.endpoints, "support these backups; use `etcdctl snapshot save`")
     nodes = [node for node in await client.status() if not node.error]
     client.timeout_s = max(client.timeout_s, TIMEOUT_S)
-    followers = [node for node in nodes if node.role != "leader"]
-    if followers:
+    source = choose_source(nodes)
+    if source is not None:
         with suppress(InvalidArgumentError):  # the node has just been removed; then any other node will do
-            client.read_from(max(followers, key=lambda node: node.applied_index).endpoint)
+            client.read_from(source.endpoint)
     catalog = Catalog(files, warn)
     place = await run_to_end(catalog.claim, nodes[0].cluster_id, await read_birth(client))
     lock = client.lock(LOCKS_PREFIX + place.id.encode(), ttl=LOCK_TTL_S)
