@@ -15,8 +15,9 @@ from collections.abc import Callable, Collection, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import Context, copy_context
 from copy import copy
-from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
+
+import msgspec
 
 import raftstate
 from raftstate._util.tasks import mark_error_seen
@@ -105,20 +106,19 @@ async def change(
     return confirmed
 
 
-class _Outcome(NamedTuple):
+class _Outcome(msgspec.Struct):
     value: bytes | None = None
     result: Any = None
     error: BaseException | None = None
 
 
-@dataclass(eq=False, slots=True)
-class _Call:
+class _Call(msgspec.Struct, eq=False):
     edit: Edit[Any]
     ttl_s: float
     timeout_s: float
     deadline: float
     done: asyncio.Future[_Outcome]
-    context: Context = field(default_factory=copy_context)
+    context: Context = msgspec.field(default_factory=copy_context)
     number: int = 0
     """Its place among the calls of its writer."""
     is_alone: bool = False
@@ -169,8 +169,7 @@ class _Call:
         return _Outcome(*self.editing.result()) if failure is None else _Outcome(error=failure)
 
 
-@dataclass(slots=True)
-class _Seen:
+class _Seen(msgspec.Struct):
     """What a client knows of a key. `row` counts only while `is_known`; None: the key is missing."""
 
     fairness: Fairness

@@ -14,9 +14,9 @@ def nodes(quiet: dict[str, object], its_progress: dict[str, object]) -> list[Nod
         PeerProgress(3, 9, 10, "replicate", True, **{"heard": True} | its_progress),
     )
     return [
-        NodeStatus("leader", node_id=1, role="leader", applied_index=9, progress=progress),
-        NodeStatus("busy", node_id=2, role="follower", applied_index=9, clients=5),
-        NodeStatus("quiet", node_id=3, role="follower", applied_index=8, clients=1, **quiet),
+        NodeStatus(endpoint="leader", node_id=1, role="leader", applied_index=9, progress=progress),
+        NodeStatus(endpoint="busy", node_id=2, role="follower", applied_index=9, clients=5),
+        NodeStatus(endpoint="quiet", node_id=3, role="follower", applied_index=8, clients=1, **quiet),
     ]
 
 
