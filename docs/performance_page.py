@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from features_section import features
-from figures import compared, exactly, failover_ms, lag_ms, lag_rate, ratio, short
+from figures import compared, exactly, failover_ms, lag_ms, lag_rate, of_runs, ratio, short
 from fleet_section import fleet
 from large_sections import describe_runs, further_trials, large_store
 from native_section import native
@@ -204,8 +204,7 @@ def measurements(results: dict[str, Any]) -> str:
     blocks += ["## How far followers are behind", *_lag(results["lag"], results["lag_one_core"])]
     for heading, part, blocks_of in sections:
         blocks += [f"## {heading}", *blocks_of(results[part])]
-    if "counter" in results:
-        blocks += ["## A hot counter", *_own_run(results["counter"]), *_counter(results["counter"])]
+    blocks += ["## A hot counter", *_own_run(results["counter"]), *_counter(results["counter"])]
     if "features" in results:
         blocks += ["## Single features", *_own_run(results["features"]), *features(results["features"])]
     if "fleet" in results:
@@ -356,12 +355,12 @@ def _own_run(figures: dict[str, Any]) -> Iterator[str]:
 
 def _counter(figures: dict[str, Any]) -> Iterator[str]:
     systems = figures["systems"]
-    ours = exactly(systems["raftstate"]["adds_per_s"])
+    ours = of_runs(systems["raftstate"], "adds_per_s")
     rows = [
         (
             name,
             short(its["adds_per_s"]),
-            "" if name == "raftstate" else ratio(ours, exactly(its["adds_per_s"]), is_rate=True),
+            "" if name == "raftstate" else ratio(ours, of_runs(its, "adds_per_s"), is_rate=True),
             short(its["longest_wait_s"]),
             short(its["smallest_share"]),
         )

@@ -10,7 +10,6 @@ import argparse
 import asyncio
 import multiprocessing
 import shutil
-import statistics
 import subprocess
 import tempfile
 import time
@@ -27,7 +26,7 @@ from rich.console import Console
 from rich.table import Table
 
 import raftstate
-from bench.compare import TIMEOUT_S, in_turns
+from bench.compare import TIMEOUT_S, in_turns, summary
 from bench.etcd_members import Members
 from bench.options import positive, positive_int
 from bench.output import progress
@@ -71,8 +70,8 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
         "callers": args.callers,
         "runs": args.runs,
         "systems": {
-            name: {
-                "adds_per_s": statistics.median(each["adds_per_s"] for each in its),
+            name: summary(its)
+            | {
                 "longest_wait_s": max(each["longest_wait_s"] for each in its),
                 "smallest_share": min(each["smallest_share"] for each in its),
             }
