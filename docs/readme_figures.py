@@ -45,13 +45,6 @@ def _rows(results: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
     yield _row(title, rates["put", OURS], BATCHED, rates["put-pipeline", "etcd"], RATE)
     yield _row("gets/s in the same way", rates["get", OURS], "etcd, unbatched", rates["get", "etcd"], RATE)
 
-    counters = results["counter"]
-    title = f"adds/s to one counter, {counters['processes'] * counters['callers']} callers"
-    ours_per_s = of_runs(counters["systems"][OURS], "adds_per_s")
-    for peer, name in ("etcd, by compare and swap", "etcd"), ("one Redis that syncs", "redis"):
-        yield _row(title, ours_per_s, peer, of_runs(counters["systems"][name], "adds_per_s"), RATE)
-        title = "the same"
-
     callers, programs = results["native"]["callers"], results["fleet"]["programs"]
     yield beside_etcd(f"puts/s from etcd's Go client, {callers} callers", "native", "put", "ops_per_s", RATE)
     yield beside_etcd("one put from that client", "native", "lone-put", "p50_ms", MS)

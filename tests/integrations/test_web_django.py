@@ -19,7 +19,6 @@ import pytest
 
 import raftstate
 from raftstate.errors import InvalidArgumentError
-from raftstate.integrations import django_client
 from raftstate.models.base import records
 from raftstate.models.codec import codec
 from raftstate.models.maintenance.cache_rows import CacheRows
@@ -40,6 +39,7 @@ from django.template import Context, Engine  # noqa: E402
 from django.test import RequestFactory, override_settings  # noqa: E402
 from django.utils.safestring import SafeString  # noqa: E402
 
+from raftstate.integrations import django_client  # noqa: E402
 from raftstate.integrations.django_cache import RaftCache  # noqa: E402
 from raftstate.integrations.django_sessions import SessionStore  # noqa: E402
 

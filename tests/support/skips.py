@@ -20,6 +20,7 @@ ALLOWED = {
     "a store without encryption": "these also run without `--with-keys`",
     "with keys, `raftstate keys add`": "this also runs without `--with-keys`",
     "annotations are evaluated at once": "only Python 3.14 and later defer them",
+    "has no eager tasks": "only Python 3.12 and later have them",
     "grpcio-health-checking lacks List": "its lowest supported release is older than that method",
     "another node was elected meanwhile": "the test needs a leader that stays",
     "before PostgreSQL 17": "Debian 12 has version 15, whose queue of notifications no test can fill",

@@ -52,7 +52,7 @@ async def test_callers_share_a_write_and_the_last_writer_reads_nothing(store) ->
     assert cost.writes == 1
 
 
-@pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="needs Python 3.12")
+@pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="this Python has no eager tasks")
 async def test_tasks_may_begin_eagerly(store) -> None:
     loop = asyncio.get_running_loop()
     before = loop.get_task_factory()

@@ -107,7 +107,7 @@ def test_the_python_figures_of_the_readme_come_from_one_run() -> None:
     results = stored()
     assert "dirty" not in results["commit"]
     apart = [part for part, figures in results.items() if isinstance(figures, dict) and "commit" in figures]
-    assert set(apart) <= {"large", "fleet", "native", "features"}
+    assert set(apart) <= {"large", "fleet", "native", "features", "counter"}
 
 
 def test_the_page_shows_reads_beside_bulk_writers() -> None:
