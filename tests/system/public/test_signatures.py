@@ -92,6 +92,7 @@ def hollow(kind: type) -> Any:
     thing: Any = object.__new__(kind)
     if issubclass(kind, SyncWrapper):
         thing._run = asyncio.run
+        thing._run_read = lambda read: asyncio.run(read())
         thing._async = hollow(getattr(raftstate, f"Async{kind.__name__}"))
     return thing
 
@@ -114,7 +115,9 @@ def test_no_function_hides_behind_another_name_or_forwards_unseen() -> None:
     for name, function in public_functions().items():
         method = name.rpartition(".")[2]
         assert function.__name__ == method
-        if takes_any_keyword(function) and method != "durable":  # `contextmanager` calls it at once
+        # `contextmanager` and `whole_call` pass the arguments to the function itself, which names itself.
+        is_passed_on = method == "durable" or function.__code__.co_qualname.startswith("whole_call.")
+        if takes_any_keyword(function) and not is_passed_on:
             assert {method, short(name)} & tested, name
 
 
