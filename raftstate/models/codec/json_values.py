@@ -58,7 +58,7 @@ class JsonValues:
 
     def is_frozen(self, value: object) -> bool:
         """Return whether no part of a decoded value can change. A hash alone doesn't show that."""
-        if not isinstance(value, Hashable):
+        if not isinstance(value, Hashable) or getattr(value, "__pydantic_private__", None):
             return False
         if isinstance(value, tuple | frozenset):
             return all(map(self.is_frozen, value))
@@ -72,7 +72,7 @@ def _can_set(value: object, name: str, part: object) -> bool:
     """Each library marks its frozen classes in another way, but all of them refuse an assignment."""
     try:
         setattr(value, name, part)
-    except (AttributeError, ValueError):
+    except (AttributeError, TypeError, ValueError):
         return False
     return True
 
@@ -85,7 +85,7 @@ def _wrong_int(value: Any, hint: Any) -> str | None:
     kind = type(value)
     if kind in (float, bool):
         members = members_of(hint)
-        return "" if int in members and kind not in members and Any not in members else None
+        return "" if int in members and all(each in (int, str, type(None)) for each in members) else None
     for name, part, its_hint in () if kind in DIRECT else _parts(value, hint):
         place = _wrong_int(part, its_hint)
         if place is not None:
@@ -96,8 +96,9 @@ def _wrong_int(value: Any, hint: Any) -> str | None:
 def _parts(value: Any, hint: Any) -> Iterator[tuple[str, object, Any]]:
     """Yield the place, the value and the type of each part. Pydantic's models check their own."""
     members = [each for each in members_of(hint) if each is not type(None)]
-    # Of several kinds of lists or dicts in a union, any may have taken the value.
-    for member in members if len(members) == 1 or has_fields(type(value)) else ():
+    if has_fields(type(value)):
+        members = [each for each in members if (get_origin(each) or each) is type(value)]
+    for member in members if len(members) == 1 else ():  # of several, any may have taken the value
         kind = get_origin(member) or member
         args = get_args(member)
         if is_typed_dict(kind):

@@ -91,12 +91,42 @@ class TrackedDict(dict[Any, Any]):
         self._replaced: tuple[dict[Any, Any], dict[Any, Any]] | None = None
         """The program's dict in whose place this one stands, and what was last taken over from it."""
 
+    def _take_over(self) -> None:
+        """Copy what the program has changed in the dict that this one has replaced, if any."""
+        if self._replaced is not None and any(self._replaced):
+            default, taken = self._replaced
+            self._replaced = None  # the changes below come here again
+            for key in taken.keys() - default.keys():
+                self.pop(key, None)
+            self.update({key: each for key, each in default.items() if taken.get(key, self) is not each})
+            self._replaced = default, dict(default)
+
+    def __contains__(self, key: object) -> bool:
+        self._take_over()
+        return super().__contains__(key)
+
+    def __delitem__(self, key: Any) -> None:
+        self._take_over()
+        super().__delitem__(key)
+
+    def pop(self, key: Any, /, *default: Any) -> Any:
+        """See `dict.pop`."""
+        self._take_over()
+        return super().pop(key, *default)
+
+    def clear(self) -> None:
+        """See `dict.clear`."""
+        self._take_over()
+        super().clear()
+
     def __getitem__(self, key: Any) -> Any:
+        self._take_over()
         value = super().__getitem__(key)
         origin = self._origins.setdefault(key, _Origin(Start(value))) if type(value) in _KINDS else None
         return value if origin is None else tracked(value, origin)
 
     def __setitem__(self, key: Any, value: Any) -> None:
+        self._take_over()
         origin = self._origins.get(key)
         if origin is not None and isinstance(value, Tracked) and origin in value.origins:
             origin.has_sum = True
@@ -152,12 +182,7 @@ def tracking_default(default: Any) -> Any:
 def take_over_defaults(value: Any) -> None:
     """Copy what a program has put into its own defaults to the dicts that `tracking_default` has made."""
     for part in _tracked_dicts(value):
-        if part._replaced is not None:
-            default, taken = part._replaced
-            for key in taken.keys() - default.keys():
-                part.pop(key, None)
-            part.update({key: each for key, each in default.items() if taken.get(key, part) is not each})
-            part._replaced = default, dict(default)
+        part._take_over()
 
 
 def tracking(value: Any) -> Any:

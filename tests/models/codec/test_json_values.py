@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, TypedDict
+from typing import Annotated, Any, Generic, Literal, TypedDict, TypeVar
 
+import msgspec
 import pytest
 
 import raftstate
 from raftstate import InvalidArgumentError
 from raftstate.models.codec.json_values import JsonValues
+
+T = TypeVar("T")
+
+
+@dataclass
+class Box(Generic[T]):
+    it: T
 
 
 class Extra(TypedDict):
@@ -48,6 +56,39 @@ def test_other_numbers_pass_and_a_wrong_one_is_not_stored() -> None:
     assert JsonValues(Any).decode(b"[0.5, true]", "x") == [0.5, True]
     with pytest.raises(InvalidArgumentError, match="not an int"):
         plans.encode(Plan(slots=4.0), "x")
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (int | Literal[False], False),
+        (int | Annotated[float, msgspec.Meta(ge=0)], 1.5),
+        (Box[int] | Box[float], Box(1.5)),
+    ],
+)
+def test_another_member_of_a_union_may_take_the_number(hint, value) -> None:
+    values = JsonValues(hint)
+    assert values.decode(values.encode(value, "x"), "x") == value
+
+
+def test_a_class_may_refuse_assignments_by_any_error() -> None:
+    @dataclass(unsafe_hash=True, init=False)
+    class Fixed:
+        n: int = 1
+
+        def __setattr__(self, *_: object) -> None:
+            raise TypeError("immutable")
+
+    assert JsonValues(Any).is_frozen(Fixed())
+
+
+def test_a_frozen_model_with_private_attributes_can_change() -> None:
+    pydantic = pytest.importorskip("pydantic")
+
+    class Cached(pydantic.BaseModel, frozen=True):
+        _seen: list[int] = pydantic.PrivateAttr(default_factory=list)
+
+    assert not JsonValues(Any).is_frozen(Cached())
 
 
 def test_an_update_that_returns_nothing_does_not_wipe_the_value(store: raftstate.Client) -> None:

@@ -238,7 +238,19 @@ async def test_a_new_session_whose_answer_was_lost_is_not_saved_twice(in_memory:
             {"l": [{"id": 2, "n": 4}]},
         ),
         ({}, "s.setdefault('l', []).append(1)", "", {"l": [1, 1]}),
-        ({}, "d = {}; s.setdefault('d', d); d['a'] = 1", "", {"d": {"a": 1}}),
+        *(
+            ({}, f"d = {{}}; s.setdefault('d', d); d['a'] = 1; {then}", "pass", {"d": after})
+            for then, after in {
+                "pass": {"a": 1},
+                "s['d']['a'] = 2": {"a": 2},
+                "s['d']['a'] = 2; d['a'] = 3": {"a": 3},
+                "s['d']['a'] += 1": {"a": 2},
+                "s['d']['a'] = s['d'].get('a', 0) + 1": {"a": 2},
+                "del s['d']['a']": {},
+                "s['d'].pop('a')": {},
+                "s['d'].clear()": {},
+            }.items()
+        ),
         ({"d": {}}, "e = {}; s['d']['e'] = s['d'].get('e', e); e['a'] = 1", "", {"d": {"e": {"a": 1}}}),
         ({}, "s['l'] = s.get('l', []) + [1]", "", {"l": [1, 1]}),
         ({}, "l = s.get('l', []); l.append(1); s['l'] = l", "", {"l": [1, 1]}),
