@@ -95,8 +95,8 @@ async def defragment_each(cluster: LocalCluster, mb: int) -> dict[str, tuple[flo
         nodes = await store.status()
         for node in nodes:
             assert not node.alarms
-    for each in cluster.nodes:
-        assert len(list(each.data.rglob("state-*"))) == 1
+    # A thread removes the old files after the node has changed over to the new ones.
+    await until_async(lambda: all(len(list(each.data.glob("data/state-*"))) == 1 for each in cluster.nodes))
     assert cluster.deaths() == []
     return worst
 
