@@ -255,7 +255,7 @@ verify-win32:
 verify-proto:
 	@$(PY) proto/generate.py --check
 verify-docs:
-	@$(PY) docs/generate.py --check
+	@$(PY) -m tools.docs.generate --check
 
 fix: $(VENV)/.dev  ## [Change] Format, and mend what the linter can.
 	@$(BIN)/ruff check --fix .
@@ -271,10 +271,10 @@ record-sim: $(VENV)/.dev  ## [Measure] Simulate for MINUTES (60), and record the
 record-chaos: MINUTES = 30
 record-chaos: $(VENV)/.dev  ## [Measure] Break real nodes for MINUTES (30, at most 50), record the run in chaos/ledger/live.jsonl, show it in docs/.
 	@$(PY) -m chaos run everything --seconds $$(($(MINUTES) * 60)) --out out/recorded --ledger chaos/ledger/live.jsonl; \
-	  code=$$?; $(PY) docs/generate.py && exit $$code
+	  code=$$?; $(PY) -m tools.docs.generate && exit $$code
 
 docs: $(VENV)/.dev  ## [Change] Generate docs/reference: the API, commands, settings, metrics and errors.
-	@$(PY) docs/generate.py
+	@$(PY) -m tools.docs.generate
 
 $(VENV)/.site: $(VENV)/.run
 	@echo "installing what builds the site"
@@ -289,7 +289,7 @@ site: $(VENV)/.site  ## [Release] Build the manual as a site with search, in sit
 bench: $(VENV)/.peers  ## [Measure] Measure beside etcd, Redis, SQLite, PostgreSQL and DBOS (over an hour); write docs/evidence/performance.md and the README's figures.
 	@$(PY) -m bench all --json bench/results.json
 	@$(PY) -m bench.plots
-	@$(PY) docs/generate.py
+	@$(PY) -m tools.docs.generate
 
 # ARGS="--parts fleet,burst" measures and shows only those parts.
 .PHONY: record-fleet
@@ -297,14 +297,14 @@ record-fleet: $(VENV)/.dev  ## [Measure] Measure only a fleet beside etcd (25 mi
 	@mkdir -p out
 	@$(PY) -m bench fleet --parts all --runs 3 $(ARGS) --json out/fleet.json
 	@$(PY) -m bench.fleet.record out/fleet.json
-	@$(PY) docs/generate.py
+	@$(PY) -m tools.docs.generate
 
 .PHONY: record-features
 record-features: $(VENV)/.all $(VENV)/.peers  ## [Measure] Measure only the single features (5 minutes); write their section of docs/evidence/performance.md.
 	@mkdir -p out
 	@$(PY) -m bench features $(ARGS) --json out/features.json
 	@$(PY) -m bench.features.record out/features.json
-	@$(PY) docs/generate.py
+	@$(PY) -m tools.docs.generate
 
 $(VENV)/.release: $(VENV)/.run
 	@echo "installing what builds a release"

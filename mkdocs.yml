@@ -8,10 +8,7 @@ validation:
   absolute_links: warn
   unrecognized_links: warn
   anchors: warn
-exclude_docs: |
-  *.py
-  __pycache__/
-hooks: [docs/site_hooks.py]
+hooks: [tools/docs/site_hooks.py]
 extra_css: [site.css]
 extra:
   generator: false

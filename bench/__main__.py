@@ -83,7 +83,7 @@ from bench import (
 )
 from bench.options import output
 from bench.output import commit, describe_machine, progress, write_json
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 
 ALONE = {
     "all": suite,

@@ -32,7 +32,8 @@ from rich.table import Table
 import raftstate
 from bench.folder import unpack_release
 from bench.output import ROOT
-from bench.systems import OURS, UnavailableError
+from bench.systems import OURS
+from chaos.errors import UnavailableError
 from raftstate.supervisor import SERVE_COMMAND
 
 PROBE = Path("raftstate", "admin", "lag_probe.py")

@@ -40,7 +40,8 @@ from bench.compare import SEED, in_turns, summary
 from bench.load import percentile
 from bench.options import positive, positive_int
 from bench.output import describe_machine, progress
-from bench.systems import OURS, UnavailableError, parse_peers
+from bench.systems import OURS, parse_peers
+from chaos.errors import UnavailableError
 from raftstate import connect
 from raftstate.supervisor import LocalCluster
 

@@ -37,8 +37,9 @@ from bench import against
 from bench.calls_node import SOCKET, Call, Request
 from bench.load import VALUE_BYTES
 from bench.output import progress
-from bench.systems import OURS, UnavailableError, secure
+from bench.systems import OURS, secure
 from bench.systems.plain_grpc import open_channel
+from chaos.errors import UnavailableError
 from raftstate import AsyncClient, connect_async
 from raftstate.pb.etcd import rpc_pb2
 from raftstate.pb.v1 import kv_pb2

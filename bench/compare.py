@@ -24,7 +24,8 @@ from bench import against
 from bench.load import WORKLOADS, Keys, Measurement, prefill, run_closed
 from bench.options import keys, numbers, positive, positive_int
 from bench.output import commit, describe_machine, progress
-from bench.systems import OURS, PEERS, UnavailableError, parse_peers, system
+from bench.systems import OURS, PEERS, parse_peers, system
+from chaos.errors import UnavailableError
 
 HELP = "compare raftstate with other systems"
 SEED = 20_250_101

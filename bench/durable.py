@@ -31,8 +31,9 @@ from rich.table import Table
 from bench import against, durable_client, options, savers
 from bench.compare import in_turns, summary
 from bench.output import describe_machine, progress
-from bench.systems import OURS, UnavailableError, parse_peers
+from bench.systems import OURS, parse_peers
 from bench.workflows import AT_ONCE, STEPS
+from chaos.errors import UnavailableError
 from raftstate.supervisor import LocalCluster
 
 HELP = "measure jobs with steps and messages, beside DBOS and an earlier commit"

@@ -28,7 +28,8 @@ from rich.table import Table
 from bench import housekeeping
 from bench.options import count, positive_int
 from bench.output import progress
-from bench.systems import OURS, SelfHealing, UnavailableError, parse_peers, system
+from bench.systems import OURS, SelfHealing, parse_peers, system
+from chaos.errors import UnavailableError
 
 HELP = "measure how long writes wait for a new leader, and for housekeeping"
 PEERS = ("etcd",)

@@ -22,7 +22,7 @@ from rich.table import Table
 from bench import options
 from bench.folder_client import KEYS
 from bench.output import ROOT, progress
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 from chaos.live.released import RELEASE, released_command
 from raftstate.errors import FailedPreconditionError
 

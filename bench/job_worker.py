@@ -19,7 +19,7 @@ import uvloop
 
 from bench.output import ROOT
 from bench.queues import Data, system
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 
 
 class Workers:

@@ -28,7 +28,8 @@ from bench.options import positive_int
 from bench.output import describe_machine, progress
 from bench.processes import cpu_of_descendants
 from bench.queues import Data, Queue, Server, add_in_tasks, system
-from bench.systems import OURS, UnavailableError, parse_peers
+from bench.systems import OURS, parse_peers
+from chaos.errors import UnavailableError
 from raftstate import connect_async
 from raftstate.models.queue.stored.rows import JobRows
 from raftstate.models.queue.worker.finder import JobFinder

@@ -19,7 +19,8 @@ from bench.folder import unpack_release
 from bench.load import without_garbage_collection
 from bench.load_client import BackgroundLoad, background_load
 from bench.processes import cpu_wait_seconds, disk_bytes_written, stolen_seconds
-from bench.systems import OURS, Followed, UnavailableError, etcd, raftstate
+from bench.systems import OURS, Followed, etcd, raftstate
+from chaos.errors import UnavailableError
 from chaos.live.released import RELEASE
 from raftstate.admin.lag_probe import Reader, probe
 from raftstate.supervisor import SERVE_COMMAND

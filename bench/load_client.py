@@ -21,7 +21,8 @@ from typing import NamedTuple
 import uvloop
 
 from bench.load import VALUE_BYTES, Keys, Put, prefill, without_garbage_collection, write_flat_out
-from bench.systems import OURS, UnavailableError, etcd, raftstate
+from bench.systems import OURS, etcd, raftstate
+from chaos.errors import UnavailableError
 from raftstate.admin.lag_probe import UNDER_WAY_MAX, write_at
 
 SEED = 20_250_102

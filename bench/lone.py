@@ -28,8 +28,9 @@ from bench.compare import SEED, TIMEOUT_S, in_turns, summary
 from bench.load import VALUE_BYTES, Keys, percentile, prefill, without_garbage_collection
 from bench.options import positive_int
 from bench.output import progress
-from bench.systems import OURS, UnavailableError, parse_peers, system
+from bench.systems import OURS, parse_peers, system
 from bench.systems.workloads import Operation
+from chaos.errors import UnavailableError
 
 HELP = "measure one put or get at a time, by each client and transport, in turns"
 PEERS = ("etcd", "redis")

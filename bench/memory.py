@@ -37,7 +37,7 @@ from rich.table import Table
 from bench import savers
 from bench.options import positive_int
 from bench.output import ROOT, progress
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 from raftstate import connect
 from raftstate.supervisor import LocalCluster
 

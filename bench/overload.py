@@ -25,7 +25,8 @@ from bench.compare import in_turns
 from bench.load import percentile, without_garbage_collection
 from bench.options import positive, positive_int
 from bench.output import progress
-from bench.systems import UnavailableError, raftstate
+from bench.systems import raftstate
+from chaos.errors import UnavailableError
 from chaos.live.bulk_writer import KINDS
 from chaos.live.overload import TTL_S, WRITERS, Overload, overload
 from raftstate import RaftstateError

@@ -34,7 +34,7 @@ from bench.options import positive_int
 from bench.output import ROOT, describe_machine, progress
 from bench.processes import cpu_of_descendants
 from bench.queues import Server
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 
 HELP = "measure a store in PostgreSQL, beside an INSERT, PostgresSaver and procrastinate"
 VALUE = b"x" * 100

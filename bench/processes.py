@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 
 _STOP_TIMEOUT_S = 2.0
 """For stopping all servers together. Then the rest are killed, because their files are deleted anyway."""

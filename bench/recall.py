@@ -31,7 +31,7 @@ from rich.console import Console
 from rich.table import Table
 
 from bench.output import progress
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 from raftstate import Client, connect
 
 HELP = "measure how much a search in memories finds, on the LoCoMo benchmark"

@@ -9,7 +9,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from bench.postgres_server import Postgres, find_programs
+from chaos.postgres_server import Postgres, find_programs
 
 SQLITE = "langgraph-sqlite"
 POSTGRES = "langgraph-postgres"

@@ -28,7 +28,7 @@ from rich.table import Table
 from bench import savers
 from bench.load import percentile
 from bench.options import positive
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 from raftstate import Client, connect
 from raftstate.supervisor import LocalCluster
 

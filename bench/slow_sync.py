@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 
 
 @contextmanager

@@ -33,7 +33,7 @@ from bench.options import positive_int
 from bench.output import ROOT, describe_machine, progress
 from bench.processes import cpu_seconds
 from bench.queues import system
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 
 HELP = "measure a store in a SQLite file, beside a folder, PostgresSaver and procrastinate"
 CALLS = {"checkpoint": 100, "step": 100, "turn": agents.THREAD_TURNS}

@@ -6,6 +6,7 @@
     live/        runs real nodes under faults, and judges what their clients saw
     runner/      runs the scenarios whose programs keep notes: folder/, models/, discovery/, values/, fleet/
     logs         keeps the logs of a run of real processes
+    postgres_server, errors  a PostgreSQL of its own, also for benchmarks and tests
     invariants/  the rules that must hold, one per module
     ledger/      the newest recorded run of the simulator, and of real nodes
 

@@ -27,6 +27,7 @@ TESTED_IN = {
     "docker/chart/": "tests/system/chart/",
     "docker/": "tests/tools/cluster/",
     "docs/": "tests/system/docs/",
+    "tools/docs/": "tests/tools/docs/",
     "README.md": "tests/system/docs/",
     "examples/": "tests/system/examples/",
     ".ci/": "tests/tools/",

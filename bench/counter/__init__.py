@@ -30,7 +30,8 @@ from bench.compare import TIMEOUT_S, in_turns, summary
 from bench.etcd_members import Members
 from bench.options import positive, positive_int
 from bench.output import progress
-from bench.systems import OURS, UnavailableError, parse_peers
+from bench.systems import OURS, parse_peers
+from chaos.errors import UnavailableError
 from raftstate.pb.etcd import rpc_pb2
 from raftstate.supervisor import LocalCluster, free_ports
 

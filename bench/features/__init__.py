@@ -22,7 +22,8 @@ from bench.features.feature import Feature
 from bench.features.stage import Engine
 from bench.features.turns import measure, remote_timer
 from bench.output import progress
-from bench.systems import UnavailableError, etcd, redis
+from bench.systems import etcd, redis
+from chaos.errors import UnavailableError
 
 HELP = "time each feature at two sizes, beside its peer or a floor, and count its requests"
 FACTOR_DEFAULT = 100

@@ -13,7 +13,7 @@ from pathlib import Path
 from bench import etcd_members
 from bench.features.feature import Call, Feature, Peer, Sizes, on
 from bench.features.stage import TIMEOUT_S, Stage
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 from raftstate import AsyncClient
 
 EXPORTED = Sizes("jobs and as many messages", 20, 20)

@@ -16,9 +16,9 @@ from typing import Any, Literal, TypeVar
 import uvloop
 
 import raftstate
-from bench.postgres_server import Postgres
 from bench.processes import servers
 from bench.systems import etcd, redis
+from chaos.postgres_server import Postgres
 from raftstate.supervisor import LocalCluster, free_ports
 
 T = TypeVar("T")

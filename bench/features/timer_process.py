@@ -14,7 +14,7 @@ from contextlib import suppress
 
 from bench.against import require_own_code
 from bench.features.timer import Side, Timer
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 
 
 def _serve(seed: int) -> None:

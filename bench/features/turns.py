@@ -13,7 +13,8 @@ from bench import against
 from bench.features.feature import Feature
 from bench.features.stage import Engine
 from bench.features.timer import Side, Turn
-from bench.systems import OURS, UnavailableError
+from bench.systems import OURS
+from chaos.errors import UnavailableError
 
 _LONG_MS = 1_000
 """If a call takes longer, there are fewer rounds, and none to warm up. The median leaves out a cold one."""

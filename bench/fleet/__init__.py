@@ -22,7 +22,8 @@ from bench.fleet.one_run import Result, measure
 from bench.fleet.parts import PARTS, ROUND_S
 from bench.options import positive, positive_int
 from bench.output import progress
-from bench.systems import OURS, UnavailableError, parse_peers
+from bench.systems import OURS, parse_peers
+from chaos.errors import UnavailableError
 
 HELP = "measure a thousand programs on one cluster, beside etcd"
 PROGRAMS_DEFAULT = 1_000

@@ -14,7 +14,8 @@ from bench.etcd_members import Members
 from bench.fleet.etcd_program import EtcdProgram
 from bench.fleet.program import Program, RaftstateProgram, Target
 from bench.fleet.tasks import STORE_ERRORS, Tasks
-from bench.systems import OURS, UnavailableError, etcd
+from bench.systems import OURS, etcd
+from chaos.errors import UnavailableError
 from raftstate.cli.cluster import certs
 from raftstate.pb.etcd import rpc_pb2
 from raftstate.supervisor import LocalCluster

@@ -17,7 +17,7 @@ from bench.fleet.program import Program, Target
 from bench.fleet.tasks import T, Tasks
 from bench.output import progress
 from bench.processes import cpu_seconds
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 
 PROCESSES = 2
 """So many processes share the programs."""

@@ -40,7 +40,8 @@ from bench.large.cgroups import memory_groups
 from bench.large.data import KEYS_DEFAULT, VALUE_BYTES_DEFAULT, load_per_s
 from bench.options import positive, positive_int, size_bytes
 from bench.output import progress
-from bench.systems import OURS, UnavailableError, parse_peers
+from bench.systems import OURS, parse_peers
+from chaos.errors import UnavailableError
 
 HELP = "measure restarts, new members, compaction and backups of a large store, beside etcd"
 SYSTEMS = (OURS, "etcd")

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 
 CGROUPS = Path("/sys/fs/cgroup")
 GROUPS = ("node-0", "node-1", "node-2", "commands")

@@ -11,7 +11,7 @@ import grpc.aio
 
 from bench.large.cluster import Cluster, channel
 from bench.large.data import prefixes
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 
 SAMPLE_KEYS = 1_000
 SAMPLE_BYTES_MAX = 32 << 20

@@ -14,7 +14,7 @@ import grpc.aio
 
 from bench.large.data import Data, Pairs
 from bench.processes import anonymous_bytes, servers
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 
 NODES = 3
 _CHANNEL_OPTIONS = (

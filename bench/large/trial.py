@@ -30,7 +30,7 @@ from bench.large.usage import ProcessTree, disk_mb, process_bytes_written
 from bench.load import without_garbage_collection
 from bench.output import progress
 from bench.processes import cpu_with_reaped, device_bytes_written
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 from raftstate import RaftstateError
 
 PARTS = ("restart", "scan", "join", "replace", "compact", "backup", "restore", "lag")

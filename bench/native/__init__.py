@@ -31,7 +31,8 @@ from bench.native.tables import CALL_TIMEOUT_S, CASES, FLOOR, LAG, MANY_CALLERS,
 from bench.options import positive, positive_int
 from bench.output import progress
 from bench.processes import cpu_seconds
-from bench.systems import OURS, Followed, UnavailableError, etcd, floor, parse_peers, raftstate, secure
+from bench.systems import OURS, Followed, etcd, floor, parse_peers, raftstate, secure
+from chaos.errors import UnavailableError
 
 HELP = "measure single gRPC calls with etcd's Go client, beside etcd and an empty handler"
 NEWER_ETCD = "etcd-3.5"

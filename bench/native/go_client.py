@@ -12,7 +12,8 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from bench.compare import TIMEOUT_S
-from bench.systems import UnavailableError, etcd, floor, raftstate, secure
+from bench.systems import etcd, floor, raftstate, secure
+from chaos.errors import UnavailableError
 
 LIBRARIES = Path("/usr/share/gocode")
 

@@ -14,8 +14,8 @@ from typing import Any
 from bench import savers
 from bench.processes import last_words, servers
 from bench.queues import Data, Function, Server
-from bench.systems import UnavailableError
 from bench.systems import redis as redis_system
+from chaos.errors import UnavailableError
 from raftstate.supervisor import free_ports
 
 PREFETCH_PER_THREAD = 8

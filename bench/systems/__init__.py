@@ -12,13 +12,10 @@ from pathlib import Path
 from typing import Protocol
 
 from bench.systems.workloads import Operation
+from chaos.errors import UnavailableError
 
 OURS = "raftstate"
 PEERS = ("etcd", "redis", "raftstate_grpc", "raftstate_tls")
-
-
-class UnavailableError(Exception):
-    """A system can't be measured here: it is unknown, not installed, or did not start."""
 
 
 class Store(Protocol):

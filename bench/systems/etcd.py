@@ -21,9 +21,9 @@ import grpc.aio
 from bench.etcd_members import Members
 from bench.load import OVER_GRPC
 from bench.processes import last_words
-from bench.systems import UnavailableError
 from bench.systems.plain_grpc import open_channel
 from bench.systems.workloads import PREFIX, Operation, Watched, checkpoints, mixed, reading
+from chaos.errors import UnavailableError
 from raftstate import connect_async
 from raftstate.pb.etcd import rpc_pb2
 

@@ -19,7 +19,7 @@ import uvloop
 
 from bench.load import VALUE_BYTES
 from bench.processes import last_words, servers
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 from raftstate._util.address import split_address
 from raftstate.pb.etcd import rpc_pb2 as pb
 from raftstate.server.node.eager import Eager

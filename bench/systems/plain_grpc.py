@@ -13,8 +13,8 @@ from pathlib import Path
 
 import grpc.aio
 
-from bench.systems import UnavailableError
 from bench.systems.workloads import Operation
+from chaos.errors import UnavailableError
 from raftstate._util.tls import CA_FILE, CERTIFICATE_FILE, KEY_FILE
 from raftstate.pb.v1 import kv_pb2, kv_pb2_grpc, pipeline_pb2, pipeline_pb2_grpc, txn_pb2
 

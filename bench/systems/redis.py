@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from bench.processes import last_words, servers
-from bench.systems import UnavailableError
 from bench.systems.workloads import Operation, mixed, reading
+from chaos.errors import UnavailableError
 from raftstate.supervisor import free_ports
 
 if TYPE_CHECKING:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import raftstate
+from chaos import postgres_server
 from chaos.years import probe
 from chaos.years.small import KEEP_S, LOG_MARGIN_BYTES, LOG_MARGIN_ENTRIES, RETENTION_S, TIMEOUT_S
 from raftstate.admin.local_directory import load_node_settings
@@ -171,8 +172,6 @@ class Postgres(_Database):
     schema = "raftstate."
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
-        from bench import postgres_server
-
         super().__init__(folder, stack)
         # The server may run as another user, who can't enter the part's folder.
         data = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftstate-chaos-")))
@@ -183,11 +182,9 @@ class Postgres(_Database):
     @staticmethod
     def obstacle() -> str:
         """See `Store`."""
-        from bench.postgres_server import find_programs
-
         if find_spec("psycopg") is None:
             return "psycopg is not installed; run `make .venv/.all`"
-        return "" if find_programs() else "PostgreSQL is not installed"
+        return "" if postgres_server.find_programs() else "PostgreSQL is not installed"
 
     def query(self, statement: str) -> list[tuple[Any, ...]]:
         """See `_Database`."""

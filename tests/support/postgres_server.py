@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from bench.postgres_server import Postgres, find_programs
+from chaos.postgres_server import Postgres, find_programs
 from raftstate.supervisor import free_ports
 from tests.support.waiting import until
 

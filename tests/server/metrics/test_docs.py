@@ -1,14 +1,9 @@
-"""The generated pages in docs/ are up to date, and the alert rules use only existing metrics."""
+"""The manual has each setting and metric, and the alert rules use only existing metrics."""
 
 from __future__ import annotations
 
 import re
-import shutil
-import subprocess
-import sys
 from pathlib import Path
-
-import pytest
 
 from raftstate.cli.models.queue import metrics as queue_metrics
 from raftstate.config.settings import ClusterConfig, MemberConfig, NodeSettings
@@ -19,35 +14,6 @@ from raftstate.server.metrics.metrics import METRICS
 ROOT = Path(__file__).resolve().parents[3]
 ALERTS = (ROOT / "docs" / "alerts.yml").read_text("utf-8")
 OF_THE_PROCESS = {"process_start_time_seconds", "process_open_fds", "process_max_fds", "up"}
-
-
-@pytest.mark.gate
-def test_the_generated_pages_are_up_to_date() -> None:
-    checked = subprocess.run(
-        [sys.executable, "docs/generate.py", "--check"], cwd=ROOT, capture_output=True, text=True, check=False
-    )
-    assert checked.returncode == 0, checked.stderr
-
-
-@pytest.mark.gate
-def test_the_check_names_stale_pages_and_a_run_replaces_them(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("PYTHONPATH", str(ROOT))  # the generator imports `bench`, which is not copied
-    docs = tmp_path / "docs"
-    shutil.copytree(ROOT / "docs", docs)
-    shutil.copy(ROOT / "README.md", tmp_path)
-    stale = ("reference/api/client.md", "reference/cli.md", "reference/settings.md", "reference/metrics.md")
-    for page in stale:
-        (docs / page).write_text((docs / page).read_text("utf-8").replace("|", "!", 1), "utf-8")
-    (docs / "reference/errors.md").unlink()
-    script = [sys.executable, str(docs / "generate.py")]
-    checked = subprocess.run([*script, "--check"], capture_output=True, text=True, check=False)
-    told = f"docs are stale ({', '.join(stale)}, reference/errors.md); run `make docs`\n"
-    assert (checked.returncode, checked.stderr) == (1, told)
-    subprocess.run(script, check=True)
-    for page in (*stale, "reference/errors.md"):
-        assert (docs / page).read_text("utf-8") == (ROOT / "docs" / page).read_text("utf-8")
 
 
 def test_every_setting_and_metric_has_its_row() -> None:

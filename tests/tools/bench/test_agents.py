@@ -16,7 +16,8 @@ import pytest
 from rich.console import Console
 
 from bench import agents, savers, slow_sync
-from bench.systems import UnavailableError, parse_peers
+from bench.systems import parse_peers
+from chaos.errors import UnavailableError
 from tests.tools.bench.running import bench, skip_if
 
 

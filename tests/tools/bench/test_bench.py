@@ -13,7 +13,8 @@ from bench import counter, failover, lone
 from bench.compare import Case, figures_of, in_turns
 from bench.load import Keys, Measurement, UsageError, prefill, run_closed
 from bench.plots import LAG_PLOT, RATES_PLOT, RESULTS, is_drawn_from
-from bench.systems import PEERS, UnavailableError, missing, parse_peers, system
+from bench.systems import PEERS, missing, parse_peers, system
+from chaos.errors import UnavailableError
 from raftstate.pb.v1 import cluster_pb2, cluster_pb2_grpc
 from tests.tools.bench.running import bench
 

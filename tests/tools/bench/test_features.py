@@ -15,8 +15,9 @@ from bench.features import record
 from bench.features.catalog import FEATURES
 from bench.features.tables import SHOWN
 from bench.features.timer import Side, Timer
-from tests.tools.bench.published import measurements, stored
+from tests.tools.bench.published import stored
 from tests.tools.bench.running import bench, skip_if
+from tools.docs.performance_page import measurements
 
 FACTOR = 3
 REQUESTS = {

@@ -17,8 +17,9 @@ from bench.__main__ import parse_arguments
 from bench.fleet import tables
 from bench.fleet.one_run import Result
 from bench.fleet.probe import Write, percentiles
-from bench.systems import UnavailableError
-from tests.tools.bench.published import measurements, stored
+from chaos.errors import UnavailableError
+from tests.tools.bench.published import stored
+from tools.docs.performance_page import measurements
 
 
 def idle(cpu_pct: float, **others: float) -> Result:

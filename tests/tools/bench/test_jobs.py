@@ -13,7 +13,7 @@ from bench import jobs
 from bench.job_worker import workers
 from bench.processes import cpu_of_descendants
 from bench.queues import system
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 from tests.support.waiting import until_async
 from tests.tools.bench.running import bench, skip_if
 

@@ -18,7 +18,8 @@ from bench.lag import spread
 from bench.lag_run import time_writes
 from bench.load import without_garbage_collection
 from bench.processes import cpu_wait_seconds, on_cores
-from bench.systems import UnavailableError, etcd
+from bench.systems import etcd
+from chaos.errors import UnavailableError
 from raftstate import connect_async
 from tests.tools.bench.running import bench, skip_if
 

@@ -18,9 +18,10 @@ from bench.large.data import Data, load_per_s
 from bench.large.raftstate import RaftstateCluster
 from bench.large.usage import ProcessTree
 from bench.processes import anonymous_bytes, cpu_with_reaped, device_bytes_written
-from bench.systems import UnavailableError
-from tests.tools.bench.published import measurements, stored
+from chaos.errors import UnavailableError
+from tests.tools.bench.published import stored
 from tests.tools.bench.running import bench, skip_if
+from tools.docs.performance_page import measurements
 
 
 def a_run(keys: int = 300_000, memory: int | None = None, **ours: list[float]) -> dict[str, Any]:

@@ -11,7 +11,8 @@ from rich.console import Console
 from bench import native
 from bench.__main__ import measure, parse_arguments
 from bench.native import go_client, record, tables
-from bench.systems import UnavailableError, etcd, secure
+from bench.systems import etcd, secure
+from chaos.errors import UnavailableError
 
 needs_go = pytest.mark.skipif(
     bool(go_client.missing() or etcd.missing()), reason="needs Go, etcd and its source"

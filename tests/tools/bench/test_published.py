@@ -11,9 +11,11 @@ from bench import agents, compare, durable, jobs, lag, overload, plots, savers, 
 from bench.__main__ import parse_arguments
 from bench.fleet import tables as fleet_tables
 from bench.output import ROOT
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 from chaos.live.overload import Overload
-from tests.tools.bench.published import measurements, readme, stored
+from tests.tools.bench.published import stored
+from tools.docs.performance_page import measurements
+from tools.docs.readme_figures import readme
 
 README = (ROOT / "README.md").read_text("utf-8")
 

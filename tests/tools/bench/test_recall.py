@@ -10,7 +10,7 @@ import pytest
 from rich.console import Console
 
 from bench import recall
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 
 SAMPLE = {
     "conversation": {

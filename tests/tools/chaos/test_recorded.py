@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import runpy
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -21,11 +20,9 @@ from raftstate.errors import NoLeaderError
 from raftstate.supervisor import LocalCluster
 from tests.tools.chaos.good_runs import good_run
 from tests.tools.chaos.reports import read_run
+from tools.docs.generate import chaos_page
 
 ROOT = Path(__file__).resolve().parents[3]
-with pytest.MonkeyPatch.context() as patch:
-    patch.syspath_prepend(ROOT / "docs")  # the script imports its neighbours
-    chaos_page = runpy.run_path(str(ROOT / "docs" / "generate.py"))["chaos_page"]
 
 
 def test_the_docs_show_the_newest_run_even_if_its_verdict_is_unknown(tmp_path: Path) -> None:

@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
-
-from figures import compared, short
-from text_blocks import prose, table
-
-sys.path.append(str(Path(__file__).resolve().parents[1]))  # bench is not installed
 
 from bench.large import tables
 from bench.systems import OURS
+from tools.docs.figures import compared, short
+from tools.docs.text_blocks import prose, table
 
 STORE = """
 Three nodes hold {size}, under random keys (`large`). The values can't be compressed, and all figures are

@@ -1,7 +1,7 @@
-"""Generates the reference pages in this folder from the code that they describe.
+"""Generates the reference pages in docs/ from the code that they describe.
 
-python docs/generate.py            write the reference pages, the README's table, and parts of evidence/
-python docs/generate.py --check    write nothing; exit with 1 if a checked-in page is out of date
+python -m tools.docs.generate            write the reference pages, the README's table, and parts of evidence/
+python -m tools.docs.generate --check    write nothing; exit with 1 if a checked-in page is out of date
 """
 
 from __future__ import annotations
@@ -18,14 +18,9 @@ from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin
 
 import annotated_types
-from api_pages import api_pages
-from cli_page import cli_page
-from performance_page import measurements
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
-from readme_figures import readme
-from text_blocks import GENERATED, prose, table
 
 from raftstate import errors
 from raftstate.cli import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_NO_LEADER, EXIT_UNKNOWN, EXIT_USAGE, exit_code
@@ -36,8 +31,13 @@ from raftstate.pb.v1 import common_pb2
 from raftstate.server.machine.types import Code
 from raftstate.server.metrics.metrics import METRICS
 from raftstate.server.rpc.refusals import ROWS
+from tools.docs.api_pages import api_pages
+from tools.docs.cli_page import cli_page
+from tools.docs.performance_page import measurements
+from tools.docs.readme_figures import readme
+from tools.docs.text_blocks import GENERATED, prose, table
 
-HERE = Path(__file__).resolve().parent
+DOCS = Path(__file__).resolve().parents[2] / "docs"
 ROOT = Path(errors.__file__).resolve().parent.parent
 LEDGER = ROOT / "chaos" / "ledger" / "live.jsonl"
 RESULTS = ROOT / "bench" / "results.json"
@@ -117,7 +117,7 @@ def main() -> None:
     check = parser.parse_args().check
     stale = []
     for name, text in pages().items():
-        path = HERE / name
+        path = DOCS / name
         if not check:
             path.write_text(text, "utf-8")
         elif not path.exists() or path.read_text("utf-8") != text:
@@ -127,7 +127,7 @@ def main() -> None:
 
 
 def pages() -> dict[str, str]:
-    """Return the text of each page, by its path in this folder."""
+    """Return the text of each page, by its path in docs/."""
     chaos, performance = "evidence/chaos.md", "evidence/performance.md"
     results = json.loads(RESULTS.read_text("utf-8"))
     return {
@@ -136,9 +136,9 @@ def pages() -> dict[str, str]:
         "reference/settings.md": settings_page(),
         "reference/metrics.md": metrics_page(),
         "reference/errors.md": errors_page(),
-        chaos: chaos_page((HERE / chaos).read_text("utf-8"), LEDGER),
-        performance: _with_part((HERE / performance).read_text("utf-8"), MEASURED, measurements(results)),
-        "../README.md": readme((HERE.parent / "README.md").read_text("utf-8"), results),
+        chaos: chaos_page((DOCS / chaos).read_text("utf-8"), LEDGER),
+        performance: _with_part((DOCS / performance).read_text("utf-8"), MEASURED, measurements(results)),
+        "../README.md": readme((DOCS.parent / "README.md").read_text("utf-8"), results),
     }
 
 

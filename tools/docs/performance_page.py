@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from features_section import features
-from figures import compared, exactly, failover_ms, lag_ms, lag_rate, of_runs, ratio, short
-from fleet_section import fleet
-from large_sections import describe_runs, further_trials, large_store
-from native_section import native
-from text_blocks import prose, table
+from tools.docs.features_section import features
+from tools.docs.figures import compared, exactly, failover_ms, lag_ms, lag_rate, of_runs, ratio, short
+from tools.docs.fleet_section import fleet
+from tools.docs.large_sections import describe_runs, further_trials, large_store
+from tools.docs.native_section import native
+from tools.docs.text_blocks import prose, table
 
 COUNTER = """
 {processes} processes with {callers} callers each add to one number, and each caller learns its total

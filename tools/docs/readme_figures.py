@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from figures import MS, RATE, Figure, failover_ms, lag_ms, of_runs
-from text_blocks import table
+from tools.docs.figures import MS, RATE, Figure, failover_ms, lag_ms, of_runs
+from tools.docs.text_blocks import table
 
 OURS = "raftstate"
 BATCHED = "etcd with batches"

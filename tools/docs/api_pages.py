@@ -17,10 +17,9 @@ from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple, get_args
 
-from api_tasks import ESSENTIALS, TASKS
-from text_blocks import GENERATED, escaped, prose, table
-
 import raftstate
+from tools.docs.api_tasks import ESSENTIALS, TASKS
+from tools.docs.text_blocks import GENERATED, escaped, prose, table
 
 PACKAGE = Path(raftstate.__file__).parent
 WIDTH = 84
@@ -180,7 +179,9 @@ def _by_task(entries: list[Entry]) -> Iterator[Entry]:
         groups.setdefault(name, []).append(entry._replace(level=3 if name == entry.name else 4))
     mismatched = groups.keys() ^ " ".join(TASKS.values()).split()
     if mismatched:
-        raise SystemExit(f"add to TASKS in docs/api_tasks.py, or remove: {', '.join(sorted(mismatched))}")
+        raise SystemExit(
+            f"add to TASKS in tools/docs/api_tasks.py, or remove: {', '.join(sorted(mismatched))}"
+        )
     for task, names in TASKS.items():
         yield Entry(2, task, "", "")
         for name in names.split():

@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
-
-from figures import of_runs, ratio, short
-from text_blocks import prose, table
-
-sys.path.append(str(Path(__file__).resolve().parents[1]))  # bench is not installed
 
 from bench.fleet import tables
 from bench.fleet.parts import PARTS
 from bench.systems import OURS
+from tools.docs.figures import of_runs, ratio, short
+from tools.docs.text_blocks import prose, table
 
 PROGRAMS = """
 Each program is a client with default settings and connections of its own (`fleet --parts all`). Two processes

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Self
 
-from bench.systems import UnavailableError
+from chaos.errors import UnavailableError
 from raftstate.supervisor import free_ports
 
 _START_TIMEOUT_S = 120.0

@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
-
-from figures import compared
-from text_blocks import prose, table
-
-sys.path.append(str(Path(__file__).resolve().parents[1]))  # bench is not installed
 
 from bench.native import tables
 from bench.systems import OURS
+from tools.docs.figures import compared
+from tools.docs.text_blocks import prose, table
 
 METHOD = """
 One Go program makes these calls with etcd's client, and spreads them over all three nodes (`native`). A

@@ -6,9 +6,8 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
-from text_blocks import GENERATED, escaped, prose, table
-
 from raftstate.cli.app import TASKS, app
+from tools.docs.text_blocks import GENERATED, escaped, prose, table
 
 SHARED_MIN = 20
 """An option that so many commands have in the same form is explained once, at the top."""

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
-from figures import exactly, ratio, short
-from text_blocks import prose, table
-
-sys.path.append(str(Path(__file__).resolve().parents[1]))  # bench is not installed
-
 from bench.features.tables import SHOWN
+from tools.docs.figures import exactly, ratio, short
+from tools.docs.text_blocks import prose, table
 
 METHOD = """
 One program makes one call at a time (`features`). The peer is what you might use instead; only etcd has three

@@ -1,0 +1,1 @@
+"""Programs that maintain this repository. The package does not need them."""
