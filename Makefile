@@ -9,9 +9,9 @@ PIP_FLAGS := --quiet --disable-pip-version-check
 # The tests import few of these packages' modules, and compiling all takes most of an install's time.
 INSTALL_TOOLS := $(PY) -m pip install $(PIP_FLAGS) --no-compile -c constraints.txt
 # The first of these that really runs (a version manager's shim may stand on PATH for one that is not installed).
-# 3.15 comes late, because the pinned lmdb has no wheel for it. `make test PYTHON=python3.11` names one.
+# `make test PYTHON=python3.11` names one.
 PYTHON :=
-PYTHONS := $(if $(PYTHON),"$(PYTHON)",python3.14 python3.13 python3.12 python3.11 python3.15 python3)
+PYTHONS := $(if $(PYTHON),"$(PYTHON)",python3.15 python3.14 python3.13 python3.12 python3.11 python3)
 FIND_PYTHON := for p in $(PYTHONS); do \
 	if "$$p" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then echo "$$p"; break; fi; done
 

@@ -14,7 +14,7 @@ import re
 import sys
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import wait
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -133,7 +133,7 @@ _causes: OrderedDict[int, object] = OrderedDict()
 """The hashes of the causes that were logged, oldest first. A hash keeps no object alive."""
 
 
-def warn_once(logger: logging.Logger, cause: Hashable, message: str, *arguments: object) -> None:
+def warn_once(logger: logging.Logger, cause: object, message: str, *arguments: object) -> None:
     """Log a warning, unless this process has logged the same `message` for the same `cause`.
 
     `message` and `arguments` are as in `logging`. Only the latest `_CAUSES_MAX` causes are remembered.

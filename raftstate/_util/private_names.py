@@ -23,14 +23,14 @@ log = logging.getLogger(__name__)
 NEWEST_TRIED = {
     "django": "5.2.20",
     "django-tasks": "0.12.0",
-    "grpcio": "1.85.1",
+    "grpcio": "1.86.1",
     "grpclib": "0.4.9",
-    "langgraph": "1.3.5",
-    "langgraph-checkpoint": "4.4.1",
-    "openai-agents": "0.28.0",
+    "langgraph": "1.3.7",
+    "langgraph-checkpoint": "4.4.3",
+    "openai-agents": "0.33.1",
     "py-key-value-aio": "0.5.0",
-    "pydantic": "2.14.3",
-    "pydantic-ai-slim": "2.82.0",
+    "pydantic": "2.14.4",
+    "pydantic-ai-slim": "2.86.0",
 }
 """A test keeps these equal to the pins in constraints.txt."""
 

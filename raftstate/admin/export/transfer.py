@@ -85,11 +85,13 @@ class _Snapshot(MiddlewareStore):
         """See `Store.get_many`."""
         if not keys:
             return []
-        return await self.inner.get_many(keys, **named | {"revision": await self._pin_revision(keys[0])})
+        named["revision"] = await self._pin_revision(keys[0])
+        return await self.inner.get_many(keys, **named)
 
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
         """See `Store.range`."""
-        return await self.inner.range(start, end, **named | {"revision": await self._pin_revision(start)})
+        named["revision"] = await self._pin_revision(start)
+        return await self.inner.range(start, end, **named)
 
 
 async def export(

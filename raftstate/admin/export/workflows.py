@@ -163,8 +163,8 @@ class WorkflowLine(ThingLine, frozen=True, kw_only=True, tag="workflow"):
             if found is None or wanted.owner not in (None, found.owner):
                 continue
             life, _ = await lives.life_of(store, prefix_of(name))
-            fields = stamp_fields(expiry.seen, store) | {"life": life and life.number}
-            line: Line | None = cls(name=name, owner=found.owner, **fields)
+            stamp = stamp_fields(expiry.seen, store)
+            line: Line | None = cls(name=name, owner=found.owner, life=life.number if life else None, **stamp)
             async for part in _export_parts(CheckpointRows(store, name), expiry):
                 if line is not None:  # a workflow may have only a claim
                     yield line

@@ -75,7 +75,8 @@ class RaftBackend(BaseTaskBackend):
 
     def _queue_of(self, store: raftstate.Client | raftstate.Together, name: str) -> raftstate.Queue:
         # Django's own back ends repeat no task, so a task may not expect that.
-        rules = {"retries": 0} | {option.lower(): value for option, value in self.options.items()}
+        rules: dict[str, Any] = {"retries": 0}
+        rules |= {option.lower(): value for option, value in self.options.items()}
         return store.queue(f"django:{name}", **rules)
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:

@@ -78,13 +78,16 @@ def _position_in(note: bytes) -> int:
 
 async def after_note(opened: Opened, chat: Chat, note: bytes | None) -> list[Message]:
     """Return the page of messages that follows a conversation's note."""
-    page: list[Message]
+
+    async def messages(**where: int) -> list[Message]:
+        page: list[Message] = await opened.caller.call("chat", chat.messages, **where)
+        return page
+
     if note is not None:
-        page = await opened.caller.call("chat", chat.messages, after=_position_in(note) - 1)
+        page = await messages(after=_position_in(note) - 1)
         if page and note_of(page[0]) == note:
             return page[1:]
-    page = await opened.caller.call("chat", chat.messages)
-    return page
+    return await messages()
 
 
 async def last_shared(opened: Opened, chat: Chat, page: list[Message]) -> Message | None:

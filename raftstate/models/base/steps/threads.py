@@ -23,11 +23,10 @@ TO_THREAD = asyncio.to_thread.__code__
 _running: dict[Hashable, Future[Any]] = {}
 
 
-def code_of(function: object) -> Hashable:
+def code_of(function: object) -> object:
     """Return a value that identifies a function. Its closures and `partial`s give the same value."""
     function = unwrap_partial(function)
-    code: Hashable = getattr(function, "__code__", None) or getattr(function, "__qualname__", type(function))
-    return code
+    return getattr(function, "__code__", None) or getattr(function, "__qualname__", type(function))
 
 
 def split_to_thread(function: Callable[..., Any], args: Args) -> tuple[Callable[..., Any], Args]:
