@@ -73,17 +73,17 @@ STAGES: list[list[Step]] = [
         # This environment has no frameworks, so their tests skip.
         Step(
             "newest",
-            f"{MAKE_NEWEST} test-models ARGS='--results={{results}} -n 0 --one-in 8 --cover file'",
+            f"{MAKE_NEWEST} test-all PART=models ARGS='--results={{results}} -n 0 --one-in 8 --cover file'",
             obstacle=""
             if NEWEST_PYTHON
             else "the newest Python is missing, and micromamba could not install it",
         ),
-        Step("verify", f"{MAKE} --keep-going verify"),
+        Step("verify", f"{MAKE} check PART=verify"),
         Step("years", f"{PYTHON} -m chaos run years --quick --out {{results}}"),
         Step("etcd", f"{PYTHON} -m tests.proofs.differential --operations 2000 --batch 16 --seed 1"),
         Step("sim", f"{PYTHON} -m chaos sim --seeds 10 --seed-base 1"),
         Step("explore", f"{PYTHON} -m chaos explore --quick"),
-        Step("coverage", f"{MAKE} coverage ARGS='{KEPT}'"),
+        Step("coverage", f"{MAKE} test-all PART=coverage ARGS='{KEPT}'"),
         Step("collect", f"{PYTHON} -m pytest --collect-only -qq"),  # the tests load without the frameworks
         Step("site", f"{MAKE} site"),
         Step(
@@ -91,12 +91,12 @@ STAGES: list[list[Step]] = [
             "actionlint .github/workflows/checks.yml",
             obstacle="" if shutil.which("actionlint") else "actionlint is missing",
         ),
-        Step("cases", f"{MAKE} cases"),
+        Step("cases", f"{MAKE} prove PART=cases"),
         Step("demo", f"{MAKE} demo"),
     ],
     # While pip changes the environment, only a step with an environment of its own can run.
     [
-        Step("frameworks", f"{MAKE} {VENV}/.all", is_needed=True),
+        Step("frameworks", f"{MAKE} setup PART=all", is_needed=True),
         Step(
             "lowest",
             f"{PYTHON} .ci/lowest.py {KEPT}",
@@ -112,15 +112,21 @@ STAGES: list[list[Step]] = [
             "sample",
             f"{PYTEST} -n 2 -m '{SLOW}' --one-in 0 --keep-required --ignore {' --ignore '.join(MORE_SLOW)}",
         ),
-        Step("postgres", f"{MAKE} --keep-going test-postgres ARGS='{KEPT} -n 0 {A_THIRD}'"),
-        Step("keys", f"{MAKE} test-keys ARGS='{KEPT} -n 0 --one-in 8 --cover file --keep-critical'"),
+        Step("postgres", f"{MAKE} test-all PART=postgres ARGS='{KEPT} -n 0 {A_THIRD}'"),
+        Step(
+            "keys",
+            f"{MAKE} test-all PART=keys ONLY='not slow'"
+            f" ARGS='{KEPT} -n 0 --one-in 8 --cover file --keep-critical'",
+        ),
         *(Step(name, f"{INTEGRATIONS} {name}") for name in FRAMEWORKS),
         Step("mutants", f"{PYTHON} -m tests.mutants --by unit --sample 6"),
         Step(
             "frameworks-on-postgres",
             f"{PYTEST} --on-postgres -m 'any_store and not slow and not prove' --one-in 8 tests/integrations",
         ),
-        Step("sqlite", f"{MAKE} sqlite-comparison"),
+        Step(
+            "sqlite", f"{PYTHON} -m tests.proofs.differential --sqlite --operations 1000 --batch 16 --seed 1"
+        ),
         Step("mutants-fit", f"{PYTHON} -m tests.mutants --dry-run"),
     ],
     # One test at a time: while one has a mount namespace of its own, another can't mount its disk again.

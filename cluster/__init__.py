@@ -21,4 +21,4 @@ from __future__ import annotations
 import importlib.util
 
 if importlib.util.find_spec("toxiproxy") is None:
-    raise SystemExit("this needs packages that only development has: run `make setup` first")
+    raise SystemExit("this needs packages that only development has: run `make setup PART=tour` first")

@@ -183,7 +183,7 @@ class Postgres(_Database):
     def obstacle() -> str:
         """See `Store`."""
         if find_spec("psycopg") is None:
-            return "psycopg is not installed; run `make .venv/.all`"
+            return "psycopg is not installed; run `make setup PART=all`"
         return "" if postgres_server.find_programs() else "PostgreSQL is not installed"
 
     def query(self, statement: str) -> list[tuple[Any, ...]]:

@@ -14,6 +14,7 @@ These commits brought new formats:
     b35ea76c                                              PostgreSQL 3
     28b3f0a7                                              PostgreSQL 4
     d3ede4eb                                              PostgreSQL 5
+    caa44ee4                                              PostgreSQL 6
 
 Only a backup with users has format 3, and only one with a long key has format 4.
 
@@ -36,6 +37,6 @@ the git history, and skip without that.
    tests/compat/COMMIT`. If it stores models or jobs in a new way, also run `with_models.py`, `with_waits.py`,
    `with_typed.py`, `with_lasting.py`, `with_cancels.py` or `with_interrupted.py`, as they describe.
 3. Add it to `docs/upgrading.md`, name it as `NEWEST` in `releases.py`, and commit the folder. Where a test
-   takes seconds, `make test` runs it only for the oldest and the newest release, and `make test-slow` for the
+   takes seconds, `make test` runs it only for the oldest and the newest release, and `make test-all` for the
    rest.
 """

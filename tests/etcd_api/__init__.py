@@ -1,1 +1,1 @@
-"""Programs and suites that were written for etcd judge our nodes. `make test-etcd-api` runs them."""
+"""Programs and suites that were written for etcd judge our nodes. `make test-all PART=etcd-api` runs them."""

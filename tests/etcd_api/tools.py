@@ -53,7 +53,9 @@ def require(programs: set[str]) -> None:
         if not shutil.which(program, path=PATH)
     ]
     if missing:
-        sys.exit("\n".join([*missing, "As root with micromamba, `make test-etcd-api` installs them."]))
+        sys.exit(
+            "\n".join([*missing, "As root with micromamba, `make test-all PART=etcd-api` installs them."])
+        )
     if subprocess.call([*ISOLATED, "true"], env={"PATH": PATH}):
         sys.exit("The judges need namespaces. Run them as root, or allow user namespaces.")
 

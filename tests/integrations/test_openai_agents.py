@@ -1,4 +1,4 @@
-"""Sessions of the OpenAI Agents SDK. `make test-integrations` also runs the SDK's own tests."""
+"""Sessions of the OpenAI Agents SDK. `make test-all PART=integrations` also runs the SDK's own tests."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Stores of each engine, which the tests of a file share.
 
-Random programs run on an embedded one, and in `make test-slow` on the other engines.
+Random programs run on an embedded one, and in `make test-all` on the other engines.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Tests with real outside services: load balancers, buckets and grpcurl. `make test-real` runs them."""
+"""Tests with real load balancers, buckets and grpcurl. `make test-all PART=real` runs them."""

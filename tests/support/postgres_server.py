@@ -31,7 +31,7 @@ MISSING = (
 )
 needs_postgres = pytest.mark.skipif(bool(MISSING), reason=MISSING)
 ON_POSTGRES = [pytest.mark.slow, pytest.mark.postgres, needs_postgres]
-"""The marks of a test that `make test-postgres` runs, and `make test` does not."""
+"""The marks of a test that `make test-all PART=postgres` runs, and `make test` does not."""
 needs_pgbouncer = pytest.mark.skipif(
     _PGBOUNCER is None, reason="there is no pgbouncer; on Debian: apt-get install pgbouncer"
 )

@@ -1,4 +1,4 @@
-"""`make test-repeat` chooses the new and changed tests, and tells how often each one failed."""
+"""`make check PART=repeat` chooses the new and changed tests, and tells how often each one failed."""
 
 import subprocess
 import sys

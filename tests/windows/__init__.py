@@ -1,1 +1,1 @@
-"""Tests that only Windows' Python runs. `make test-windows` starts it under Wine."""
+"""Tests that only Windows' Python runs. `make test-all PART=windows` starts it under Wine."""

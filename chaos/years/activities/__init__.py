@@ -32,4 +32,4 @@ class Activity:
     def obstacle(self) -> str:
         """Return why it can't run here; empty: it can."""
         missing = [name for name in self.packages if find_spec(name) is None]
-        return f"{missing[0]} is not installed; run `make .venv/.all`" if missing else ""
+        return f"{missing[0]} is not installed; run `make setup PART=all`" if missing else ""

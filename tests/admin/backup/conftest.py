@@ -46,7 +46,7 @@ def cloud(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cloud]:
 
 
 everywhere = pytest.mark.parametrize("place", ["folder", "bucket"], indirect=True)
-"""Marks a test that `make test` runs with a bucket, too. `make test-slow` runs all tests with both."""
+"""Marks a test that `make test` runs with a bucket, too. `make test-all` runs all tests with both."""
 
 
 @pytest.fixture(params=["folder", pytest.param("bucket", marks=pytest.mark.slow)])

@@ -1,4 +1,4 @@
-"""LangGraph's checkpoints. Its own suite is run by `make test-integrations`."""
+"""LangGraph's checkpoints. Its own suite is run by `make test-all PART=integrations`."""
 
 from __future__ import annotations
 

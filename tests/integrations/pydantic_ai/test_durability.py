@@ -1,4 +1,4 @@
-"""Pydantic AI's agents in workflows. `make test-integrations` also runs the framework's own suite."""
+"""Pydantic AI's agents in workflows. `make test-all PART=integrations` runs its own suite, too."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The chaos suite judges the history of clients that know only a balancer.
 
-A busy machine makes a run inconclusive, so `make test-real` runs these alone.
+A busy machine makes a run inconclusive, so `make test-all PART=real` runs these alone.
 """
 
 import pytest

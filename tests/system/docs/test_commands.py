@@ -81,6 +81,18 @@ def parse_by_module(words: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
         runpy.run_module(module, run_name="__main__")
 
 
+def described_targets() -> set[str]:
+    """Return the targets of make, and their parts in the form `target.part`."""
+    text = (ROOT / "Makefile").read_text() + (ROOT / "tools/parts.mk").read_text()
+    return set(re.findall(r"^([a-z.-]+):.*##", text, re.MULTILINE))
+
+
+def targets_in(line: str) -> set[str]:
+    _, target, *words = words_of(line)
+    parts = [part for word in words if word.startswith("PART=") for part in word[5:].split()]
+    return {target, *(f"{target}.{part}" for part in parts if part != "list")}
+
+
 @pytest.mark.parametrize("line", [pytest.param(line, id=place) for place, line, _ in commands()])
 def test_a_command_exists_and_accepts_its_options(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
     match words_of(line):
@@ -88,23 +100,36 @@ def test_a_command_exists_and_accepts_its_options(line: str, monkeypatch: pytest
             parse_by_cli(words)
         case ["python", *words]:
             parse_by_module(words, monkeypatch)
-        case ["make", target, *_]:
-            assert re.search(rf"^{target}:.*##", (ROOT / "Makefile").read_text(), re.MULTILINE)
+        case ["make", *_]:
+            assert targets_in(line) <= described_targets()
         case [program, *_]:
             assert program in OTHER_PROGRAMS, "no test knows this program"
 
 
 def test_make_targets_in_the_text_exist() -> None:
-    makefile = (ROOT / "Makefile").read_text()
-    named = {target for page in PAGES for target in re.findall(r"`make ([a-z-]+)", page.read_text())}
-    assert named
-    assert {target for target in named if not re.search(rf"^{target}:.*##", makefile, re.MULTILINE)} == set()
+    lines = [line for page in PAGES for line in re.findall(r"`(make [^`]+)`", page.read_text())]
+    named = {target for line in lines for target in targets_in(line)}
+    assert {"test", "test-all.ui"} <= named
+    assert named - described_targets() == {"help"}
 
 
 def test_the_help_of_make_has_each_described_target_in_a_group() -> None:
     listed = subprocess.check_output(["make", "help"], cwd=ROOT, text=True)
-    described = re.findall(r"^([a-z-]+):.*##", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    described = [target for target in described_targets() if "." not in target]
     assert sorted(re.findall(r"^  (\S+)", listed, re.MULTILINE)) == sorted(described)
+    assert len(described) <= 15
+
+
+def test_make_lists_the_parts_of_a_target_and_refuses_an_unknown_one() -> None:
+    def make(part: str) -> tuple[int, list[str]]:
+        done = subprocess.run(
+            ["make", "-s", "setup", f"PART={part}"], cwd=ROOT, capture_output=True, text=True
+        )
+        return done.returncode, re.findall(r"^  (\S+)|no part (\w+)", done.stdout, re.MULTILINE)
+
+    parts = [("dev", ""), ("tour", ""), ("all", "")]
+    assert make("list") == (0, parts)
+    assert make("tour ture") == (2, [("", "ture"), *parts])
 
 
 def test_unknown_commands_and_options_are_found(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -25,7 +25,7 @@ from tests.system.docs.pages import ROOT, blocks_of, typed
 STEPS = [
     (line, shown) for block in blocks_of(ROOT / "docs/tour.md") for _, _, line, shown in typed(block.text)
 ]
-INSTALLS = ("make setup", ". .venv/bin/activate")
+INSTALLS = ("make setup PART=tour", ". .venv/bin/activate")
 LOOKS = ("raftstate status", "raftstate get", "raftstate lag")
 """On a busy machine, these may not show the page's output at once."""
 DOWN = "python -m cluster down --delete"

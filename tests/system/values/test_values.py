@@ -1,4 +1,4 @@
-"""A small draw of what `make values` checks."""
+"""A small draw of what `make prove PART=values` checks."""
 
 from __future__ import annotations
 
