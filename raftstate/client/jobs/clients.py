@@ -5,12 +5,15 @@ from __future__ import annotations
 import pickle
 import threading
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raftstate._util.loop_calls import Outcome
-from raftstate.client.async_client import AsyncClient
-from raftstate.client.sync_client import Client
+from raftstate._util.sync_wrapper import SyncWrapper
 from raftstate.errors import FailedPreconditionError
+
+if TYPE_CHECKING:
+    from raftstate.client.async_client import AsyncClient
+    from raftstate.client.sync_client import Client
 
 
 class Clients:
@@ -31,7 +34,7 @@ class Clients:
 
     def get(self, *, is_async: bool) -> Client | AsyncClient:
         """Return a client for asyncio, or one for threads."""
-        if self._own is not None and isinstance(self._own, AsyncClient) == is_async:
+        if self._own is not None and isinstance(self._own, SyncWrapper) != is_async:
             return self._own
         with self._lock:
             if is_async not in self._opened:

@@ -6,11 +6,10 @@ import asyncio
 from collections.abc import Coroutine, Generator, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from raftstate.client.async_client import AsyncClient
+from raftstate._util.sync_wrapper import SyncWrapper
 from raftstate.client.jobs.clients import Clients
-from raftstate.client.sync_client import Client
 from raftstate.errors import InvalidArgumentError
 from raftstate.models import AsyncJob, AsyncQueue, AsyncWorker, Definition, Job
 from raftstate.models.base.arguments import check_whole, duration_s
@@ -26,6 +25,10 @@ from raftstate.models.queue.worker.lifecycle import Runners
 from raftstate.models.queue.worker.pools.pool import ByQueue, Calls, Pool, TaskPool
 from raftstate.models.queue.worker.pools.threads import MixedPool
 from raftstate.protocol.limits import as_seconds
+
+if TYPE_CHECKING:
+    from raftstate.client.async_client import AsyncClient
+    from raftstate.client.sync_client import Client
 
 T = TypeVar("T")
 
@@ -50,7 +53,7 @@ class Serving:
         hooks: tuple[Any, Any, Any] = (None, None, None),
         has_schedules: bool = True,
     ) -> None:
-        store = client if isinstance(client, AsyncClient) else client._async
+        store = client._async if isinstance(client, SyncWrapper) else client
         self._client = client
         self._definitions = _distinct(definitions)
         self._has_schedules = has_schedules
@@ -68,7 +71,7 @@ class Serving:
     def pool(self, size: int, processes: int | None, renew_after: int | None) -> Pool:
         """Return the pool. `size`: the number of tasks or threads."""
         coroutines = [each.name for each in self._definitions if each._is_async]
-        if isinstance(self._client, Client):
+        if isinstance(self._client, SyncWrapper):
             if coroutines and processes is None:
                 raise InvalidArgumentError(
                     f"job {coroutines[0]!r} is a coroutine function; serve it with a client of"
