@@ -245,10 +245,19 @@ def _forwarding(
         try:
             return getattr(wrapper._async, name)(*args, **kwargs)
         except TypeError as error:
-            _rename(error, method, (wrapper, *args), kwargs)
+            name_called_method(error, method, (wrapper, *args), kwargs)
             raise
 
-    return forward
+    async def forward_async(wrapper: SyncWrapper[Any], args: Args, kwargs: Kwargs) -> Any:
+        try:
+            return await getattr(wrapper._async, name)(*args, **kwargs)
+        except TypeError as error:
+            name_called_method(error, method, (wrapper, *args), kwargs)
+            raise
+
+    # A decorator's coroutine takes any arguments, so wrong ones fail only when it is awaited.
+    fails_late = target is None and inspect.iscoroutinefunction(method) and hasattr(method, "__wrapped__")
+    return forward_async if fails_late else forward
 
 
 def naming_itself(method: Callable[..., Any]) -> Any:
@@ -258,20 +267,20 @@ def naming_itself(method: Callable[..., Any]) -> Any:
         try:
             return method(*args, **kwargs)
         except TypeError as error:
-            _rename(error, call, args, kwargs)
+            name_called_method(error, call, args, kwargs)
             raise
 
     async def call_async(*args: Any, **kwargs: Any) -> Any:
         try:
             return await method(*args, **kwargs)
         except TypeError as error:
-            _rename(error, call_async, args, kwargs)
+            name_called_method(error, call_async, args, kwargs)
             raise
 
     return update_wrapper(call_async if inspect.iscoroutinefunction(method) else call, method)
 
 
-def _rename(error: TypeError, method: Callable[..., object], args: Args, kwargs: Kwargs) -> None:
+def name_called_method(error: TypeError, method: Callable[..., object], args: Args, kwargs: Kwargs) -> None:
     """If the arguments don't fit `method`, put its name into the error. Python has named the inner method
     that refused them. `args` begins with the object that the user has called.
     """

@@ -7,6 +7,7 @@ from functools import wraps
 from inspect import iscoroutinefunction
 from typing import Any, NamedTuple, TypeVar, cast
 
+from raftstate._util.sync_wrapper import name_called_method
 from raftstate.errors import InvalidArgumentError
 from raftstate.pb.v1 import common_pb2, kv_pb2, txn_pb2
 from raftstate.protocol import limits
@@ -81,11 +82,19 @@ def refusing_lone_start(method: F) -> F:
 
     def call(self: object, /, *args: object, **kwargs: object) -> Any:
         check(args, kwargs)
-        return method(self, *args, **kwargs)
+        try:
+            return method(self, *args, **kwargs)
+        except TypeError as error:
+            name_called_method(error, method, (self, *args), kwargs)
+            raise
 
     async def call_async(self: object, /, *args: object, **kwargs: object) -> Any:
         check(args, kwargs)
-        return await method(self, *args, **kwargs)
+        try:
+            return await method(self, *args, **kwargs)
+        except TypeError as error:
+            name_called_method(error, method, (self, *args), kwargs)
+            raise
 
     return cast(F, wraps(method)(call_async if iscoroutinefunction(method) else call))
 
