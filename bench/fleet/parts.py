@@ -27,8 +27,7 @@ from bench.fleet.names import (
 from bench.fleet.probe import probe
 from bench.fleet.program import TTL_S, RaftstateProgram
 from bench.fleet.trial import PROCESSES, Row, Trial
-from bench.large.usage import process_bytes_written
-from bench.processes import anonymous_bytes
+from bench.processes import anonymous_bytes, disk_bytes_written
 from bench.systems import OURS
 from raftstate import AsyncClient
 from raftstate.protocol.clocks import boot_s
@@ -104,12 +103,14 @@ async def _start_and_idle(trial: Trial, role: str, idle_s: float) -> None:
     async with trial.row("start") as row:
         row["units"] = await trial.start(role, ROUND_S)
     await asyncio.sleep(1)
-    leader, written, began_s = await trial.leader(), process_bytes_written(pids.values()), monotonic()
+    await asyncio.to_thread(os.sync)
+    leader, written, began_s = await trial.leader(), disk_bytes_written(), monotonic()
     row = await _idle(trial, "idle", idle_s)
     seconds = monotonic() - began_s
+    await asyncio.to_thread(os.sync)
     files = {node: len(os.listdir(f"/proc/{pid}/fd")) for node, pid in pids.items()}
     row.update(
-        disk_kb_s=(process_bytes_written(pids.values()) - written) / 1e3 / NODES / seconds,
+        disk_kb_s=(disk_bytes_written() - written) / 1e3 / NODES / seconds,
         entries_s=((await trial.leader()).log_index - leader.log_index) / seconds,
         kb_each=(sum(map(anonymous_bytes, pids.values())) - memory) / 1024 / trial.plan.size,
         leader_files=files.pop(leader.node),

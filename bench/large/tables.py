@@ -22,10 +22,8 @@ COSTS = {
     "backup_cpu_s": "backup, CPU s",
     "restore_s": "restore, s",
     "restored_mb": "the restored file, MB",
-    "put_process_kb": "written for a late put, by the process, kB",
-    "put_device_kb": "written for a late put, by the device, kB",
-    "mean_put_process_kb": "written for a mean put, by the process, kB",
-    "mean_put_device_kb": "written for a mean put, by the device, kB",
+    "put_device_kb": "written for a late put, kB",
+    "mean_put_device_kb": "written for a mean put, kB",
 }
 PEAKS = {
     "fill_peak_mb": "a node, during the fill",

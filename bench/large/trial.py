@@ -26,7 +26,7 @@ from bench.large.data import PROBE_KEY, Data
 from bench.large.etcd import EtcdCluster
 from bench.large.load import Load
 from bench.large.raftstate import RaftstateCluster
-from bench.large.usage import ProcessTree, disk_mb, process_bytes_written
+from bench.large.usage import ProcessTree, disk_mb
 from bench.load import without_garbage_collection
 from bench.output import progress
 from bench.processes import cpu_with_reaped, device_bytes_written
@@ -147,16 +147,12 @@ class Trial:
             anonymous_mb=statistics.median(map(self._tree.anonymous_bytes, cluster.pids())) / 1e6,
         )
         at_end = await self._bytes_written()
-        self._note(
-            {
-                f"{name}_{counter}_kb": (at_end[counter] - before[counter])
-                / len(cluster.folders)
-                / puts
-                / 1e3
-                for name, before, puts in (("put", before_last, tenth), ("mean_put", at_start, keys))
-                for counter in at_end
-            }
-        )
+        if at_start is not None and before_last is not None and at_end is not None:
+            nodes = len(cluster.folders)
+            self._note(
+                put_device_kb=(at_end - before_last) / nodes / tenth / 1e3,
+                mean_put_device_kb=(at_end - at_start) / nodes / keys / 1e3,
+            )
 
     async def _restart(self) -> None:
         await self._write(self._data.sample(self._data.load_per_s))
@@ -297,12 +293,10 @@ class Trial:
         """Wait until all nodes have applied all writes."""
         await asyncio.gather(*(until_serving(self._cluster, address) for address in self._cluster.addresses))
 
-    async def _bytes_written(self) -> dict[str, int]:
-        """Sync, and return the nodes' counter of written bytes, and the device's if there is one."""
+    async def _bytes_written(self) -> int | None:
+        """Sync, and return the bytes that the device has got. None: the folder has no block device."""
         await asyncio.to_thread(os.sync)
-        counters = {"process": process_bytes_written(self._cluster.pids())}
-        device_bytes = device_bytes_written(self._cluster.root)
-        return counters if device_bytes is None else counters | {"device": device_bytes}
+        return device_bytes_written(self._cluster.root)
 
     @contextmanager
     def _measured(self, name: str, *, has_command: bool = False) -> Iterator[dict[str, float]]:

@@ -1,9 +1,8 @@
-"""Measures the memory, the disk space and the writes of processes together with their children."""
+"""Measures the memory of processes together with their children, and the disk space of folders."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -45,20 +44,6 @@ class ProcessTree:
                 with suppress(ProcessLookupError):
                     total += anonymous_bytes(member)
         return total
-
-
-def process_bytes_written(pids: Iterable[int]) -> int:
-    """Return the bytes of the pages that these processes and their descendants have made dirty.
-
-    The kernel adds the count of a reaped child to its parent's.
-    """
-    tree, total = ProcessTree(), 0
-    tree.update()
-    for member in (member for pid in pids for member in tree.family(pid)):
-        with suppress(FileNotFoundError, ProcessLookupError):
-            counters = dict(line.split(": ") for line in Path(f"/proc/{member}/io").read_text().splitlines())
-            total += int(counters["write_bytes"])
-    return total
 
 
 def disk_mb(folder: Path, pattern: str = "**/*") -> float:

@@ -19,8 +19,8 @@ NOTES = """
 A member is *replaced* if an operator has told the cluster that it is lost. etcd always needs that. raftstate
 doesn't, but then it waits 5 s before it lets the *wiped* node in. Restarts, catching up and restores last
 until the node answers a read. etcd's backup copies a file, and verifies no single row. A *late* put is one in
-the last tenth of the fill. For it, the kernel counts the pages that a node makes dirty, and the device counts
-what it gets. Memory is the anonymous memory of the largest node.
+the last tenth of the fill. Its bytes are those that the device gets, for each node.
+Memory is the anonymous memory of the largest node.
 """
 TRIALS = """
 These sizes were tried with `python -m bench large`, on three nodes of raftstate. They are separate runs on
@@ -39,7 +39,6 @@ COSTS = (
     "compact_cpu_s",
     "backup_s",
     "restore_s",
-    "put_process_kb",
     "put_device_kb",
 )
 TITLES = {

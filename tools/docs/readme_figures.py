@@ -45,6 +45,12 @@ def _rows(results: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
     yield _row(title, rates["put", OURS], BATCHED, rates["put-pipeline", "etcd"], RATE)
     yield _row("gets/s in the same way", rates["get", OURS], "etcd, unbatched", rates["get", "etcd"], RATE)
 
+    counter = results["counter"]
+    adds = {name: of_runs(its, "adds_per_s") for name, its in counter["systems"].items()}
+    title = f"adds/s to one counter, {counter['processes'] * counter['callers']} callers"
+    yield _row(title, adds[OURS], "etcd, by compare-and-swap", adds["etcd"], RATE)
+    yield _row("the same beside Redis", adds[OURS], "Redis", adds["redis"], RATE)
+
     callers, programs = results["native"]["callers"], results["fleet"]["programs"]
     yield beside_etcd(f"puts/s from etcd's Go client, {callers} callers", "native", "put", "ops_per_s", RATE)
     yield beside_etcd("one put from that client", "native", "lone-put", "p50_ms", MS)

@@ -98,8 +98,8 @@ def test_the_table_has_medians_ranges_and_ratios_and_says_what_is_not_available(
     assert headings == ("", "raftstate", "etcd", "over etcd")
     assert rows == [
         ("fill, s", "2 (1 to 6)", "4", "0.50"),
-        ("written for a late put, by the device, kB", "not available", "not available", ""),
-        ("written for a mean put, by the device, kB", "not available", "not available", ""),
+        ("written for a late put, kB", "not available", "not available", ""),
+        ("written for a mean put, kB", "not available", "not available", ""),
     ]
 
 
