@@ -104,7 +104,7 @@ class RaftCache(BaseCache):
         return store._run(change(store._async, row_key, edit, None))
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
-        """See `incr`. Django's own version is not atomic."""
+        """Add to a number atomically, as `incr` does. Django's own version is not atomic."""
         return await sync_to_async(self.incr)(key, delta, version)
 
     def delete(self, key: Any, version: int | None = None) -> bool:

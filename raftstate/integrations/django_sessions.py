@@ -11,6 +11,7 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
 from django.contrib.sessions.exceptions import SessionInterrupted
+from typing_extensions import override
 
 from raftstate._util.private_names import PrivateNames, require
 from raftstate.integrations.django_client import client
@@ -66,7 +67,7 @@ def _rows() -> SessionRows:
 
 
 class SessionStore(SessionBase):
-    """See Django's `SessionBase`."""
+    """Django's session, kept in a store."""
 
     _session_key: str | None
     _session_cache: dict[str, Any]
@@ -93,8 +94,9 @@ class SessionStore(SessionBase):
             self.modified = True
         return self._session.setdefault(key, value)  # so that the dict knows it for a default
 
+    @override
     async def asetdefault(self, key: str, value: Any) -> Any:
-        """See `setdefault`."""
+        """Load the session, and set a key unless it has a value. Return the value."""
         await self._aget_session()
         return self.setdefault(key, value)
 
@@ -129,8 +131,9 @@ class SessionStore(SessionBase):
             raise SessionInterrupted("the session has ended while this request was under way")
         self.modified = True
 
+    @override
     async def acycle_key(self) -> None:
-        """See `cycle_key`."""
+        """Give the session a new key, and keep its data."""
         await sync_to_async(self.cycle_key)()
 
     def delete(self, session_key: str | None = None) -> None:

@@ -153,7 +153,7 @@ class Guard:
             )
 
     def check_login(self, request: Request, page_token: str) -> None:
-        """As `check_change`, for the login form. After a link from another site, the browser asks for the
+        """Check the login form as a change. After a link from another site, the browser asks for the
         form without its cookie, and sends the form with it.
         """
         is_anonymous = _is_same(page_token, self._token_for(""))

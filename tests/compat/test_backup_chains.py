@@ -9,7 +9,8 @@ import pytest
 
 from raftstate import connect_async
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.locations import Files, open_place
+from raftstate.admin.backup.locations import Files
+from raftstate.admin.backup.opening import open_place
 from raftstate.admin.backup.writer import begin_backup
 from raftstate.protocol.wrapped_keys import PREFIX
 from tests.admin.backup.conftest import restored

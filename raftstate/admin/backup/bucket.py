@@ -190,7 +190,7 @@ class Bucket:
         self._errors = (obstore.exceptions.BaseError, OSError, ValueError, NotImplementedError)
 
     def read(self, path: str) -> bytes | None:
-        """See `Files.read`."""
+        """Return a file's content, or None if the file doesn't exist."""
 
         def get() -> bytes | None:
             with suppress(FileNotFoundError):
@@ -200,7 +200,7 @@ class Bucket:
         return self._send("read", path, get)
 
     def probe(self, path: str) -> bool:
-        """See `Files.probe`. A listing or a HEAD request would succeed for an archived file, too."""
+        """Read a file's first byte. A listing or a HEAD request would succeed for an archived file, too."""
 
         def get_first_byte() -> bool:
             try:
@@ -220,11 +220,11 @@ class Bucket:
             raise DataLossError(error.message) from error
 
     def write(self, path: str, content: bytes) -> None:
-        """See `Files.write`."""
+        """Write or replace a file with one request."""
         self._send("write", path, lambda: self._put(path, content, only_new=False))
 
     def create(self, path: str, content: bytes) -> bool:
-        """See `Files.create`."""
+        """Write a file if it doesn't exist yet; return whether it was written."""
 
         def put_if_new() -> bool | None:
             try:
@@ -260,7 +260,7 @@ class Bucket:
             self._store = store
 
     def remove(self, path: str) -> None:
-        """See `Files.remove`."""
+        """Remove a file if it exists."""
 
         def delete() -> None:
             with suppress(FileNotFoundError):
@@ -269,11 +269,11 @@ class Bucket:
         self._send("remove", path, delete)
 
     def list(self, folder: str = "") -> list[str]:
-        """See `Files.list`."""
+        """Return the sorted paths of all files below a folder."""
         return sorted(self.sizes(folder))
 
     def sizes(self, folder: str) -> dict[str, int]:
-        """See `Files.sizes`."""
+        """Return the size in bytes of each file below a folder, by path."""
 
         def list_pages() -> dict[str, int]:
             pages = self._api.list(self._store, folder or None)

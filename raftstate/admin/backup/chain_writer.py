@@ -352,7 +352,7 @@ class PartWriter:
         return self._ttls_of(lease_ids), self._moved_ends(chain)
 
     async def has_renewals(self, chain: Chain) -> bool:
-        """See `ChainWriter.has_renewals`."""
+        """Return whether a chain lacks the end of a lease that was renewed."""
         await self._list_leases(self._ttls.keys())
         return any(self._ttls[id] > HELD_TTL_MS_MAX for id in self._moved_ends(chain))
 

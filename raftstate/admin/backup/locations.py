@@ -18,11 +18,13 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
+from typing_extensions import override
+
 from raftstate._util.fsync import sync_file, sync_folder
 from raftstate._util.permissions import is_root, make_folder, opener, require_access
 from raftstate._util.shortages import FULL
 from raftstate._util.threads import to_thread
-from raftstate.errors import ConfigError, DataLossError, FailedPreconditionError, StorageError
+from raftstate.errors import DataLossError, FailedPreconditionError, StorageError
 
 T = TypeVar("T")
 
@@ -88,33 +90,14 @@ class Files(Protocol):
         """Return the size in bytes of each file in a folder and below it, by path."""
 
 
-def open_place(place: str, *, machine_identity: bool = False) -> Files:
-    """Return the files of a place. This creates nothing and sends nothing.
-
-    Args:
-        place: a folder, or `s3://BUCKET/PATH`, `gs://...` or `az://...`.
-        machine_identity: if the environment has no credentials, ask the metadata service of the machine's
-            cloud for them.
-
-    Raises:
-        ConfigError: the URL's scheme is unknown, the extra for buckets is not installed, or there are no
-            credentials.
-    """
-    if not _URL.match(place):
-        if not place:
-            raise ConfigError(
-                "the place of a backup is empty; give a folder or a URL such as s3://BUCKET/PATH"
-            )
-        return Folder(Path(place))
-    # Imported here, because a folder doesn't need the extra.
-    from raftstate.admin.backup.bucket import open_bucket
-
-    return open_bucket(place, os.environ, machine_identity=machine_identity)
+def is_url(place: str) -> bool:
+    """Return whether a place is a URL, and so no folder."""
+    return _URL.match(place) is not None
 
 
 def place_name(place: str) -> str:
     """Return the `Files.name` of a place, also of one that can't be opened. It contains no secrets."""
-    if not _URL.match(place):
+    if not is_url(place):
         return str(Path(place).absolute())
     if _PLAIN_URL.fullmatch(place):
         return place
@@ -154,8 +137,8 @@ def pause_before_retry(seconds: float) -> bool:
     return not _cancelled.get(threading.Event()).wait(seconds)
 
 
-class Folder:
-    """A folder in a file system. Implements `Files`."""
+class Folder(Files):
+    """A folder in a file system."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -166,8 +149,8 @@ class Folder:
         """The absolute path."""
         return place_name(str(self._path))
 
+    @override
     def read(self, path: str) -> bytes | None:
-        """See `Files.read`."""
         require_access(self._path, write=False)
         try:
             return (self._path / path).read_bytes()
@@ -176,8 +159,8 @@ class Folder:
         except OSError as error:
             raise _failure("read", self._path / path, error) from error
 
+    @override
     def probe(self, path: str) -> bool:
-        """See `Files.probe`."""
         try:
             with open(self._path / path, "rb") as file:
                 if not file.read(1):
@@ -191,12 +174,12 @@ class Folder:
             raise failure from error
         return True
 
+    @override
     def write(self, path: str, content: bytes) -> None:
-        """See `Files.write`."""
         self._put(path, content, os.replace)
 
+    @override
     def create(self, path: str, content: bytes) -> bool:
-        """See `Files.create`."""
         try:
             self._put(path, content, _link)
         except FileExistsError:
@@ -254,8 +237,9 @@ class Folder:
                 with suppress(PermissionError):  # a network file system may forbid this even to root
                     os.chown(path, owner.st_uid, owner.st_gid)
 
+    @override
     def remove(self, path: str) -> None:
-        """See `Files.remove`. Also removes the file's folder if that is empty then."""
+        """Also removes the file's folder if that is empty then."""
         target = self._path / path
         try:
             target.unlink(missing_ok=True)
@@ -265,8 +249,9 @@ class Folder:
         except OSError as error:
             raise _failure("remove", target, error) from error
 
+    @override
     def list(self, folder: str = "") -> list[str]:
-        """See `Files.list`. This includes temporary files of processes that died while writing."""
+        """This includes temporary files of processes that died while writing."""
         if os.path.exists(self._path) and not self._path.is_dir():
             raise FailedPreconditionError(
                 f"{self._path} is a file; give a folder for backups. If it is a SQLite store, name it by its"
@@ -277,8 +262,8 @@ class Folder:
         except OSError as error:
             raise _failure("list", error.filename or self._path / folder, error) from error
 
+    @override
     def sizes(self, folder: str) -> dict[str, int]:
-        """See `Files.sizes`."""
         found = {}
         for path in self.list(folder):
             with suppress(FileNotFoundError):  # removed since it was listed

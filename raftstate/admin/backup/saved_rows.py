@@ -9,6 +9,8 @@ import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NoReturn, cast
 
+from typing_extensions import override
+
 from raftstate.admin.backup.layout import BackupRecord
 from raftstate.admin.expiring_keys import is_held
 from raftstate.encryption.keys import Keys
@@ -158,16 +160,16 @@ class SavedStore(MiddlewareStore):
         super().__init__(target, _refuse_write)
         self._saved = saved
 
+    @override
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
-        """See `Store.get`."""
         return next(iter(await self._decrypt(self._saved.rows_of([key]))), None)
 
+    @override
     async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> list[Row | None]:
-        """See `Store.get_many`."""
         return [await self.get(key) for key in keys]
 
+    @override
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
-        """See `Store.range`."""
         rows = self._saved.page(start, end, named["limit"], keys_only=named.get("keys_only", False))
         return RangeResult(tuple(await self._decrypt(rows)), len(rows) == named["limit"], 0, 0)
 

@@ -109,7 +109,7 @@ class Backup:
 
     @property
     def has_chain(self) -> bool | None:
-        """See `Catalog.has_chain`."""
+        """Return whether the catalog lists a chain to restore from."""
         return self._catalog.has_chain
 
     async def take(
@@ -224,7 +224,7 @@ class Backup:
                     probe_at = loop.time() + PROBE_S
 
     async def prune(self, keep: int, every_s: float = 0) -> list[Chain]:
-        """See `Catalog.prune`. This also removes the files that an earlier reader has kept in place."""
+        """Remove old chains by `Catalog.prune`, and the files that were kept for an earlier reader."""
         self._lock.check()
         await to_thread(self._catalog.confirm, self._place)
         removed = await run_to_end(self._catalog.prune, keep, self._warn, every_s)

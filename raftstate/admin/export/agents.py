@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Iterable
 from typing import Annotated
 
 import msgspec
+from typing_extensions import override
 
 from raftstate.admin.export.checks import require_length, require_new, require_size
 from raftstate.admin.export.lines import Count, Found, Line, Name, Part, ThingLine, Wanted
@@ -94,8 +95,8 @@ class AgentLine(ThingLine, frozen=True, kw_only=True, tag="agent"):
     expires_at: Moment | None = None
 
     @classmethod
+    @override
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `ThingLine.export`."""
         rows = AgentRows(store)
         async for record in rows.living(wanted.owner, None, None, None):
             if wanted.name not in (None, record.id):
@@ -128,8 +129,8 @@ class AgentLine(ThingLine, frozen=True, kw_only=True, tag="agent"):
                         **same_fields(noted, *_TRANSITION_FIELDS),
                     )
 
+    @override
     def check(self, parts: Iterable[TransitionLine], store: Store) -> None:
-        """See `ThingLine.check`."""
         targets = {target for events in self.states.values() for target in events.values()}
         unknown = sorted({self.state or "", *targets} - {*self.states})
         if self.states and unknown:
@@ -163,13 +164,13 @@ class AgentLine(ThingLine, frozen=True, kw_only=True, tag="agent"):
                 f'its "position" is {self.position}, but it has {len(ids)} transitions'
             )
 
+    @override
     async def find(self, store: Store) -> Found | None:
-        """See `ThingLine.find`."""
         record = await AgentRows(store).get(self.name)
         return None if record is None else Found(record.owner)
 
+    @override
     async def write(self, parts: Iterable[TransitionLine], store: Store, *, replaces: bool) -> bool:
-        """See `ThingLine.write`."""
         rows = AgentRows(store)
         old = await rows.stored(self.name)
         if old is not None and not ((replaces or old.is_expired(store)) and await rows.remove(old, None)):

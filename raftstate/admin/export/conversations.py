@@ -11,6 +11,7 @@ from itertools import pairwise
 from secrets import token_hex
 
 import msgspec
+from typing_extensions import override
 
 from raftstate.admin.export.checks import require_length, require_new, require_size
 from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, ThingLine, Wanted, named
@@ -117,8 +118,8 @@ class ConversationLine(ThingLine, frozen=True, kw_only=True, tag="conversation")
     expires_at: Moment | None = None
 
     @classmethod
+    @override
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `ThingLine.export`."""
         names = named(wanted, conversations(store, wanted.owner, False))
         async for _, (first_lines, messages) in map_in_batches(names, partial(cls._begin, store, wanted)):
             for line in first_lines:
@@ -150,8 +151,8 @@ class ConversationLine(ThingLine, frozen=True, kw_only=True, tag="conversation")
         first = await anext(messages, None)  # a fork has no messages if all were a forgotten owner's
         return [] if first is None else [line, first], messages
 
+    @override
     def check(self, parts: Iterable[MessageLine], store: Store) -> None:
-        """See `ThingLine.check`."""
         self._check_constructor_arguments(store)
         require_length(self.assigned, TITLE_CHARACTERS_MAX, '"assigned"')
         ids: set[object] = set()
@@ -167,14 +168,15 @@ class ConversationLine(ThingLine, frozen=True, kw_only=True, tag="conversation")
         metadata = None if self.metadata is None else codec.decode(self.metadata.raw)
         AsyncConversation(store, self.name, self.owner, title=self.title, metadata=metadata)
 
+    @override
     async def find(self, store: Store) -> Found | None:
-        """See `ThingLine.find`."""
         index = ConversationIndex(store, self.name)
         head = None if await index.has_expired(None) else await index.log().head()
         return None if head is None else Found(decode_row(head.label, Label, self.label).owner)
 
+    @override
     async def write(self, parts: Iterable[MessageLine], store: Store, *, replaces: bool) -> bool:
-        """See `ThingLine.write`. Nobody sees half a conversation; `staging` describes the idea.
+        """Nobody sees half a conversation; `staging` describes the idea.
 
         Each batch of messages is one transaction, which also updates the index row. Until the last batch,
         that row says that the conversation expired long ago, so readers take it for deleted. The last batch

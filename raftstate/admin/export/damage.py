@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Any, NoReturn
 
 from msgspec.structs import replace
+from typing_extensions import override
 
 from raftstate.errors import DataLossError
 from raftstate.models.base.middleware import MiddlewareStore
@@ -53,18 +54,18 @@ class WithoutDamage(MiddlewareStore):
     def _is_hidden(self, key: bytes) -> bool:
         return key in self._hidden_keys or (bool(self._hidden) and self._things.thing_of(key) in self._hidden)
 
+    @override
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
-        """See `Store.get`."""
         return None if self._is_hidden(key) else await self.inner.get(key, **named)
 
+    @override
     async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> list[Row | None]:
-        """See `Store.get_many`."""
         shown = [key for key in keys if not self._is_hidden(key)]
         rows = dict(zip(shown, await self.inner.get_many(shown, **named), strict=True))
         return [rows.get(key) for key in keys]
 
+    @override
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
-        """See `Store.range`."""
         while True:
             try:
                 page = await self.inner.range(start, end, **named)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import codecs
 from collections.abc import AsyncIterator, Iterable
 
+from typing_extensions import override
+
 from raftstate.admin.export.lines import Found, Line, Name, Part, ThingLine, Wanted, named
 from raftstate.admin.export.staging import disturbed
 from raftstate.admin.export.times import Moment, Seconds, at_ms, deadline_of, keep_fields, ms_of
@@ -36,8 +38,8 @@ class FileLine(ThingLine, frozen=True, kw_only=True, tag="file"):
     expires_at: Moment | None = None
 
     @classmethod
+    @override
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `ThingLine.export`."""
         files = Files(store, None)  # an owner's list may be late, and an export must not be
         names = (each.name async for each in files.listed("") if wanted.owner in (None, each.owner))
         async for name in named(wanted, names):
@@ -49,19 +51,20 @@ class FileLine(ThingLine, frozen=True, kw_only=True, tag="file"):
             async for line in _contents(files, head):
                 yield line
 
+    @override
     def check(self, parts: Iterable[ContentLine], store: Store) -> None:
-        """See `ThingLine.check`."""
         for part in parts:
             if (part.text is None) == (part.base64 is None):
                 raise InvalidArgumentError('content needs either "text" or "base64"')
 
+    @override
     async def find(self, store: Store) -> Found | None:
-        """See `ThingLine.find`."""
         head = await Files(store, None).heads.get(self.name)
         return None if head is None else Found(head.owner)
 
+    @override
     async def write(self, parts: Iterable[ContentLine], store: Store, *, replaces: bool) -> bool:
-        """See `ThingLine.write`. A file needs no staging, because its head is written last."""
+        """A file needs no staging, because its head is written last."""
         if replaces and await self.find(store) != Found(self.owner):
             await Files(store, None).delete(self.name)  # it gets an owner
         files = Files(store, None).owned(self.name, self.owner)

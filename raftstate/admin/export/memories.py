@@ -13,6 +13,7 @@ from typing import Annotated, Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
+from typing_extensions import override
 
 from raftstate.admin.export.checks import require_new, require_size
 from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, ThingLine, Wanted, named
@@ -132,13 +133,13 @@ class MemoriesLine(ThingLine, frozen=True, kw_only=True, tag="memories"):
     owner: Name
 
     @property
+    @override
     def identity(self) -> tuple[str, ...]:
-        """See `ThingLine.identity`."""
         return (self.owner,)
 
     @classmethod
+    @override
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `ThingLine.export`."""
         async for owner in named(wanted._replace(name=wanted.name or wanted.owner), names(store, KIND)):
             rows = MemoryRows(store, owner, None)
             head = await rows.head() if wanted.owner in (None, owner) else None
@@ -155,8 +156,8 @@ class MemoriesLine(ThingLine, frozen=True, kw_only=True, tag="memories"):
                 name = Data(codec.encode(rows.elements(row.key)[-1]))
                 yield LearnedLine(of=owner, conversation=name, note=Data(row.value))
 
+    @override
     def check(self, parts: Iterable[MemoryLine | LearnedLine], store: Store) -> None:
-        """See `ThingLine.check`."""
         rows = MemoryRows(store, self.owner, None)
         head = MemoryHead(self.owner, b"")
         seen: set[object] = set()
@@ -181,12 +182,13 @@ class MemoriesLine(ThingLine, frozen=True, kw_only=True, tag="memories"):
             if len(vector) % NUMBER_BYTES:
                 raise InvalidArgumentError('its "embedding" is damaged; remove that field')
 
+    @override
     async def find(self, store: Store) -> Found | None:
-        """See `ThingLine.find`."""
         return None if await MemoryRows(store, self.owner, None).head() is None else Found(self.owner)
 
+    @override
     async def write(self, parts: Iterable[MemoryLine | LearnedLine], store: Store, *, replaces: bool) -> bool:
-        """See `ThingLine.write`. Each memory is whole once its record is there, so nothing is staged."""
+        """Each memory is whole once its record is there, so nothing is staged."""
         rows = MemoryRows(store, self.owner, None)
         is_written = False
         if replaces:

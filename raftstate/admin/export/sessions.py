@@ -10,6 +10,7 @@ from typing import Self
 
 import msgspec
 from msgspec.structs import replace
+from typing_extensions import override
 
 from raftstate.admin.export.checks import require_size
 from raftstate.admin.export.lines import Count, Found, Line, Name, Part, ThingLine, Wanted
@@ -39,13 +40,14 @@ class SessionLine(ThingLine, frozen=True, kw_only=True, tag="session"):
     expires_at: Moment
     secret_hash: bytes
 
+    @override
     def with_deadline(self, store: Store, *, renews: bool) -> Self:
-        """See `Line.with_deadline`. A session that has ended stays ended, or its cookie would work again."""
+        """A session that has ended stays ended, or its cookie would work again."""
         return super().with_deadline(store, renews=False)
 
     @classmethod
+    @override
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `ThingLine.export`."""
         rows = SessionRows(store, None)
         handles = (each.id async for each in rows.living(wanted.owner) if wanted.name in (None, each.id))
         async for _, stored in map_in_batches(handles, rows.read):
@@ -63,21 +65,21 @@ class SessionLine(ThingLine, frozen=True, kw_only=True, tag="session"):
                     **keep_fields(record.keep_ms, record.until_ms),
                 )
 
+    @override
     def check(self, parts: Iterable[Part], store: Store) -> None:
-        """See `ThingLine.check`."""
         if not is_token(self.name, HANDLE_LENGTH):
             raise InvalidArgumentError("this is not the name of a session; only the store makes them")
         for key, value in self.values.items():
             require_size(key_bytes(key), KEY_BYTES_MAX, f"the key {key!r:.80}")
             require_size(len(value.raw), ENTRY_BYTES_MAX, f"the value of {key!r:.80}")
 
+    @override
     async def find(self, store: Store) -> Found | None:
-        """See `ThingLine.find`."""
         record = await SessionRows(store, None).stored(self.name)
         return None if record is None or record.is_expired(store) else Found(record.owner)
 
+    @override
     async def write(self, parts: Iterable[Part], store: Store, *, replaces: bool) -> bool:
-        """See `ThingLine.write`."""
         rows = SessionRows(store, None)
         old = await rows.stored(self.name)
         if old is not None:

@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from typing_extensions import override
+
 from raftstate._util.tasks import Tasks
 from raftstate.errors import PermissionDeniedError
 from raftstate.models.base.change import Change
@@ -48,14 +50,14 @@ class SharingStore(MiddlewareStore):
         self._reads: list[_Read] = []
         self._probing = Tasks()
 
+    @override
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
-        """See `Store.get`."""
         if named.get("revision") is None and await self._empty_at(key, key + b"\x00"):
             return None
         return await self.inner.get(key, **named)
 
+    @override
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
-        """See `Store.range`."""
         if named.get("revision") is None and end != ALL_KEYS:
             revision = await self._empty_at(start, end)
             if revision:

@@ -15,6 +15,8 @@ from copy import copy
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
+from typing_extensions import override
+
 from raftstate.admin.expiring_keys import NewLeases, RunningLeases
 from raftstate.admin.export.checks import require_size
 from raftstate.admin.export.damage import WithoutDamage, refuse_writes
@@ -77,19 +79,19 @@ class _Snapshot(MiddlewareStore):
             self._revision = self._revision or page.revision
         return self._revision
 
+    @override
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
-        """See `Store.get`."""
         return await self.inner.get(key, **named | {"revision": await self._pin_revision(key)})
 
+    @override
     async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> list[Row | None]:
-        """See `Store.get_many`."""
         if not keys:
             return []
         named["revision"] = await self._pin_revision(keys[0])
         return await self.inner.get_many(keys, **named)
 
+    @override
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
-        """See `Store.range`."""
         named["revision"] = await self._pin_revision(start)
         return await self.inner.range(start, end, **named)
 

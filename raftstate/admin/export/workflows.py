@@ -12,6 +12,7 @@ from functools import partial
 from typing import Annotated, Any, NamedTuple
 
 import msgspec
+from typing_extensions import override
 
 from raftstate.admin.export.checks import require_new, require_size
 from raftstate.admin.export.lines import Count, Found, Line, Name, Part, ThingLine, Wanted, named
@@ -148,8 +149,8 @@ class WorkflowLine(ThingLine, frozen=True, kw_only=True, tag="workflow"):
     life: Count | None = None
 
     @classmethod
+    @override
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `ThingLine.export`."""
         listed = names(store, "workflow")
         if wanted.owner is not None:  # the index may repair itself, which a snapshot can't
             listed = lists.workflows(store.outside, lists.Wanted(owner=wanted.owner), None, None, False)
@@ -171,8 +172,8 @@ class WorkflowLine(ThingLine, frozen=True, kw_only=True, tag="workflow"):
                     line = None
                 yield part
 
+    @override
     def check(self, parts: Iterable[WorkflowPart], store: Store) -> None:
-        """See `ThingLine.check`."""
         seen: set[object] = set()
         for part in parts:
             texts = (each for each in msgspec.structs.astuple(part) if isinstance(each, str))
@@ -198,12 +199,12 @@ class WorkflowLine(ThingLine, frozen=True, kw_only=True, tag="workflow"):
         if not seen:
             raise InvalidArgumentError("it has no checkpoint, step or event; add one, or remove this line")
 
+    @override
     async def find(self, store: Store) -> Found | None:
-        """See `ThingLine.find`."""
         return await _find_workflow(store, WorkflowExpiry(store, self.name), self.name)
 
+    @override
     async def write(self, parts: Iterable[WorkflowPart], store: Store, *, replaces: bool) -> bool:
-        """See `ThingLine.write`."""
         prefix = CheckpointRows(store, self.name).prefix
         expiry = WorkflowExpiry(store, self.name)
         if replaces:
@@ -244,8 +245,8 @@ class DeletedWorkflowLine(ThingLine, frozen=True, kw_only=True, tag="deleted wor
     life: Count
 
     @classmethod
+    @override
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `ThingLine.export`."""
         if wanted.name is not None:  # a user may have the rights to this one alone
             key = lives.next_key(prefix_of(wanted.name))
             span = key, key + b"\x00"
@@ -258,16 +259,19 @@ class DeletedWorkflowLine(ThingLine, frozen=True, kw_only=True, tag="deleted wor
             if is_wanted and life.workflow and not await CheckpointRows(store, life.workflow).exists(None):
                 yield cls(name=life.workflow, owner=life.owner, life=life.number)
 
+    @override
     def check(self, parts: Iterable[Any], store: Store) -> None:
-        """See `ThingLine.check`."""
+        """The line has nothing that could be wrong."""
 
+    @override
     async def find(self, store: Store) -> Found | None:
-        """See `ThingLine.find`. The name's last owner doesn't matter."""
+        """The name's last owner doesn't matter."""
         life = await lives.read_life(store, lives.next_key(prefix_of(self.name)))
         return None if life is None else Found(self.owner)
 
+    @override
     async def write(self, parts: Iterable[Any], store: Store, *, replaces: bool) -> bool:
-        """See `ThingLine.write`. A later number stays, because a life may have used this one."""
+        """A later number stays, because a life may have used this one."""
         key = lives.next_key(prefix_of(self.name))
         row = await store.get(key)
         if row is not None and lives.life_in(row).number >= self.life:

@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.locations import open_place
+from raftstate.admin.backup.opening import open_place
 from raftstate.admin.offline.find import find
 from raftstate.admin.offline.recover import recover
 from raftstate.admin.offline.salvage import report

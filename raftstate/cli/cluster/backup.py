@@ -20,7 +20,8 @@ from raftstate._util.shell import quoted
 from raftstate.admin.backup.catalog import PLACE_LOST, Catalog
 from raftstate.admin.backup.chain_writer import Progress
 from raftstate.admin.backup.layout import Chain
-from raftstate.admin.backup.locations import Files, NoRoomError, open_place
+from raftstate.admin.backup.locations import Files, NoRoomError
+from raftstate.admin.backup.opening import open_place
 from raftstate.admin.backup.reader import select, time_text, verify
 from raftstate.admin.backup.status_notes import note_failure
 from raftstate.admin.backup.writer import STORE_S, Backup, PlaceInUseError, begin_backup

@@ -10,12 +10,11 @@ from typing import Annotated
 import click
 
 from raftstate._util.address import NAME_FORM, NAME_PATTERN
-from raftstate._util.tls import CA_FILE
+from raftstate._util.tls import CA_FILE, CA_KEY_FILE
 from raftstate.cli._shared.group import Group
 from raftstate.cli._shared.parameters import Option
 from raftstate.errors import ConfigError, FailedPreconditionError
 
-CA_KEY_FILE = "ca.key"
 CA_DAYS = 3_650
 DAYS = 365
 

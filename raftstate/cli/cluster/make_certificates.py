@@ -23,8 +23,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftstate._util.permissions import make_folder, opener
 from raftstate._util.textfile import read_text
-from raftstate._util.tls import CA_FILE, CERTIFICATE_FILE, KEY_FILE
-from raftstate.cli.cluster.certs import CA_KEY_FILE
+from raftstate._util.tls import CA_FILE, CA_KEY_FILE, CERTIFICATE_FILE, KEY_FILE
 from raftstate.errors import ConfigError, FailedPreconditionError
 
 _SKEW = datetime.timedelta(hours=1)

@@ -112,7 +112,7 @@ def recover(
     """
     require_node_platform("`recover`", ON_ITS_MACHINE)
     from raftstate.admin.backup.catalog import Catalog
-    from raftstate.admin.backup.locations import open_place
+    from raftstate.admin.backup.opening import open_place
     from raftstate.admin.offline.recover import look
     from raftstate.admin.offline.recover import recover as recover_node
 

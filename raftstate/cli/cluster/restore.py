@@ -23,7 +23,7 @@ from raftstate._util.shell import quoted
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.into.restore_into import EVERYTHING, Choice, copy_into, restore_into
 from raftstate.admin.backup.into.row_writer import RestoredKeys
-from raftstate.admin.backup.locations import open_place
+from raftstate.admin.backup.opening import open_place
 from raftstate.admin.backup.reader import Selection, select, time_text
 from raftstate.admin.backup.users import NOBODY
 from raftstate.admin.looking import missing_store

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Annotated
 
 import click
+from typing_extensions import override
 
 from raftstate._connect import connect
 from raftstate._util.address import is_wildcard, join_address, split_address
@@ -61,8 +62,8 @@ class UserOptions(ClusterOptions):
                 f" Its answer: {error.message}"
             ) from error
 
+    @override
     def client(self) -> Client:
-        """See `ClusterOptions.client`."""
         if self.data is None:
             return super().client()
         require_node_platform("--data", f"{ON_ITS_MACHINE}, or give --token-file")

@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from datetime import timedelta
 from typing import Any, Literal, TypeVar
 
+from typing_extensions import override
+
 from raftstate.errors import DeadlineError, NoLeaderError
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import MiddlewareStore, send
@@ -38,16 +40,16 @@ class RetryingStore(MiddlewareStore):
         self._retry_s = retry_s(store.timeout_s)
         self.encryption = None if store.encryption is None else _RetryingKeys(store.encryption, self)
 
+    @override
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
-        """See `Store.get`."""
         return await self.read(self.inner.get, key, **named)
 
+    @override
     async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> list[Row | None]:
-        """See `Store.get_many`."""
         return await self.read(self.inner.get_many, keys, **named) if keys else []
 
+    @override
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
-        """See `Store.range`."""
         return await self.read(self.inner.range, start, end, **named)
 
     async def _range_many(
@@ -57,12 +59,12 @@ class RetryingStore(MiddlewareStore):
             range_many, self.inner, spans, limit=limit, keys_only=keys_only, timeout=timeout
         )
 
+    @override
     async def put(self, key: bytes, value: bytes, /, *, timeout: Timeout = None) -> PutResult:
-        """See `Store.put`."""
         return await self.inner.put(key, value, timeout=self.write_timeout(timeout))
 
+    @override
     async def erase(self, key: bytes, /, *, timeout: Timeout = None) -> object:
-        """See `Store.erase`."""
         return await self.inner.erase(key, timeout=self.write_timeout(timeout))
 
     async def _commit(self, change: Change, otherwise: Sequence[Any], timeout: Timeout) -> Committed:

@@ -21,6 +21,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import close_old_connections, connections, reset_queries
 from django.utils import timezone
 from django.utils.module_loading import import_string
+from typing_extensions import override
 
 import raftstate
 from raftstate._util.private_names import PrivateNames, require
@@ -80,7 +81,7 @@ class RaftBackend(BaseTaskBackend):
         return store.queue(f"django:{name}", **rules)
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
-        """See Django's `BaseTaskBackend`."""
+        """Add a job for a task, and return the task's result, which is not ready yet."""
         self.validate_task(task)
         data = {"task": task.module_path, "args": _plain(args), "kwargs": _plain(kwargs)}
 
@@ -100,7 +101,7 @@ class RaftBackend(BaseTaskBackend):
         return result
 
     def get_result(self, result_id: str) -> Any:
-        """See Django's `BaseTaskBackend`."""
+        """Return the current state of a task by its id."""
         try:
             job = self.queue(str(result_id).rpartition(":")[0]).job(str(result_id))
         except raftstate.InvalidArgumentError as error:
@@ -186,8 +187,8 @@ class _TaskQueue(raftstate.Queue):
         super().__init__(queue._async, queue._run)
         self._backend = backend
 
+    @override
     def worker(self, function: Callable[[raftstate.Job], object], **how: Any) -> Worker:
-        """See `Queue.worker`."""
         backend = self._backend
         hooks: dict[str, Any] = {"on_stop": _close_connections, "on_end": backend._signal_finished}
         if how.get("processes"):  # a child sets Django up, and finds the back end by its alias

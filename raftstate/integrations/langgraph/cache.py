@@ -62,7 +62,7 @@ class RaftCache(WithClient, BaseCache):
         return self._values(self.client._run(self._get(keys)))
 
     async def aget(self, keys: Sequence[Key]) -> dict[Key, Any]:
-        """See `get`."""
+        """Read cached values, as `get` does, without blocking the event loop."""
         return self._values(await self._do(self._get(keys)))
 
     def set(self, pairs: Mapping[Key, tuple[Any, int | None]]) -> None:
@@ -70,7 +70,7 @@ class RaftCache(WithClient, BaseCache):
         self.client._run(self._set(self._entries(pairs)))
 
     async def aset(self, pairs: Mapping[Key, tuple[Any, int | None]]) -> None:
-        """See `set`."""
+        """Store values, as `set` does, without blocking the event loop."""
         await self._do(self._set(self._entries(pairs)))
 
     def clear(self, namespaces: Sequence[tuple[str, ...]] | None = None) -> None:
@@ -78,7 +78,7 @@ class RaftCache(WithClient, BaseCache):
         self.client._run(self._clear(namespaces))
 
     async def aclear(self, namespaces: Sequence[tuple[str, ...]] | None = None) -> None:
-        """See `clear`."""
+        """Delete cached values, as `clear` does, without blocking the event loop."""
         await self._do(self._clear(namespaces))
 
     def sweep_ttl(self) -> int:

@@ -17,6 +17,7 @@ from typing import Any
 
 import msgspec
 from msgspec.msgpack import Ext
+from typing_extensions import override
 
 from raftstate.admin.export.checks import require_new
 from raftstate.admin.export.lines import Count, Fields, Found, Line, Name, Part, ThingLine, Wanted, named
@@ -119,8 +120,8 @@ class ThreadLine(ThingLine, frozen=True, kw_only=True, tag="thread"):
     expires_at: Moment | None = None
 
     @classmethod
+    @override
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `ThingLine.export`."""
         if wanted.owner is not None and store.encryption is None:
             return  # only encrypted threads have owners
         async for name, found in map_in_batches(
@@ -145,8 +146,8 @@ class ThreadLine(ThingLine, frozen=True, kw_only=True, tag="thread"):
             async for part in _export_parts(store, name):
                 yield part
 
+    @override
     def check(self, parts: Iterable[ThreadPart], store: Store) -> None:
-        """See `ThingLine.check`."""
         encoder = _Encoder(self.name, b"")
         keys = set[bytes]()
         for part in parts:
@@ -157,12 +158,13 @@ class ThreadLine(ThingLine, frozen=True, kw_only=True, tag="thread"):
             if rows.namespace_of(self.name, namespace).checkpoint_key(id) not in keys:
                 raise InvalidArgumentError(f'"newest" names the checkpoint {id!r:.80}, which has no line')
 
+    @override
     async def find(self, store: Store) -> Found | None:
-        """See `ThingLine.find`."""
         return await _find_thread(store, self.name)
 
+    @override
     async def write(self, parts: Iterable[ThreadPart], store: Store, *, replaces: bool) -> bool:
-        """See `ThingLine.write`. A store without encryption can't keep the owner."""
+        """A store without encryption can't keep the owner."""
         expiry = ThreadExpiry(store, self.name)
         if replaces:
             await delete_thread(store, self.name)

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Iterable
 from datetime import UTC, datetime
 
 import msgspec
+from typing_extensions import override
 
 from raftstate.admin.export.keys import RowThing
 from raftstate.admin.export.lines import Fields, Line, Name, Part, Wanted
@@ -47,18 +48,19 @@ class ItemLine(RowThing, frozen=True, kw_only=True, tag="store item"):
     embeddings: EmbeddingsFields | None = None
 
     @property
+    @override
     def identity(self) -> tuple[str, ...]:
-        """See `ThingLine.identity`."""
         return *self.namespace, self.name
 
     @property
+    @override
     def key(self) -> bytes:
-        """See `RowThing.key`."""
         return items.key_of(self.namespace, self.name)
 
     @classmethod
+    @override
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `ThingLine.export`. A wanted name is a namespace with dots, and includes those below it."""
+        """A wanted name is a namespace with dots, and includes those below it."""
         if wanted.owner is not None and store.encryption is None:
             return
         prefix = [] if wanted.name is None else wanted.name.split(".")
@@ -68,21 +70,21 @@ class ItemLine(RowThing, frozen=True, kw_only=True, tag="store item"):
                 if not line.is_expired(store):
                     yield line
 
+    @override
     def check(self, parts: Iterable[Part], store: Store) -> None:
-        """See `ThingLine.check`."""
         if not isinstance(codec.decode(self.value.raw), dict):
             raise InvalidArgumentError('its "value" must be a JSON object')
         if self.embeddings and any(len(each) % NUMBER_BYTES for each in self.embeddings.base64):
             raise InvalidArgumentError('its "embeddings" are damaged; remove that field')
         super().check(parts, store)
 
+    @override
     def is_live(self, row: Row, store: Store) -> bool:
-        """See `RowThing.is_live`."""
         expires_at = items.value_in(row).expires_at
         return not expires_at or 1_000 * expires_at > records.earlier_ms(store)
 
+    @override
     def encoded(self) -> bytes:
-        """See `RowThing.encoded`."""
         now = at_ms(records.now_ms())
         given = self.embeddings
         embeddings = given.base64 if given and given.value_hash == _hash(self.value.raw) else ()

@@ -173,7 +173,7 @@ class RecentPlaces:
             self.drop(place)
 
     def drop_idle(self, idle_s: float) -> None:
-        """See `plaintext.Cache.drop_idle`."""
+        """Drop the entries that have not been used for `idle_s` seconds."""
         until_s = time.monotonic() - idle_s
         for place in [each for each, recent in self._places.items() if recent.used_s <= until_s]:
             self.drop(place)

@@ -372,7 +372,7 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
     # ---- the same calls for threads
 
     def get_tuple(self, config: Config) -> Any:
-        """See `AsyncRaftSaver.aget_tuple`."""
+        """Return a checkpoint, as `AsyncRaftSaver.aget_tuple` does."""
         entry = self._wait(self._get(config))
         return None if entry is None else to_tuple(self.serde, entry, begins=is_run(config))
 
@@ -384,7 +384,7 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
         before: Config | None = None,
         limit: int | None = None,
     ) -> Iterator[Any]:
-        """See `AsyncRaftSaver.alist`."""
+        """Yield checkpoints, as `AsyncRaftSaver.alist` does."""
         for each in [config] if config is not None else self._wait(self._configs()):
             if limit == 0:
                 return
@@ -401,13 +401,13 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
         newest_first: bool = False,
         owner: str | None = None,
     ) -> Iterator[ThreadSummary]:
-        """See `AsyncRaftSaver.athreads`."""
+        """Yield threads, as `AsyncRaftSaver.athreads` does."""
         found = self._threads.summaries(Selection.of(since, until, newest_first), owner)
         while (thread := self._wait(_next(found))) is not None:
             yield thread
 
     def put(self, config: Config, checkpoint: Any, metadata: Any, new_versions: Any) -> Config:
-        """See `AsyncRaftSaver.aput`."""
+        """Store a checkpoint, as `AsyncRaftSaver.aput` does."""
         place, draft = to_draft(self.serde, config, checkpoint, metadata, new_versions)
         check_same(self.serde, draft, self._wait(self._threads.put(place, draft)))
         return config_of(place, draft.id)
@@ -415,32 +415,32 @@ class AsyncRaftSaver(HoldsClient, BaseCheckpointSaver):
     def put_writes(
         self, config: Config, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
-        """See `AsyncRaftSaver.aput_writes`."""
+        """Store what a task has written, as `AsyncRaftSaver.aput_writes` does."""
         self._wait(self._put_writes(config, writes, task_id, task_path))
 
     def get_transcript(self, *, config: Config, ref: Any) -> Any:
-        """See `AsyncRaftSaver.aget_transcript`."""
+        """Return the messages of a transcript, as `AsyncRaftSaver.aget_transcript` does."""
         found = self._wait(self._reader(config).transcript(place_of(config), tuple(ref)))
         return transcript_of(ref, *found, self.serde)
 
     def get_delta_channel_history(self, *, config: Config, channels: Sequence[str]) -> dict[str, Any]:
-        """See `AsyncRaftSaver.aget_delta_channel_history`."""
+        """Return the history of delta channels, as `AsyncRaftSaver.aget_delta_channel_history` does."""
         return self._wait(self._history(config, channels))
 
     def delete_thread(self, thread_id: str) -> None:
-        """See `AsyncRaftSaver.adelete_thread`."""
+        """Delete a thread, as `AsyncRaftSaver.adelete_thread` does."""
         self._wait(removal.delete(self._threads, thread_id))
 
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
-        """See `AsyncRaftSaver.adelete_for_runs`."""
+        """Delete the checkpoints of some runs, as `AsyncRaftSaver.adelete_for_runs` does."""
         self._wait(removal.delete_runs(self._threads, run_ids, self.serde))
 
     def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
-        """See `AsyncRaftSaver.acopy_thread`."""
+        """Copy a thread, as `AsyncRaftSaver.acopy_thread` does."""
         self._wait(removal.copy_thread(self._threads, str(source_thread_id), str(target_thread_id)))
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
-        """See `AsyncRaftSaver.aprune`."""
+        """Remove old checkpoints, as `AsyncRaftSaver.aprune` does."""
         self._wait(removal.prune(self._threads, thread_ids, strategy, self.serde))
 
 

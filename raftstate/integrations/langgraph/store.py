@@ -144,7 +144,7 @@ class RaftStore(WithClient, BaseStore):
         )
 
     async def abatch(self, ops: Iterable[Any]) -> list[Any]:
-        """See `batch`."""
+        """Run operations, as `batch` does, without blocking the event loop."""
         operations = list(ops)
         texts, queries = self._texts_to_embed(operations)
         embeddings = await self._embedder.aembed_documents(texts) if texts else []

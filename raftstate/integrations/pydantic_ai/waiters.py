@@ -23,6 +23,7 @@ from secrets import token_hex
 from typing import Any, NamedTuple, Protocol, cast
 
 from pydantic_ai.external_events import ExternalEventError, ExternalEventWaiter
+from typing_extensions import override
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.integrations._shared.agents.run import shown
@@ -108,10 +109,10 @@ class _Waiter(ExternalEventWaiter):
         self._agent = agent
         self._place = place
 
+    @override
     async def wait(
         self, name: str, *, ask: Callable[[str], Awaitable[Any]], timeout: timedelta | None
     ) -> Any:
-        """See `ExternalEventWaiter.wait`."""
         step = self._journal.unique(f"{self._agent}__external_event.{name}")
         until_s = None if timeout is None else self._now_s() + timeout.total_seconds()
         stored = await self._journal.record(step, lambda: {"secret": token_hex(16), "until": until_s})

@@ -99,7 +99,7 @@ class Packed(NamedTuple):
 
     @property
     def base(self) -> str | None:
-        """See `Link.base`."""
+        """The id of the checkpoint that `payload` is a difference to; None: it is the whole state."""
         return self.chain[-1].id if self.chain else None
 
     def is_worthwhile(self, whole_bytes: float) -> bool:

@@ -14,6 +14,8 @@ from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from typing import Any
 
+from typing_extensions import override
+
 from raftstate._util.logs import get_logger
 from raftstate.errors import (
     ConflictError,
@@ -198,8 +200,8 @@ class FencedStore(MiddlewareStore):
     async def _commit(self, change: Change, otherwise: Sequence[Any], timeout: Timeout) -> Committed:
         return await send(self.inner, Change((self._claim.held(),)) + change, timeout, otherwise)
 
+    @override
     def refusal(self) -> ConflictError:
-        """See `MiddlewareStore.refusal`."""
         return self._claim.lost()
 
     async def erase(self, key: bytes, /, *, timeout: Timeout = None) -> object:

@@ -17,6 +17,8 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from functools import partial
 from typing import Any
 
+from typing_extensions import override
+
 from raftstate._util.tasks import Tasks
 from raftstate.errors import (
     DataLossError,
@@ -205,13 +207,13 @@ class _BatchedStore(MiddlewareStore):
         self._open: dict[Hashable, _Batch] = {}
         self._sending = Tasks()
 
+    @override
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
-        """See `Store.get`."""
         [row] = await self.get_many([key], **named)
         return row
 
+    @override
     async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> list[Row | None]:
-        """See `Store.get_many`."""
         rows: list[Row | None] = await self._join(self._get_all, keys, named) if keys else []
         return rows
 
@@ -222,8 +224,8 @@ class _BatchedStore(MiddlewareStore):
         rows = iter(await self.inner.get_many(keys, **named))
         return [[next(rows) for _ in each] for each in lists]
 
+    @override
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
-        """See `Store.range`."""
         given = {name for name, value in named.items() if value is not None}
         if not named.get("skip_count") or not {"limit"} <= given <= _PLAIN_RANGE:
             return await self.inner.range(start, end, **named)

@@ -38,42 +38,42 @@ class MiddlewareStore:
 
     @property
     def is_one_commit(self) -> bool:
-        """See `Store.is_one_commit`."""
+        """Whether the inner store is that of a running function of `together`."""
         return self.inner.is_one_commit
 
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
-        """See `Store.get`."""
+        """Read a key from the inner store."""
         return await self.inner.get(key, **named)
 
     async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> list[Row | None]:
-        """See `Store.get_many`."""
+        """Read several keys from the inner store, at one revision."""
         return await self.inner.get_many(keys, **named)
 
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
-        """See `Store.range`."""
+        """Read a range of keys from the inner store."""
         return await self.inner.range(start, end, **named)
 
     async def put(self, key: bytes, value: bytes, /, *, timeout: Timeout = None) -> PutResult:
-        """See `Store.put`."""
+        """Write a key through the middleware. Raises `refusal` if one of its compares fails."""
         done = await self._middleware(Change((), (Put(key, value),)), (), timeout)
         if not done.succeeded:
             raise self.refusal()
         return PutResult(done.revision)
 
     def txn(self) -> Txn:
-        """See `Store.txn`."""
+        """Begin a transaction that commits through the middleware."""
         return _Txn(self._middleware)
 
     async def erase(self, key: bytes, /, *, timeout: Timeout = None) -> object:
-        """See `Store.erase`."""
+        """Erase keys and their history in the inner store."""
         return await self.inner.erase(key, timeout=timeout)
 
     def watch(self, key: bytes | None = None, /, **named: Any) -> Watch:
-        """See `Store.watch`."""
+        """Watch keys of the inner store."""
         return self.inner.watch(key, **named)
 
     def lease(self, ttl: float, *, give_up: bool) -> Lease:
-        """See `Store.lease`."""
+        """Return a lease of the inner store."""
         return self.inner.lease(ttl, give_up=give_up)
 
     def refusal(self) -> ConflictError:

@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
+from typing_extensions import override
+
 from raftstate.errors import (
     ClockOffsetError,
     DeadlineError,
@@ -61,16 +63,16 @@ class OutageProofStore(MiddlewareStore):
         super().__init__(store, self._commit)
         self._on_outage = on_outage
 
+    @override
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
-        """See `Store.get`."""
         return await through_outages(partial(self.inner.get, key, **named), self._on_outage)
 
+    @override
     async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> list[Row | None]:
-        """See `Store.get_many`."""
         return await through_outages(partial(self.inner.get_many, keys, **named), self._on_outage)
 
+    @override
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
-        """See `Store.range`."""
         return await through_outages(partial(self.inner.range, start, end, **named), self._on_outage)
 
     async def _commit(self, change: Change, otherwise: Sequence[Any], timeout: Timeout) -> Committed:

@@ -20,6 +20,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+from typing_extensions import override
+
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import MiddlewareStore, send
@@ -136,22 +138,22 @@ class _RefusingStore(MiddlewareStore):
         self._given = given
         self._what = what
 
+    @override
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
-        """See `Store.get`."""
         row = await self.inner.get(key, **named)
         if row is not None:
             refuse_another(self._what, row.owner, self._given)
         return row
 
+    @override
     async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> list[Row | None]:
-        """See `Store.get_many`."""
         rows = await self.inner.get_many(keys, **named)
         for row in filter(None, rows):
             refuse_another(self._what, row.owner, self._given)
         return rows
 
+    @override
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
-        """See `Store.range`."""
         page = await self.inner.range(start, end, **named)
         for row in page.kvs:
             refuse_another(self._what, row.owner, self._given)
@@ -191,14 +193,14 @@ class OwnedStore(MiddlewareStore):
         self._stored_owner: str | None = None
         """The owner of the thing, as last read."""
 
+    @override
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
-        """See `Store.get`."""
         row = await self.inner.get(key, **named)
         await self._note_get(key, row, named)
         return row
 
+    @override
     async def get_many(self, keys: Sequence[bytes], /, **named: Any) -> list[Row | None]:
-        """See `Store.get_many`."""
         rows = await self.inner.get_many(keys, **named)
         for key, row in zip(keys, rows, strict=True):
             await self._note_get(key, row, named)
@@ -211,8 +213,8 @@ class OwnedStore(MiddlewareStore):
             elif self._anchor is not None and self._anchor[0] == key:
                 self._is_loaded = False
 
+    @override
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
-        """See `Store.range`."""
         page = await self.inner.range(start, end, **named)
         if page.kvs and not named.get("keys_only") and self._covers(page.kvs[0].key):
             await self._note_read(page.kvs[0], named.get("timeout"))

@@ -16,19 +16,15 @@ A state that a type will restore also gets notes; see `type_notes`. They don't c
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from datetime import datetime
 from typing import Any, NamedTuple, TypeVar, cast, overload
-from uuid import UUID
 
 import msgspec
 
 from raftstate.errors import DataLossError, InvalidArgumentError
-from raftstate.models.codec.datetimes import DATETIMES
 from raftstate.models.codec.nesting import stack_ended
 from raftstate.models.codec.note_bytes import MARK, apart, note_in, with_note
 from raftstate.models.codec.plain import (
-    EXT_NAIVE_DATETIME,
-    EXT_UUID,
+    DECODER,
     SavedInstance,
     UnsupportedError,
     encode_plain,
@@ -71,7 +67,7 @@ def encode(state: object, field: str = "state", *, is_typed: bool = False, as_fi
         records: list[SavedInstance] = []
         encoded = encode_plain(state, field, None if as_fields else records)
         for record in records if is_typed else ():
-            check(record, _DECODER.decode)
+            check(record, DECODER.decode)
         return apart(add_notes(state, encoded))[0] if is_typed and records else encoded
     except RecursionError:
         raise stack_ended(field) from None
@@ -96,7 +92,7 @@ def add_zones(value: object, encoded: bytes) -> bytes:
 
 def _note_of(value: object, encoded: bytes) -> Note | None:
     try:
-        return None if is_plain(value) else note_of(value, _DECODER.decode(encoded))
+        return None if is_plain(value) else note_of(value, DECODER.decode(encoded))
     except RecursionError:
         raise stack_ended("this value") from None
 
@@ -120,7 +116,7 @@ def decode(raw: bytes, type: Any = Any, keys: Collection[Key] | None = None) -> 
     if type is not Any:
         return convert(decode_noted(raw, keys), type)
     try:
-        return _DECODER.decode(apart(raw)[0]) if keys is None else _decode_some(raw, keys)
+        return DECODER.decode(apart(raw)[0]) if keys is None else _decode_some(raw, keys)
     except InvalidArgumentError:
         raise
     except (msgspec.DecodeError, ValueError) as error:
@@ -131,7 +127,7 @@ def decode_noted(raw: bytes, keys: Collection[Key] | None = None) -> Any:
     """Decode a state for a conversion to a type: as `Noted`, if it has notes. Raises as `decode` does."""
     if keys is None and MARK not in raw:  # a replay decodes many small values
         try:
-            return _DECODER.decode(raw)
+            return DECODER.decode(raw)
         except (msgspec.DecodeError, ValueError):
             pass  # `decode` says what is wrong
     plain = decode(raw, keys=keys)
@@ -170,25 +166,8 @@ def _decode_some(raw: bytes, keys: Collection[Key]) -> dict[Key, Any]:
             f"only a dict has keys, and the saved state is not a dict ({error}); restore it without keys",
             field="keys",
         ) from error
-    return {key: _DECODER.decode(value) for key, value in values.items() if key in keys}
+    return {key: DECODER.decode(value) for key, value in values.items() if key in keys}
 
 
-def _from_extension(code: int, data: memoryview) -> object:
-    read = _EXTENSIONS.get(code)
-    if read is None:
-        raise ValueError(f"extension type {code} is unknown to this version")
-    return read(bytes(data))
-
-
-def _naive_datetime(raw: bytes) -> datetime:
-    [kind] = DATETIMES
-    return kind.fromisoformat(raw[1:].decode()).replace(fold=int(raw[:1]))
-
-
-_EXTENSIONS: dict[int, Callable[[bytes], object]] = {
-    EXT_NAIVE_DATETIME: _naive_datetime,
-    EXT_UUID: lambda raw: UUID(bytes=raw),
-}
-_DECODER = msgspec.msgpack.Decoder(ext_hook=_from_extension)
 _DICT_DECODER = msgspec.msgpack.Decoder(dict[Any, msgspec.Raw])
 """Skips the values, which takes a tenth of the time."""

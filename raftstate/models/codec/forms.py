@@ -14,10 +14,12 @@ from uuid import UUID
 
 import msgspec
 
+from raftstate.errors import InvalidArgumentError
 from raftstate.models.codec import pydantic_models as models
 from raftstate.models.codec.datetimes import DATES, DATETIMES
 from raftstate.models.codec.fields import fields_of, is_record_class
 from raftstate.models.codec.hints import is_named_tuple, is_typed_dict, members_of, required_keys
+from raftstate.models.codec.plain import DECODER, UnsupportedError, encode_plain
 from raftstate.models.codec.typed import hints_of
 
 _SCALARS: dict[Any, str] = {
@@ -87,9 +89,10 @@ def _forms_of_member(hint: Any, in_model: bool) -> list[Form]:
 
 
 def _form_of_value(value: object, in_model: bool) -> Form:
-    from raftstate.models.codec import codec  # it imports this module
-
-    plain = codec.decode(codec.encode(value, repr(value), as_fields=True))
+    try:
+        plain = DECODER.decode(encode_plain(value, repr(value), None))
+    except UnsupportedError as error:
+        raise InvalidArgumentError(str(error), field=repr(value)) from None
     stored = "array" if isinstance(plain, list) else _SCALARS.get(type(plain), "object")
     return Form(type(value), type(value), stored, in_model, only=(plain,))
 

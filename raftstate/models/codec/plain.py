@@ -18,7 +18,7 @@ from uuid import UUID
 import msgspec
 
 from raftstate.errors import InvalidArgumentError
-from raftstate.models.codec.datetimes import is_date, is_datetime, real_date, real_datetime
+from raftstate.models.codec.datetimes import DATETIMES, is_date, is_datetime, real_date, real_datetime
 from raftstate.models.codec.fields import fields, is_record, saved_form
 from raftstate.models.codec.nesting import check_levels, levels_max
 from raftstate.models.codec.pydantic_models import as_json, dump_model, is_known_to_pydantic, is_model
@@ -349,3 +349,23 @@ def _advice(value: object) -> str:
         if hasattr(value, method):
             return f"save its {method}()"
     return "convert it to a dict, list or str (dataclasses and msgspec Structs are taken as they are)"
+
+
+def _from_extension(code: int, data: memoryview) -> object:
+    read = _EXTENSIONS.get(code)
+    if read is None:
+        raise ValueError(f"extension type {code} is unknown to this version")
+    return read(bytes(data))
+
+
+def _naive_datetime(raw: bytes) -> datetime:
+    [kind] = DATETIMES
+    return kind.fromisoformat(raw[1:].decode()).replace(fold=int(raw[:1]))
+
+
+_EXTENSIONS: dict[int, Callable[[bytes], object]] = {
+    EXT_NAIVE_DATETIME: _naive_datetime,
+    EXT_UUID: lambda raw: UUID(bytes=raw),
+}
+DECODER = msgspec.msgpack.Decoder(ext_hook=_from_extension)
+"""Decodes what `encode_plain` has written."""

@@ -14,6 +14,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Self
 
+from typing_extensions import override
+
 
 class Tracked:
     """An int or a float with `origins`. A sum has those of both terms, and a difference those of the first.
@@ -38,11 +40,11 @@ class Tracked:
 
 
 class TrackedInt(Tracked, int):
-    """See `Tracked`."""
+    """An int that knows which stored numbers it was computed from."""
 
 
 class TrackedFloat(Tracked, float):
-    """See `Tracked`."""
+    """A float that knows which stored numbers it was computed from."""
 
 
 _KINDS: dict[type, Any] = {int: TrackedInt, float: TrackedFloat}
@@ -109,13 +111,13 @@ class TrackedDict(dict[Any, Any]):
         self._take_over()
         super().__delitem__(key)
 
+    @override
     def pop(self, key: Any, /, *default: Any) -> Any:
-        """See `dict.pop`."""
         self._take_over()
         return super().pop(key, *default)
 
+    @override
     def clear(self) -> None:
-        """See `dict.clear`."""
         self._take_over()
         super().clear()
 
@@ -136,8 +138,8 @@ class TrackedDict(dict[Any, Any]):
             self._origins[key] = None
         super().__setitem__(key, untracked(value))
 
+    @override
     def get(self, key: Any, default: Any = None, /) -> Any:
-        """See `dict.get`."""
         if key in self:
             return self[key]
         if type(default) in _KINDS:
@@ -145,14 +147,14 @@ class TrackedDict(dict[Any, Any]):
             return tracked(default, self._origins[key])
         return tracking_default(default)
 
+    @override
     def setdefault(self, key: Any, default: Any = None, /) -> Any:
-        """See `dict.setdefault`."""
         if key not in self:
             self[key] = self.get(key, default)
         return self[key]
 
+    @override
     def update(self, *others: Any, **values: Any) -> None:
-        """See `dict.update`."""
         for key, value in dict(*others, **values).items():
             self[key] = value
 

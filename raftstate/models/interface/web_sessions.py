@@ -53,7 +53,7 @@ class ServedSession(AsyncWebSession):
         self._unknown_outcome: RaftstateError | None = None
 
     def log_in(self, owner: str) -> None:
-        """See `AsyncWebSession.log_in`. Raises `FailedPreconditionError` once the response has begun."""
+        """Give it an owner and a new id. Raises `FailedPreconditionError` once the response has begun."""
         if self._has_fixed_cookie:
             raise FailedPreconditionError("a login needs a new cookie, so log in before the response begins")
         super().log_in(owner)
@@ -68,11 +68,11 @@ class ServedSession(AsyncWebSession):
         return _OptionalCall(self._request.finish_logout)
 
     def delete(self) -> Coroutine[Any, Any, bool]:
-        """The same as `end`."""
+        """Log out, as `end` does."""
         return self.end()
 
     async def save(self) -> bool:
-        """See `AsyncWebSession.save`."""
+        """Write what has changed. The write goes on if the caller is cancelled."""
         return await asyncio.shield(self._save_alone())
 
     async def _save_alone(self) -> bool:

@@ -12,6 +12,8 @@ from datetime import UTC, datetime
 from functools import lru_cache
 from uuid import UUID
 
+from typing_extensions import override
+
 from raftstate.models.base.arguments import plain_owner
 from raftstate.models.base.change import Change, commit_all, unmoved
 from raftstate.models.base.filters import MICROSECOND, microseconds
@@ -58,8 +60,8 @@ class ThreadExpiry(Indexed):
         at = made_at(checkpoint_id)
         return IndexEntry(self._name, 0 if at is None else microseconds(at), owner, self.due_after(change))
 
+    @override
     async def describe(self, timeout: Timeout) -> IndexEntry:
-        """See `Indexed.describe`."""
         key = pack(self._prefix) + _GRAPH_HEAD
         head, _ = await asyncio.gather(self._store.get(key, timeout=timeout), self.refresh(timeout))
         if head is None:

@@ -13,6 +13,8 @@ import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
+from typing_extensions import override
+
 from raftstate._util.sync_wrapper import Run
 from raftstate.errors import InvalidArgumentError, InvariantError
 from raftstate.models.base.search import packed
@@ -58,8 +60,8 @@ class Blocking(Caller):
     def __init__(self, run: Run) -> None:
         self._run = run
 
+    @override
     async def step(self, work: Coroutine[Any, Any, T]) -> T:
-        """See `Caller.step`."""
         return self._run(work)
 
     async def _wait(self, what: str, result: Awaitable[T]) -> T:

@@ -80,7 +80,7 @@ async def learn(
     related: Callable[[str], Awaitable[list[MemoryRecord]]],
     keep_ms: int | None,
 ) -> list[MemoryRecord]:
-    """See `AsyncMemory.learn_from`. `related` returns the memories to show beside a text."""
+    """Learn from a conversation's new messages. `related` returns the memories to show beside a text."""
     if not hasattr(chat, "messages") or not callable(model):
         raise InvalidArgumentError(
             "learn_from takes a conversation, and a function that answers a prompt; got"

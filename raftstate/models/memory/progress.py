@@ -32,7 +32,7 @@ class Chat(Protocol):
 
     @property
     def messages(self) -> Callable[..., Any]:
-        """See `AsyncConversation.messages`."""
+        """The method that reads the conversation's messages."""
 
 
 class _Note(msgspec.Struct, array_like=True, frozen=True, tag=1):

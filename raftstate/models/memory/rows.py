@@ -29,6 +29,7 @@ from typing import Any
 
 import msgspec
 from msgspec.structs import replace
+from typing_extensions import override
 
 from raftstate.models.base.arguments import owner_component, plain_owner, text_component
 from raftstate.models.base.change import Change
@@ -182,8 +183,8 @@ class MemoryRows(Records[MemoryRecord]):
         self._pinned_owner = await encryption.owner(self._pinned_owner or self.owner, self.timeout)
         return change.owned_by(self._pinned_owner)
 
+    @override
     async def get(self, id: str, *, timeout: Timeout = None) -> MemoryRecord | None:
-        """See `Records.get`."""
         await self.find_place()
         record = await super().get(id, timeout=timeout)
         if record is None:

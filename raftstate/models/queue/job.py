@@ -141,22 +141,22 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
 
     @property
     def priority(self) -> int:
-        """See `AsyncQueue.add`."""
+        """Jobs with a higher priority begin first."""
         return self._record.priority
 
     @property
     def group(self) -> str | None:
-        """See `AsyncQueue.add`."""
+        """The group whose jobs run one at a time, in the order of their adding; None: it has none."""
         return self._record.group
 
     @property
     def owner(self) -> str | None:
-        """See `AsyncQueue.add`."""
+        """Whose job it is; None: it has no owner."""
         return self._record.owner
 
     @property
     def key(self) -> str | None:
-        """See `AsyncQueue.add`."""
+        """The key that the job was added with; None: it has none."""
         return self._record.key
 
     @property
@@ -166,7 +166,7 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
 
     @property
     def overlap(self) -> Overlap:
-        """See `AsyncQueue.add`."""
+        """What a schedule does while its last job has not ended: "allow", "skip" or "queue"."""
         return self._record.overlap
 
     @property

@@ -169,7 +169,7 @@ class Worker(SyncBlock[AsyncWorker]):
     wait = blocking(AsyncWorker.wait)
 
     def stop(self) -> None:
-        """See `AsyncWorker.stop`."""
+        """Tell the worker to stop, as `AsyncWorker.stop` does."""
         self._async.stop()
 
 

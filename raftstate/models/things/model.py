@@ -11,6 +11,8 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, ClassVar, NamedTuple, Self
 
+from typing_extensions import override
+
 from raftstate.errors import DataLossError
 from raftstate.models.base.change import Change, commit, commit_all, unmoved
 from raftstate.models.base.records import Records, id_component
@@ -209,22 +211,22 @@ class RecordModel(Model):
         """Return the records among which the thing is."""
         raise NotImplementedError
 
+    @override
     def path_of(self, names: Names) -> Names | None:
-        """See `Model.path_of`."""
         if self.is_list_row(names):
             return names[-1:]
         return names[2:3] if names[:3] in self.prefixes(names[2:3]) else None
 
+    @override
     def is_list_row(self, names: Names) -> bool:
-        """See `Model.is_list_row`."""
         return names[1] in self.LISTS
 
+    @override
     def root(self, path: Names) -> bytes:
-        """See `Model.root`."""
         return pack(self.prefixes(path)[0])
 
+    @override
     def prefixes(self, path: Names) -> list[Names]:
-        """See `Model.prefixes`."""
         return [(self.PLACES[0], "record", *path)]
 
     async def record(self, path: Names) -> Any:
@@ -232,12 +234,12 @@ class RecordModel(Model):
         row = await self.root_row(path)
         return None if row is None else self.records(path).of_row(row)
 
+    @override
     async def owner(self, path: Names) -> str | None:
-        """See `Model.owner`."""
         return getattr(await self.record(path), "owner", None) or await super().owner(path)
 
+    @override
     async def lists(self, path: Names) -> list[Put]:
-        """See `Model.lists`."""
         record = await self.record(path)
         puts = () if record is None else self.records(path).change(None, record).operations
         return [each for each in puts if self.is_list_row(unpack(each.key))]

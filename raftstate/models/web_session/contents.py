@@ -20,6 +20,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Self
 
+from typing_extensions import override
+
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models.codec import codec
 from raftstate.models.codec.diff import additions, is_number, same
@@ -213,8 +215,9 @@ class Contents(dict[str, Any]):
                 self._begin_with(key, untracked(value))
         super().__setitem__(key, untracked(value))
 
+    @override
     def get(self, key: str, default: Any = None, /) -> Any:
-        """See `dict.get`."""
+        """Return the value of a key, or the default if there is none."""
         self._check_open()
         if key in self:
             return self[key]
@@ -223,16 +226,18 @@ class Contents(dict[str, Any]):
         start = self._begin_with(key, default) if is_number(default) or _is_empty(default) else None
         return default if start is None else tracked(default, start)
 
+    @override
     def setdefault(self, key: str, default: Any = None, /) -> Any:
-        """See `dict.setdefault`."""
+        """Set a key unless it has a value, and return the value."""
         if key not in self:
             default = tracking_default(default)
             self[key] = default
             self._begin_with(key, untracked(default))
         return self[key]
 
+    @override
     def update(self, *others: Any, **values: Any) -> None:
-        """See `dict.update`."""
+        """Set several keys."""
         for key, value in dict(*others, **values).items():
             self[key] = value
 

@@ -90,10 +90,10 @@ class Expiry(Protocol):
     owner: WorkflowOwner
 
     async def before_write(self, timeout: Timeout, /) -> object:
-        """See `WorkflowExpiry.before_write`."""
+        """Delete the workflow if it has expired, so that a write begins a new one."""
 
     async def has_expired(self, timeout: Timeout, /) -> bool:
-        """See `WorkflowExpiry.has_expired`."""
+        """Return whether the workflow has expired."""
 
 
 class AsyncEvents:

@@ -14,6 +14,7 @@ from functools import cached_property
 from typing import Any, TypeVar
 
 import msgspec
+from typing_extensions import override
 
 from raftstate._util.loop_lock import LoopLock
 from raftstate.errors import DataLossError, PermissionDeniedError
@@ -90,15 +91,17 @@ class WorkflowExpiry(Indexed):
         self._keep_ms = None
         self._should_clear_others = False
 
+    @override
     async def has_expired(self, timeout: Timeout) -> bool:
-        """See `Expiry.has_expired`. Raises InvalidArgumentError for another owner's workflow."""
+        """Raises InvalidArgumentError for another owner's workflow."""
         if await super().has_expired(timeout):
             return True
         await self.owner.check(timeout)
         return self.owner.found_none  # further reads could find one that another owner has just begun
 
+    @override
     async def clear(self, timeout: Timeout) -> bool:
-        """See `Expiry.clear`. Raises InvalidArgumentError for another owner's workflow."""
+        """Raises InvalidArgumentError for another owner's workflow."""
         was_expired = await super().clear(timeout)
         await self.owner.check(timeout)
         return was_expired
@@ -217,8 +220,9 @@ class WorkflowExpiry(Indexed):
     def _runs_key(self) -> bytes:
         return pack((*self._prefix, "run"))
 
+    @override
     async def describe(self, timeout: Timeout) -> IndexEntry:
-        """See `Indexed.describe`. A damaged checkpoint, step or run does not keep a workflow out of lists."""
+        """A damaged checkpoint, step or run does not keep a workflow out of lists."""
         rows = CheckpointRows(self._store, self._name)
         runs, owner, claim, _ = await asyncio.gather(
             _unless_damaged(read_runs(rows, 1, timeout)),
@@ -238,8 +242,8 @@ class WorkflowExpiry(Indexed):
     async def _source_intervals(self, timeout: Timeout) -> list[Interval]:
         return await self._all_rows(timeout) or [prefix_range(self._prefix)]
 
+    @override
     async def update_entry(self, timeout: Timeout) -> None:
-        """See `Indexed.update_entry`."""
         self._stored_owner = None  # the workflow may be gone; if not, `describe` reads it again
         await super().update_entry(timeout)
 

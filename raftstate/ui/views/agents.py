@@ -8,6 +8,7 @@ from typing import Annotated, Any, ClassVar
 
 import msgspec
 from msgspec import Meta
+from typing_extensions import override
 
 from raftstate._util.threads import to_thread
 from raftstate.errors import ConflictError, InvalidArgumentError, NotFoundError
@@ -159,21 +160,21 @@ class SendEvent(Action, frozen=True):
     inputs: ClassVar = (Input("data", "Data to send with it, as JSON (optional)", "json", is_required=False),)
 
     @property
+    @override
     def subject(self) -> Subject:
-        """See `Action`."""
         return Subject("agent", {"name": self.name})
 
+    @override
     def owned_keys(self, visitor: Visitor) -> Span:
-        """See `Action`."""
         return agent_keys(visitor, self)[0]
 
     @property
+    @override
     def what(self) -> str:
-        """See `Action`."""
         return f"sent “{self.event}” to the agent"
 
+    @override
     async def will(self, visitor: Visitor) -> str:
-        """See `Action`."""
         status = await _status(visitor, self.name)
         if self.after is not None and status.position > self.after:
             raise ConflictError(
@@ -187,8 +188,8 @@ class SendEvent(Action, frozen=True):
         move = f"stay in “{target}”" if target == status.state else f"go from “{status.state}” to “{target}”"
         return f"Agent “{self.name}” will get the event “{self.event}”, and {move}."
 
+    @override
     async def do(self, visitor: Visitor) -> None:
-        """See `Action`."""
         await visitor.client.agent(self.name).send(
             self.event, self.data, by=visitor.name, why=self.why or None, after=self.after
         )

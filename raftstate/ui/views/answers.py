@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import Annotated, Any, ClassVar
 
 from msgspec import Meta
+from typing_extensions import override
 
 from raftstate.admin.answers import check_answer
 from raftstate.errors import ConflictError
@@ -59,27 +60,27 @@ class AnswerJob(_OnWait, frozen=True, kw_only=True):
     yes: bool
 
     @property
+    @override
     def label(self) -> str:
-        """See `Action`."""
         return f"Answer {self._word}"
 
     @property
+    @override
     def what(self) -> str:
-        """See `Action`."""
         return f"answered “{self.wait}” with {self._word}"
 
     @property
     def _word(self) -> str:
         return "yes" if self.yes else "no"
 
+    @override
     async def will(self, visitor: Visitor) -> str:
-        """See `Action`."""
         wait = await self._wait(visitor)
         check_answer(wait, self.yes)
         return self._will_get(wait, self._word)
 
+    @override
     async def do(self, visitor: Visitor) -> None:
-        """See `Action`."""
         await self._answer(visitor, self.yes)
 
 
@@ -92,32 +93,33 @@ class ReplyToJob(_OnWait, frozen=True):
     inputs: ClassVar = (Input("data", "The data, as JSON", "json", is_required=False),)
 
     @property
+    @override
     def what(self) -> str:
-        """See `Action`."""
         return f"answered “{self.wait}” with data"
 
+    @override
     async def will(self, visitor: Visitor) -> str:
-        """See `Action`."""
         return self._will_get(await self._wait(visitor), "your data")
 
+    @override
     async def form(self, visitor: Visitor, /) -> Sequence[Input]:
-        """See `Action`."""
         schema = (await self._wait(visitor)).schema
         return self.inputs if schema is None else schema_forms.inputs_for(schema)
 
+    @override
     async def arguments_in(self, visitor: Visitor, typed: dict[str, str], /) -> dict[str, Any]:
-        """See `Action`."""
         schema = (await self._wait(visitor)).schema
         if schema is None or "data" in typed:
             return await super().arguments_in(visitor, typed)
         others = {name: text for name, text in typed.items() if not name.startswith(schema_forms.PREFIX)}
         return others | {"data": schema_forms.value_in(typed, schema)}
 
+    @override
     async def run(self, visitor: Visitor) -> Note:
-        """See `Action`. A typing error leaves no note."""
+        """A typing error leaves no note."""
         check_answer(await self._wait(visitor), self.data)
         return await super().run(visitor)
 
+    @override
     async def do(self, visitor: Visitor) -> None:
-        """See `Action`."""
         await self._answer(visitor, self.data)

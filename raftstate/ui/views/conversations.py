@@ -7,6 +7,7 @@ from typing import Annotated, Any, ClassVar
 
 import msgspec
 from msgspec import Meta
+from typing_extensions import override
 
 from raftstate.client import WatchEvent
 from raftstate.errors import ConflictError, NotFoundError
@@ -188,16 +189,16 @@ class AnswerInChat(Action, frozen=True):
     inputs: ClassVar = (Input("text", "Your answer", "text"),)
 
     @property
+    @override
     def subject(self) -> Subject:
-        """See `Action`."""
         return Subject("conversation", {"name": self.name})
 
+    @override
     def owned_keys(self, _visitor: Visitor) -> Span:
-        """See `Action`."""
         return lists.named("conversation", component(self.name, "conversation"))
 
+    @override
     async def will(self, visitor: Visitor) -> str:
-        """See `Action`."""
         found = await conversation(visitor, name=self.name, limit=1)
         if self.question and self.question not in (each.id for each in found.waiting):
             raise ConflictError("this message has an answer by now, or somebody is writing one")
@@ -207,8 +208,8 @@ class AnswerInChat(Action, frozen=True):
         reader = f"“{found.owner}”" if found.owner else "Whoever follows it"
         return f"Your text will be added to “{self.name}” as the assistant's. {reader} will see it.{effect}"
 
+    @override
     async def do(self, visitor: Visitor) -> None:
-        """See `Action`."""
         await visitor.client.conversation(self.name).append(
             {"role": "assistant", "content": self.text}, answers=self.question or None, by=visitor.name
         )

@@ -9,6 +9,7 @@ from typing import Annotated, Any, ClassVar
 
 import msgspec
 from msgspec import Meta
+from typing_extensions import override
 
 from raftstate.admin.answers import check_answer, typed_wait
 from raftstate.errors import ConflictError, FailedPreconditionError, NotFoundError
@@ -222,12 +223,12 @@ class OnJob(Action, frozen=True):
     id: Name
 
     @property
+    @override
     def subject(self) -> Subject:
-        """See `Action`."""
         return _subject(self.queue, self.id)
 
+    @override
     def owned_keys(self, visitor: Visitor) -> Span:
-        """See `Action`."""
         return job_keys(visitor, self)[0]
 
     def _refusal(self, job: AsyncJob) -> ConflictError:
@@ -242,17 +243,17 @@ class CancelJob(OnJob, frozen=True):
     ] = True
 
     @property
+    @override
     def label(self) -> str:
-        """See `Action`."""
         return "Cancel job" if self.tidy else "End job at once"
 
     @property
+    @override
     def what(self) -> str:
-        """See `Action`."""
         return "cancelled the job" if self.tidy else "ended the job without its handlers"
 
+    @override
     async def will(self, visitor: Visitor) -> str:
-        """See `Action`."""
         job = await open_job(visitor, self.queue, self.id)
         if job.status in ENDED:
             raise self._refusal(job)
@@ -275,8 +276,8 @@ class CancelJob(OnJob, frozen=True):
             " run its handlers, which may undo its work, as by a refund."
         )
 
+    @override
     async def do(self, visitor: Visitor) -> None:
-        """See `Action`."""
         job = await open_job(visitor, self.queue, self.id)
         if not await job.cancel(tidy=self.tidy):
             raise self._refusal(job)
@@ -288,8 +289,8 @@ class RunJobNow(OnJob, frozen=True):
     label: ClassVar = "Run now"
     what: ClassVar = "let the job run now"
 
+    @override
     async def will(self, visitor: Visitor) -> str:
-        """See `Action`."""
         job = await open_job(visitor, self.queue, self.id)
         if job.status == "scheduled":
             turn = "" if job.overlap == "allow" else ", which begins once its last run has ended"
@@ -305,8 +306,8 @@ class RunJobNow(OnJob, frozen=True):
             return f"The sleep “{first.name}” of job “{self.id}” will end now."
         return f"The wait “{first.name}” of job “{self.id}” will time out now, so the job gets no answer."
 
+    @override
     async def do(self, visitor: Visitor) -> None:
-        """See `Action`."""
         job = await open_job(visitor, self.queue, self.id)
         if job.status == "scheduled":
             await job.run_now()

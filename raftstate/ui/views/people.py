@@ -8,6 +8,7 @@ from typing import Annotated, Any, ClassVar
 
 import msgspec
 from msgspec import Meta
+from typing_extensions import override
 
 from raftstate.client.connection.engine import POSTGRES, engine_of, require_erasing
 from raftstate.errors import InvalidArgumentError
@@ -92,19 +93,19 @@ class ForgetPerson(Action, frozen=True):
     """The note outlasts the person's things, so it must not have their name."""
 
     @property
+    @override
     def then(self) -> Subject:
-        """See `Action`."""
         return Subject("person", {"owner": self.owner})
 
+    @override
     async def form(self, visitor: Visitor) -> Sequence[Input]:
-        """See `Action`."""
         if engine_of(visitor.client.endpoints) is not POSTGRES or not await _is_encrypted(visitor):
             return self.inputs
         label = "Do you expire PostgreSQL's copies yourself?"
         return *self.inputs, Input("copies_expire", label, "choice", choices=(("true", "Yes"),))
 
+    @override
     async def will(self, visitor: Visitor) -> str:
-        """See `Action`."""
         if self.confirm and self.confirm != self.owner:
             raise InvalidArgumentError(
                 f"you typed {self.confirm!r:.80}, not {self.owner!r:.80}; nothing was done", field="confirm"
@@ -129,8 +130,8 @@ class ForgetPerson(Action, frozen=True):
             )
         return f"{how} This can't be undone. The note keeps your reason, so leave the name out of it."
 
+    @override
     async def do(self, visitor: Visitor) -> None:
-        """See `Action`."""
         await visitor.client.forget(self.owner, plain=True, copies_expire=self.copies_expire)
 
 

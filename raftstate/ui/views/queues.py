@@ -10,6 +10,7 @@ from typing import Annotated, Any, ClassVar, TypeVar, cast
 
 import msgspec
 from msgspec import Meta
+from typing_extensions import override
 
 from raftstate.errors import ConflictError
 from raftstate.models import AsyncQueue, QueueLimits, QueueStats
@@ -182,8 +183,8 @@ class OnQueue(Action, frozen=True):
     queue: Name
 
     @property
+    @override
     def subject(self) -> Subject:
-        """See `Action`."""
         return Subject("jobs", {"queue": self.queue})
 
 
@@ -193,8 +194,8 @@ class PauseQueue(OnQueue, frozen=True):
     label: ClassVar = "Pause"
     what: ClassVar = "paused the queue"
 
+    @override
     async def will(self, visitor: Visitor) -> str:
-        """See `Action`."""
         if (await visitor.client.queue(self.queue).limits()).paused:
             raise ConflictError(f"queue {self.queue!r} is paused already; nothing was done")
         return (
@@ -202,8 +203,8 @@ class PauseQueue(OnQueue, frozen=True):
             " and programs can still add jobs."
         )
 
+    @override
     async def do(self, visitor: Visitor) -> None:
-        """See `Action`."""
         await visitor.client.queue(self.queue).pause()
 
 
@@ -213,12 +214,12 @@ class ResumeQueue(OnQueue, frozen=True):
     label: ClassVar = "Resume"
     what: ClassVar = "resumed the queue"
 
+    @override
     async def will(self, visitor: Visitor) -> str:
-        """See `Action`."""
         if not (await visitor.client.queue(self.queue).limits()).paused:
             raise ConflictError(f"queue {self.queue!r} is not paused; nothing was done")
         return f"Workers will begin the jobs of “{self.queue}” again."
 
+    @override
     async def do(self, visitor: Visitor) -> None:
-        """See `Action`."""
         await visitor.client.queue(self.queue).resume()

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Annotated, ClassVar
 
 from msgspec import Meta
+from typing_extensions import override
 
 from raftstate.admin.plural import counted
 from raftstate.errors import ConflictError, DataLossError, FailedPreconditionError, PermissionDeniedError
@@ -43,17 +44,17 @@ class RetryJob(OnJob, frozen=True):
     from_step: FromStep = ""
 
     @property
+    @override
     def label(self) -> str:
-        """See `Action`."""
         return "Retry from this step" if self.from_step else "Retry"
 
     @property
+    @override
     def what(self) -> str:
-        """See `Action`."""
         return f"retried the job{_from_step_suffix(self.from_step)}"
 
+    @override
     async def will(self, visitor: Visitor) -> str:
-        """See `Action`."""
         job = await open_job(visitor, self.queue, self.id)
         if job.status not in ENDED and not (job.status == "waiting" and self.from_step):
             raise self._refusal(job)
@@ -63,8 +64,8 @@ class RetryJob(OnJob, frozen=True):
             summary += " It is done already, so its work will be done twice."
         return "\n".join([summary, *await _read_plan(job, self.from_step)])
 
+    @override
     async def do(self, visitor: Visitor) -> None:
-        """See `Action`."""
         job = await open_job(visitor, self.queue, self.id)
         if not await job.retry(from_step=self.from_step or None):
             raise self._refusal(job)
@@ -78,12 +79,14 @@ class RetryDeadJobs(OnQueue, frozen=True):
     label: ClassVar = "Retry all"
 
     @property
+    @override
     def what(self) -> str:
-        """See `Action`. The note has no owner, so `forget` would not reach labels in it."""
+        """The note has no owner, so `forget` would not reach labels in it."""
         return "retried dead jobs by their labels" if self.labels else "retried all dead jobs"
 
+    @override
     async def will(self, visitor: Visitor) -> str:
-        """See `Action`. It names no number, or nobody could confirm it while jobs keep dying."""
+        """It names no number, or nobody could confirm it while jobs keep dying."""
         having = f" with “{self.labels}”" if self.labels else ""
         dead = visitor.client.queue(self.queue).jobs(status="dead", labels=labels_from(self.labels), limit=1)
         if not [job async for job in dead]:
@@ -93,8 +96,8 @@ class RetryDeadJobs(OnQueue, frozen=True):
             f" Steps that they have finished will not run again.{_SKIPS}"
         )
 
+    @override
     async def do(self, visitor: Visitor) -> str | None:
-        """See `Action`."""
         queue = visitor.client.queue(self.queue)
         jobs = [job async for job in queue.jobs(status="dead", labels=labels_from(self.labels))]
         return _say_skipped(await retry_if_dead(queue, jobs, None))
@@ -109,8 +112,9 @@ class RetryDeadGroup(OnQueue, frozen=True):
     label: ClassVar = "Retry these jobs"
 
     @property
+    @override
     def what(self) -> str:
-        """See `Action`. The note has no owner, so it names neither the job nor its error."""
+        """The note has no owner, so it names neither the job nor its error."""
         return f"retried the dead jobs with one error{_from_step_suffix(self.from_step)}"
 
     async def _example(self, visitor: Visitor) -> AsyncJob:
@@ -119,8 +123,9 @@ class RetryDeadGroup(OnQueue, frozen=True):
             raise ConflictError(f"job {self.like!r} is {job.status} by now; nothing was done. Look again")
         return job
 
+    @override
     async def will(self, visitor: Visitor) -> str:
-        """See `Action`. It names no number, or nobody could confirm it while jobs keep dying."""
+        """It names no number, or nobody could confirm it while jobs keep dying."""
         example = await self._example(visitor)
         summary = (
             f"All dead jobs of “{self.queue}” with an error like “{cut(example.error or '', 200)}” will go"
@@ -150,8 +155,8 @@ class RetryDeadGroup(OnQueue, frozen=True):
         others = [step for step in steps if step != self.from_step]
         return {f"from “{cut(step, 80)}”": {"from_step": step} for step in others[:_VARIANTS_MAX]}
 
+    @override
     async def do(self, visitor: Visitor) -> str | None:
-        """See `Action`."""
         queue = visitor.client.queue(self.queue)
         jobs = await dead_like(queue, await self._example(visitor))
         return _say_skipped(await retry_if_dead(queue, jobs, self.from_step or None))

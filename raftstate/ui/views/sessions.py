@@ -6,6 +6,7 @@ from datetime import datetime
 from typing import Any, ClassVar
 
 import msgspec
+from typing_extensions import override
 
 from raftstate.errors import NotFoundError
 from raftstate.models.base.filters import time_of
@@ -93,20 +94,20 @@ class EndSession(Action, frozen=True):
     then: ClassVar = Subject("sessions", {})
 
     @property
+    @override
     def subject(self) -> Subject:
-        """See `Action`."""
         return Subject("session", {"handle": self.handle})
 
+    @override
     def owned_keys(self, visitor: Visitor) -> Span:
-        """See `Action`."""
         return session_keys(visitor, self)[0]
 
+    @override
     async def will(self, visitor: Visitor) -> str:
-        """See `Action`."""
         owner = (await _record(visitor, self.handle)).owner
         who = f" “{owner}” will be logged out in that browser." if owner else ""
         return f"The session {self.handle} will be deleted with all its values.{who} This can't be undone."
 
+    @override
     async def do(self, visitor: Visitor) -> None:
-        """See `Action`."""
         await SessionRows(visitor.store, None).end(self.handle)

@@ -9,6 +9,7 @@ from typing import Annotated, Any, ClassVar, Literal
 
 import msgspec
 from msgspec import Meta
+from typing_extensions import override
 
 from raftstate.errors import ConflictError, NotFoundError
 from raftstate.models import AsyncWorkflow, Checkpoint, Event, Restored, Run, Step
@@ -338,12 +339,12 @@ class RestoreWorkflow(_OnCheckpoint, frozen=True):
     label: ClassVar = "Restore"
 
     @property
+    @override
     def what(self) -> str:
-        """See `Action`."""
         return f"restored checkpoint {self.checkpoint}"
 
+    @override
     async def will(self, visitor: Visitor) -> str:
-        """See `Action`."""
         opened = visitor.client.workflow(self.name)
         title = title_of((await _restore(opened, self.checkpoint)).checkpoint)
         if (worker := await opened.owner()) is not None:
@@ -357,8 +358,8 @@ class RestoreWorkflow(_OnCheckpoint, frozen=True):
             " again; to repeat them, fork."
         )
 
+    @override
     async def do(self, visitor: Visitor) -> None:
-        """See `Action`."""
         # A worker may have come since `will` has looked.
         async with visitor.client.workflow(self.name).claim(timeout=0, record=False) as run:
             await run.roll_back((await _restore(run, self.checkpoint)).checkpoint.id)
@@ -373,24 +374,24 @@ class ForkWorkflow(_OnCheckpoint, frozen=True):
     inputs: ClassVar = (Input("new_name", "Name of the new workflow"),)
 
     @property
+    @override
     def what(self) -> str:
-        """See `Action`."""
         return f"forked checkpoint {self.checkpoint} to “{self.new_name}”"
 
     @property
+    @override
     def then(self) -> Subject:
-        """See `Action`."""
         return _subject(self.new_name)
 
+    @override
     async def will(self, visitor: Visitor) -> str:
-        """See `Action`."""
         title = title_of((await _restore(visitor.client.workflow(self.name), self.checkpoint)).checkpoint)
         return (
             f"A new workflow will begin with the state of checkpoint {title}, and with the steps and events"
             f" from before it. “{self.name}” stays as it is."
         )
 
+    @override
     async def do(self, visitor: Visitor) -> None:
-        """See `Action`."""
         opened = visitor.client.workflow(self.name)
         await opened.fork(self.new_name, (await _restore(opened, self.checkpoint)).checkpoint.id)

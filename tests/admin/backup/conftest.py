@@ -11,7 +11,8 @@ from raftstate._connect import connect, connect_async
 from raftstate.admin.backup import base_reader, chain_writer
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain
-from raftstate.admin.backup.locations import Files, open_place
+from raftstate.admin.backup.locations import Files
+from raftstate.admin.backup.opening import open_place
 from raftstate.admin.backup.reader import select
 from raftstate.admin.backup.writer import begin_backup
 from raftstate.admin.offline.check import check

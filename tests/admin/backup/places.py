@@ -6,7 +6,8 @@ import pytest
 
 from raftstate._util.compression import zstd
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.locations import Files, open_place
+from raftstate.admin.backup.locations import Files
+from raftstate.admin.backup.opening import open_place
 from raftstate.admin.backup.reader import read_parts, select
 from raftstate.client import AsyncClient
 from raftstate.errors import StorageError

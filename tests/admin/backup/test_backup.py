@@ -18,7 +18,8 @@ from raftstate.admin.backup import chain_writer, writer
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain, Part
 from raftstate.admin.backup.lease_ends import LeaseEnds
-from raftstate.admin.backup.locations import Files, open_place
+from raftstate.admin.backup.locations import Files
+from raftstate.admin.backup.opening import open_place
 from raftstate.admin.backup.reader import read_parts, select, verify
 from raftstate.admin.backup.writer import Backup, begin_backup
 from raftstate.client import AsyncClient, AsyncLock, Put

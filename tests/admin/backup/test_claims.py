@@ -15,7 +15,7 @@ import pytest
 from raftstate._connect import connect_async
 from raftstate.admin.backup import claims
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.locations import open_place
+from raftstate.admin.backup.opening import open_place
 from raftstate.admin.backup.reader import verify
 from raftstate.admin.backup.writer import begin_backup
 from raftstate.client import AsyncClient

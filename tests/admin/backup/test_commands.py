@@ -25,7 +25,8 @@ from raftstate.admin.backup import status_notes
 from raftstate.admin.backup.bucket import open_bucket
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain, Part, PartNote
-from raftstate.admin.backup.locations import NoRoomError, open_place
+from raftstate.admin.backup.locations import NoRoomError
+from raftstate.admin.backup.opening import open_place
 from raftstate.admin.doctor import cluster as doctor
 from raftstate.admin.doctor.finding import Verdict
 from raftstate.cli._shared.remote import ClusterOptions

@@ -14,7 +14,7 @@ import pytest
 
 from raftstate._connect import connect
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.locations import open_place
+from raftstate.admin.backup.opening import open_place
 from raftstate.admin.backup.reader import read_parts, select, verify
 from raftstate.errors import FailedPreconditionError, OutOfRangeError
 from raftstate.supervisor import LocalCluster

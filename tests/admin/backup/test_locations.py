@@ -12,7 +12,8 @@ import pytest
 
 from raftstate.admin.backup import locations
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.locations import NoRoomError, open_place
+from raftstate.admin.backup.locations import NoRoomError
+from raftstate.admin.backup.opening import open_place
 from raftstate.errors import StorageError
 
 

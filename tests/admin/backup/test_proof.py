@@ -16,7 +16,8 @@ from msgspec.structs import replace
 from raftstate._connect import connect_async
 from raftstate.admin.backup.base_reader import BaseReader
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.locations import Files, open_place
+from raftstate.admin.backup.locations import Files
+from raftstate.admin.backup.opening import open_place
 from raftstate.admin.backup.proof import Marks
 from raftstate.admin.backup.reader import select, verify
 from raftstate.admin.backup.writer import begin_backup

@@ -16,7 +16,8 @@ import pytest
 from raftstate._connect import connect
 from raftstate.admin.backup import bucket, writer
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.locations import BucketFullError, open_place
+from raftstate.admin.backup.locations import BucketFullError
+from raftstate.admin.backup.opening import open_place
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.errors import DataLossError, StorageError
 from tests.admin.backup.clouds import PLACES, READER, Cloud

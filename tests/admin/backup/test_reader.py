@@ -26,7 +26,7 @@ from raftstate.admin.backup.layout import (
     pack,
     unseal,
 )
-from raftstate.admin.backup.locations import open_place
+from raftstate.admin.backup.opening import open_place
 from raftstate.admin.backup.reader import Selection, read_parts, select, verify
 from raftstate.errors import DataLossError, OutOfRangeError, StorageError
 

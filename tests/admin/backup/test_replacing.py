@@ -17,7 +17,8 @@ import pytest
 from raftstate.admin.backup import writer
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain
-from raftstate.admin.backup.locations import Files, NoRoomError, open_place
+from raftstate.admin.backup.locations import Files, NoRoomError
+from raftstate.admin.backup.opening import open_place
 from raftstate.admin.backup.reader import Selection, read_parts, select, verify
 from raftstate.admin.backup.writer import Backup, begin_backup
 from raftstate.client import AsyncClient

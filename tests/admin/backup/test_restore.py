@@ -22,7 +22,8 @@ from raftstate.admin.backup import chain_writer
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.into.restore_into import RestoredKeys, restore_into
 from raftstate.admin.backup.into.row_writer import RowWriter
-from raftstate.admin.backup.locations import Files, open_place
+from raftstate.admin.backup.locations import Files
+from raftstate.admin.backup.opening import open_place
 from raftstate.admin.backup.reader import select, verify
 from raftstate.admin.offline import row_sorter
 from raftstate.admin.offline.restore import check_target, restore

@@ -13,7 +13,8 @@ from raftstate._connect import connect
 from raftstate.admin.backup import retention, writer
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Moment
-from raftstate.admin.backup.locations import Files, RefusedError, open_place
+from raftstate.admin.backup.locations import Files, RefusedError
+from raftstate.admin.backup.opening import open_place
 from raftstate.admin.backup.reader import select
 from raftstate.admin.backup.retention import kept_points
 from raftstate.client import AsyncClient

@@ -27,7 +27,7 @@ from unittest.mock import patch
 
 import raftstate
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.locations import open_place
+from raftstate.admin.backup.opening import open_place
 from raftstate.admin.backup.reader import read_parts, select
 from raftstate.admin.offline.recover import recover
 from raftstate.admin.offline.sqlite_file import recover_file

@@ -18,7 +18,7 @@ import pytest
 
 import raftstate
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.locations import open_place
+from raftstate.admin.backup.opening import open_place
 from raftstate.admin.backup.reader import select
 from raftstate.protocol.backup_note import PREFIX
 from tests.admin.backup.places import saved

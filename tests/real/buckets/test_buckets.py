@@ -12,7 +12,8 @@ import pytest
 
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain
-from raftstate.admin.backup.locations import RefusedError, open_place
+from raftstate.admin.backup.locations import RefusedError
+from raftstate.admin.backup.opening import open_place
 from raftstate.errors import StorageError
 from tests.admin.backup.sites import Site
 from tests.real.buckets.servers import ACTIONS, BUCKET, LIFECYCLE, Minio, Seaweed, Server

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftstate import AsyncClient, connect_async
-from raftstate.admin.backup.locations import open_place
+from raftstate.admin.backup.opening import open_place
 from raftstate.server.node.files import checkpoints, erase
 from tests.admin.backup.conftest import restored, take
 from tests.support.waiting import until_async

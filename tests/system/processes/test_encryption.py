@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import raftstate
-from raftstate.admin.backup.locations import open_place
+from raftstate.admin.backup.opening import open_place
 from raftstate.encryption import managing, migration
 from raftstate.encryption.key_rows import KEYS, Wrapped, decode
 from raftstate.encryption.keyring import new_master_key

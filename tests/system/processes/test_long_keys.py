@@ -20,7 +20,7 @@ from raftstate import (
     connect,
 )
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.locations import open_place
+from raftstate.admin.backup.opening import open_place
 from raftstate.admin.backup.reader import select
 from raftstate.admin.offline.check import check
 from raftstate.server.node.watch.pending import WatchLimits

@@ -10,6 +10,8 @@ import json
 from collections.abc import AsyncIterator, Iterable
 from typing import ClassVar
 
+from typing_extensions import override
+
 from raftstate.admin.export.checks import require_new, require_size
 from raftstate.admin.export.lines import Found, Line, Name, Part, Wanted
 from raftstate.admin.export.staging import BATCH_BYTES, apply, sealed_for
@@ -56,13 +58,14 @@ class ClaudeTranscriptLine(ChatLine, frozen=True, kw_only=True, tag="claude tran
     PARTS: ClassVar = (ClaudeEntryLine,)
 
     @property
+    @override
     def identity(self) -> tuple[str, ...]:
-        """See `ThingLine.identity`."""
         return self.project, *filter(None, [self.subpath]), self.name
 
     @property
+    @override
     def lane(self) -> object:
-        """See `ThingLine.lane`. The first transcript sets the session's owner."""
+        """The first transcript sets the session's owner."""
         return self.kind(), self.project, self.name
 
     def _open(self, store: Store) -> Transcript:
@@ -71,8 +74,8 @@ class ClaudeTranscriptLine(ChatLine, frozen=True, kw_only=True, tag="claude tran
         return Transcript(store, (*names, subpath), self.name)
 
     @classmethod
+    @override
     async def read_all(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `ChatLine.read_all`."""
         wanted_session = None if wanted.name is None else element_of(wanted.name, NAME_BYTES_MAX)
         async for row in scan(store, *prefix_range((SUMMARY,))):
             _, project, session, _ = unpack(row.key)
@@ -102,8 +105,8 @@ class ClaudeTranscriptLine(ChatLine, frozen=True, kw_only=True, tag="claude tran
             raise InvalidArgumentError('its summary needs "session_id", "mtime" and "data"')
         return json.dumps({"subpath": self.subpath, "summary": summary}).encode()
 
+    @override
     def check(self, parts: Iterable[ClaudeEntryLine], store: Store) -> None:
-        """See `ThingLine.check`."""
         require_size(len(self._summary()), ITEM_BYTES_MAX - PART_BYTES, "its summary")
         ids: set[str] = set()
         is_empty = True
@@ -116,14 +119,14 @@ class ClaudeTranscriptLine(ChatLine, frozen=True, kw_only=True, tag="claude tran
         if is_empty:
             raise InvalidArgumentError("it has no entry; remove the line")
 
+    @override
     async def find(self, store: Store) -> Found | None:
-        """See `ThingLine.find`."""
         transcript = self._open(store)
         row = await store.get(transcript.summary_key)
         return None if row is None or await transcript.log.head() is None else Found(owner_in(row))
 
+    @override
     async def write(self, parts: Iterable[ClaudeEntryLine], store: Store, *, replaces: bool) -> bool:
-        """See `ThingLine.write`."""
         transcript = self._open(refusing_others(store, self.owner, self.label))
         if await transcript.log.head() is not None:
             if not replaces and await self.find(store) is not None:

@@ -7,6 +7,8 @@ import re
 from collections.abc import AsyncIterator
 from typing import Any
 
+from typing_extensions import override
+
 from raftstate.admin.export.lines import LeftOut, Line, Name, ThingLine, Wanted
 from raftstate.admin.export.values import Data
 from raftstate.errors import DataLossError, InvalidArgumentError, PermissionDeniedError
@@ -26,8 +28,8 @@ class ChatLine(ThingLine, frozen=True, kw_only=True):
     owner: Name | None = None
 
     @classmethod
+    @override
     async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `ThingLine.export`."""
         if wanted.owner is not None and store.encryption is None:
             return
         has_begun = False

@@ -11,6 +11,8 @@ import sys
 from collections.abc import AsyncIterator, Iterable
 from typing import ClassVar
 
+from typing_extensions import override
+
 from raftstate.admin.export.checks import require_size
 from raftstate.admin.export.lines import Found, Line, Part, Wanted
 from raftstate.admin.export.staging import BATCH_BYTES, apply, sealed_for
@@ -57,8 +59,8 @@ class OpenAISessionLine(ChatLine, frozen=True, kw_only=True, tag="openai session
         return KIND, element_of(self.name, NAME_BYTES_MAX)
 
     @classmethod
+    @override
     async def read_all(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `ChatLine.read_all`."""
         start, end = prefix_range((KIND,) if wanted.name is None else cls(name=wanted.name).prefix)
         while start < end and (found := (await store.range(start, end, limit=1, skip_count=True)).kvs):
             prefix = unpack(found[0].key)[:2]
@@ -72,18 +74,18 @@ class OpenAISessionLine(ChatLine, frozen=True, kw_only=True, tag="openai session
                 for item in items if isinstance(items, list) else [items]:
                     yield OpenAIItemLine(of=line.name, item=to_field(item))
 
+    @override
     def check(self, parts: Iterable[OpenAIItemLine], store: Store) -> None:
-        """See `ThingLine.check`."""
         for part in parts:
             require_size(len(part.encoded()), ITEM_BYTES_MAX, "the item")
 
+    @override
     async def find(self, store: Store) -> Found | None:
-        """See `ThingLine.find`."""
         row = await read_newest(store, self.prefix)
         return None if row is None else Found(owner_in(row))
 
+    @override
     async def write(self, parts: Iterable[OpenAIItemLine], store: Store, *, replaces: bool) -> bool:
-        """See `ThingLine.write`."""
         if replaces:
             await clear(refusing_others(store, self.owner, self.label), self.prefix)
         owner = await sealed_for(store, self.owner)

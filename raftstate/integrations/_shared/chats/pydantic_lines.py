@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Iterable
 from typing import Any, ClassVar
 
 import msgspec
+from typing_extensions import override
 
 from raftstate.admin.export.checks import require_new, require_size
 from raftstate.admin.export.damage import WithoutDamage
@@ -44,7 +45,7 @@ class PydanticEntryLine(Part, frozen=True, kw_only=True, tag="pydantic-ai entry"
     entry: Data
 
     def encoded(self, earlier: tuple[str, ...]) -> bytes:
-        """See `NewEntry`."""
+        """Return the entry as it is stored, with its id and its links to earlier entries."""
         links = {"id": self.id, "parent_id": self.parent_id, "earlier": earlier}
         return _encode(object_in(self.entry) | links)
 
@@ -58,12 +59,12 @@ class PydanticConversationLine(ChatLine, frozen=True, kw_only=True, tag="pydanti
 
     @property
     def lane(self) -> object:
-        """See `ThingLine.lane`. Any two may share entries."""
+        """All conversations are in one lane, because any two may share entries."""
         return self.kind()
 
     @classmethod
+    @override
     async def read_all(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
-        """See `ChatLine.read_all`."""
         key = None if wanted.name is None else key_of("conversation", wanted.name)
         span = prefix_range(("pydantic-ai conversation",)) if key is None else (key, key + b"\x00")
         async for row in scan(store, *span):
@@ -110,8 +111,8 @@ class PydanticConversationLine(ChatLine, frozen=True, kw_only=True, tag="pydanti
     def _encoded(self) -> bytes:
         return _encode(object_in(self.record) | {"conversation_id": self.name})
 
+    @override
     def check(self, parts: Iterable[PydanticEntryLine], store: Store) -> None:
-        """See `ThingLine.check`."""
         require_size(len(self._encoded()), ITEM_BYTES_MAX, "its record")
         ids: set[str] = set()
         needed = set(self._ends())
@@ -129,13 +130,13 @@ class PydanticConversationLine(ChatLine, frozen=True, kw_only=True, tag="pydanti
                 f'entry {min(ids ^ needed)!r:.80} is missing or unused; correct "head_id" or "branches"'
             )
 
+    @override
     async def find(self, store: Store) -> Found | None:
-        """See `ThingLine.find`."""
         row = await store.get(key_of("conversation", self.name))
         return None if row is None else Found(owner_in(row))
 
+    @override
     async def write(self, parts: Iterable[PydanticEntryLine], store: Store, *, replaces: bool) -> bool:
-        """See `ThingLine.write`."""
         owner = await sealed_for(store, self.owner)
         lines = {part.id: part for part in parts}
         record = NewRecord(self._ends(), lambda _: self._encoded())

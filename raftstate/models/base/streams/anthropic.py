@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from typing_extensions import override
+
 from raftstate.models.base.streams.chunks import (
     Assembler,
     content_of,
@@ -29,8 +31,8 @@ class Blocks(Assembler):
         self._by_index: dict[Any, dict[str, Any]] = {}
         self._is_cut = False
 
+    @override
     def add(self, kind: str, chunk: Any) -> str:
-        """See `Assembler.add`."""
         if kind == "message_start":
             self.is_open = True
             self._by_index = {}
@@ -63,8 +65,8 @@ class Blocks(Assembler):
         merge(block, delta)
         return delta.get("text") or ""
 
+    @override
     def fields(self, text: str, before: str, after: str) -> dict[str, Any]:
-        """See `Assembler.fields`."""
         last = self._blocks[-1] if self._blocks else {}
         if self._is_cut and last.get("input") == {} and not last.get("partial_json"):
             raise half_call()

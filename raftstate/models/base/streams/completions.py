@@ -18,6 +18,8 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Any
 
+from typing_extensions import override
+
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.streams.calls import Calls
 from raftstate.models.base.streams.chunks import Assembler, blocks_in, content_of, extend, get, merge, plain
@@ -53,8 +55,8 @@ class Completion(Assembler):
         self._extras: dict[str, Any] = {}
         """The deltas' other fields, such as `reasoning_content`."""
 
+    @override
     def add(self, kind: str, chunk: Any) -> str:
-        """See `Assembler.add`."""
         choices = get(chunk, "choices")
         if not choices and get(chunk, "usage"):
             self._set_phase(_Phase.IDLE)  # some servers send no finish reason
@@ -74,8 +76,8 @@ class Completion(Assembler):
             self._end_stream(choice["finish_reason"])
         return text
 
+    @override
     def fields(self, text: str, before: str, after: str) -> dict[str, Any]:
-        """See `Assembler.fields`."""
         reason = self._finish_reason
         calls = self._calls.fields(text, has_ended=reason is not None, is_cut=reason in _CUT_REASONS)
         # Empty fields are dropped. But DeepSeek wants its reasoning back with a call, even if it is empty.

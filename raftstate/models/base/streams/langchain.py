@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from typing_extensions import override
+
 from raftstate.models.base.streams.anthropic import with_input
 from raftstate.models.base.streams.calls import Calls
 from raftstate.models.base.streams.chunks import Assembler, blocks_in, content_of, extend, get, merge, plain
@@ -26,8 +28,8 @@ class LangChain(Assembler):
         self._extras: dict[str, Any] = {}
         self._reason: str | None = None
 
+    @override
     def add(self, kind: str, chunk: Any) -> str:
-        """See `Assembler.add`."""
         # A model that can't stream sends one whole message.
         for call in get(chunk, "tool_call_chunks") or get(chunk, "tool_calls") or ():
             index, name, arguments = (get(call, field) for field in ("index", "name", "args"))
@@ -56,8 +58,8 @@ class LangChain(Assembler):
             self._by_index[index] = block
             self._blocks.append(block)
 
+    @override
     def fields(self, text: str, before: str, after: str) -> dict[str, Any]:
-        """See `Assembler.fields`."""
         is_cut = str(self._reason).lower() in ("length", "max_tokens")
         calls = self._calls.fields(text, has_ended=self._reason is not None, is_cut=is_cut)
         blocks = [with_input(each) for each in self._blocks if each.get("type") not in _CALLS]

@@ -13,6 +13,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from typing_extensions import override
+
 from raftstate.models.base.streams.calls import Calls
 from raftstate.models.base.streams.chunks import Assembler, get, half_call, plain
 
@@ -44,8 +46,8 @@ class Response(Assembler):
         came.
         """
 
+    @override
     def add(self, kind: str, chunk: Any) -> str:
-        """See `Assembler.add`."""
         if kind in ("response.output_text.delta", "response.refusal.delta"):
             text: str = get(chunk, "delta") or ""
             self._text += text
@@ -84,8 +86,8 @@ class Response(Assembler):
         self._text = ""
         return unseen_text
 
+    @override
     def fields(self, text: str, before: str, after: str) -> dict[str, Any]:
-        """See `Assembler.fields`."""
         items = self._items
         is_incomplete = any(each.get("call_id") and each.get("status") == "incomplete" for each in items)
         if self._unfinished or is_incomplete:

@@ -212,7 +212,7 @@ class JobClaim:
             raise ConflictError(f"{self.what} is no longer with this worker; nothing was written")
 
     async def confirm_claim(self) -> None:
-        """Like `require_claim`, but ask the store."""
+        """Ask the store whether the claim still holds, and raise as `require_claim` does if not."""
         if not self.is_stopped:
             row = await self.rows.store.get(self.rows.key_of(self.record.id))
             self.is_stopped |= row is None or row.mod_revision != self.token

@@ -101,7 +101,7 @@ async def _unhandled_payments(run: JobRun, history: History) -> list[str]:
 
 
 def _struck_after_loss(run: JobRun) -> str:
-    """See `StoredWarning.struck_after_loss`. Only the cancel's first call has an entry in the timeline."""
+    """Return `StoredWarning.struck_after_loss`. Only a cancel's first call has an entry in the timeline."""
     calls = run.calls
     struck = sorted(calls.cancels.raised_in & calls.order.after_loss)
     return calls.last_warning.struck_after_loss or next(iter(struck), "")

@@ -108,7 +108,7 @@ async def read_labels(rows: JobRows, id: str, timeout: Timeout = None) -> dict[s
 
 
 async def labels_of_each(rows: JobRows, jobs: Sequence[JobRecord], timeout: Timeout) -> list[dict[str, str]]:
-    """Like `read_labels`, for several jobs."""
+    """Read the labels of several jobs at once."""
     found = await rows.store.get_many([rows.key_in(job.id, LABELS_ROW) for job in jobs], timeout=timeout)
     return list(map(decode_labels, found))
 

@@ -55,6 +55,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 from msgspec.structs import replace
+from typing_extensions import override
 
 from raftstate._util.logs import hiding_logger
 from raftstate.errors import DataLossError, InvalidArgumentError, NeededKeyMissingError, OutOfRangeError
@@ -152,8 +153,9 @@ class JobRows(Records[JobRecord]):
     def _recent_queues(self) -> Callable[[Element], JobRows]:
         return recent_queues(self.store)
 
+    @override
     def key(self, *elements: Element) -> bytes:
-        """See `Records.key`. Every job passes through the same few lists, so their prefixes are cached."""
+        """Every job passes through the same few lists, so their prefixes are cached."""
         return self._place + _packed(elements[:2]) + pack(elements[2:])
 
     def key_in(self, id: str, *elements: Element) -> bytes:
@@ -222,7 +224,7 @@ class JobRows(Records[JobRecord]):
         return written_at(self._of_prefix + pack((id_component(job.id, "job"),)) + MESSAGE_COUNT, 0)
 
     def change(self, old: JobRecord | None, new: JobRecord | None) -> Change:
-        """See `Records.change`. It stores `new` as `to_store` returns it."""
+        """Return the change from one record to another. It stores `new` as `to_store` returns it."""
         change = super().change(old, None if new is None else self.to_store(new))
         return change.owned_by(new.sealed_for) if new is not None and new.owner_key_id else change
 
@@ -283,10 +285,11 @@ class JobRows(Records[JobRecord]):
 
     # ---- list rows that don't match their jobs' records
 
+    @override
     async def of(
         self, rows: Sequence[Row], *, timeout: Timeout = None, read_at: int = 0, strict: bool = False
     ) -> list[JobRecord]:
-        """See `Records.of`. Jobs that can't be read are logged and left out; with `strict`, they raise."""
+        """Jobs that can't be read are logged and left out; with `strict`, they raise."""
         try:
             return await super().of(rows, timeout=timeout, read_at=read_at)
         except DataLossError as error:
@@ -299,8 +302,9 @@ class JobRows(Records[JobRecord]):
             )
             return []
 
+    @override
     def is_in(self, record: JobRecord, row: ListRow) -> bool:
-        """See `Records.is_in`. A record doesn't know its labels, so the caller must check those.
+        """A record doesn't know its labels, so the caller must check those.
 
         A stale row of "newest" counts, because it may be the only one of its job.
         """
@@ -474,7 +478,7 @@ class JobRows(Records[JobRecord]):
         return None if row is None else attach(row.value, job.data_notes)
 
     async def data_of_each(self, jobs: Sequence[JobRecord], timeout: Timeout) -> list[bytes | None]:
-        """Like `data_of`, for several jobs."""
+        """Read the data of several jobs at once."""
         large = [job.id for job in jobs if job.data is None]
         found = await self.store.get_many([self.key_in(id, "data") for id in large], timeout=timeout)
         stored = {id: row.value for id, row in zip(large, found, strict=True) if row is not None}

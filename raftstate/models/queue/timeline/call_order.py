@@ -25,7 +25,7 @@ class CallOrder:
         self.began: dict[str, int] = {}
         """All calls that the run has made."""
         self.after_loss: set[str] = set()
-        """See `TimelineRow.follows_loss`."""
+        """The calls that came first after a lost try, and that no earlier run has recorded."""
         self._outer: dict[str, str] = {}
         self._joined: dict[str, tuple[str, ...]] = {}
         self._new_steps: dict[str, int] = {}

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Self
 
+from typing_extensions import override
+
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.queue.definition import Topic
 from raftstate.models.queue.run.escaping import Escaping
@@ -108,19 +110,19 @@ class Call(Coroutine[Any, Any, Any]):
             self._unawaited.open.clear()
             raise
 
+    @override
     def send(self, value: Any) -> Any:
-        """See `Coroutine.send`."""
         return self._resume(self._mark_awaited().send, value)
 
     def __next__(self) -> Any:
         return self._resume(self._mark_awaited().send, None)
 
+    @override
     def throw(self, *error: Any) -> Any:
-        """See `Coroutine.throw`."""
         return self._resume(self._mark_awaited().throw, *error)
 
+    @override
     def close(self) -> None:
-        """See `Coroutine.close`."""
         self._mark_awaited().close()
 
     def __await__(self) -> Generator[Any, None, Any]:

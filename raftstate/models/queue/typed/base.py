@@ -217,12 +217,12 @@ class BaseContext:
 
     @property
     def owner(self) -> str | None:
-        """See `AsyncQueue.add`."""
+        """Whose job it is; None: it has no owner."""
         return self._job.owner
 
     @property
     def key(self) -> str | None:
-        """See `AsyncQueue.add`."""
+        """The key that the job was added with; None: it has none."""
         return self._job.key
 
     @property

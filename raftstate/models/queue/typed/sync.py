@@ -52,14 +52,14 @@ class JobContext(BaseContext):
 
     @same_arguments(AsyncJob.with_options)
     def with_options(self, **options: Any) -> JobContext:
-        """See `AsyncJobContext.with_options`."""
+        """Return this context with other options, as `AsyncJobContext.with_options` does."""
         return type(self)(self._sync.with_options(**options), self._shared)
 
     # ---- steps
 
     @_call
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """See `AsyncJobContext.step`."""
+        """Call a function once for this job, as `AsyncJobContext.step` does."""
         self._require_plain(name, function)
         typed = self._step_function(name, function, args, kwargs)
         return cast(T, self._step_result(name, typed, self._sync.step(name, typed, *args, **kwargs)))
@@ -68,7 +68,7 @@ class JobContext(BaseContext):
     def stream(
         self, name: str, function: Callable[P, Iterable[object]], /, *args: P.args, **kwargs: P.kwargs
     ) -> str:
-        """See `AsyncJobContext.stream`."""
+        """Run a step whose function yields text, as `AsyncJobContext.stream` does."""
         self._require_function(name, function)
         self._require_plain(name, function)
         reading = StepFunction(partial(self._read_stream, name, function), PLAIN, function)
@@ -110,7 +110,7 @@ class JobContext(BaseContext):
         group: str | None = None,
         key: str | None = None,
     ) -> Out:
-        """See `AsyncJobContext.call`."""
+        """Start a child once and wait for it, as `AsyncJobContext.call` does."""
         children = self._child(name, child, data, priority, group, key)
         return cast(Out, self._run(self._call(name, child, children, timeout))[0])
 
@@ -126,7 +126,7 @@ class JobContext(BaseContext):
         priority: int = 0,
         key: str | None = None,
     ) -> list[Out]:
-        """See `AsyncJobContext.map`."""
+        """Start a child for each item and wait for all, as `AsyncJobContext.map` does."""
         children = list(self._children(name, child, data, at_once, priority, key))
         return self._run(self._call(name, child, children, timeout))
 
@@ -142,7 +142,7 @@ class JobContext(BaseContext):
         group: str | None = None,
         key: str | None = None,
     ) -> Job[In, Out]:
-        """See `AsyncJobContext.start`."""
+        """Add a child once, without waiting for it, as `AsyncJobContext.start` does."""
         return self._sync.start(name, child, data, delay=delay, priority=priority, group=group, key=key)
 
     @overload
@@ -167,14 +167,14 @@ class JobContext(BaseContext):
     def join(
         self, name: str, children: Iterable[Job], *, first: bool = False, timeout: Time | None = None
     ) -> Any:
-        """See `AsyncJobContext.join`."""
+        """Wait for children of `start`, as `AsyncJobContext.join` does."""
         return self._sync.join(name, children, first=first, timeout=timeout)
 
     # ---- other waits
 
     @_call
     def sleep(self, name: str, time: Time) -> None:
-        """See `AsyncJobContext.sleep`."""
+        """Go on after some time, as `AsyncJobContext.sleep` does."""
         self._sync.sleep(name, time)
 
     @overload
@@ -206,32 +206,32 @@ class JobContext(BaseContext):
         timeout: Time | None = None,
         question: object = None,
     ) -> Any:
-        """See `AsyncJobContext.receive`."""
+        """Take the oldest message of a topic, as `AsyncJobContext.receive` does."""
         return self._run(self._receive(topic, name, timeout, default, question))
 
     @_call
     def again(self, data: object = None) -> NoReturn:
-        """See `AsyncJobContext.again`."""
+        """Begin anew with these data, as `AsyncJobContext.again` does."""
         self._sync.again(data)
 
     # ---- events, progress and log
 
     @_call
     def emit(self, kind: str, data: object = None) -> None:
-        """See `AsyncJobContext.emit`."""
+        """Add an event to the job's stream, as `AsyncJobContext.emit` does."""
         self._run(self._emit(kind, data))
 
     @_call
     def progress(self, value: object) -> None:
-        """See `AsyncJobContext.progress`."""
+        """Store how far the job has come, as `AsyncJobContext.progress` does."""
         self._run(self._progress(value))
 
     @_call
     def set_labels(self, labels: Mapping[str, str | None]) -> None:
-        """See `AsyncJobContext.set_labels`."""
+        """Add or change the job's labels, as `AsyncJobContext.set_labels` does."""
         self._sync.set_labels(labels)
 
     @_call
     def log(self, message: str, *, level: str = "info", type: str = "") -> None:
-        """See `AsyncJobContext.log`."""
+        """Add a line to the job's log, as `AsyncJobContext.log` does."""
         self._sync.log(message, level=level, type=type)

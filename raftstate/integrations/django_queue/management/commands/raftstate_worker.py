@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
+from typing_extensions import override
 
 from raftstate.errors import RaftstateError
 from raftstate.integrations.django_queue import RaftBackend, task_backends
@@ -18,8 +19,8 @@ class Command(BaseCommand):
 
     help = "Run the tasks of a queue, until Ctrl-C or SIGTERM."
 
+    @override
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """See Django's `BaseCommand`."""
         parser.add_argument("--backend", default="default", help="its name in the setting TASKS")
         parser.add_argument("--queue", default="default", help="the queue's name")
         parser.add_argument("--threads", type=int, default=1, help="how many tasks run at once")
@@ -30,8 +31,8 @@ class Command(BaseCommand):
         parser.add_argument("--until-empty", action="store_true", help="end when no task waits or runs")
         parser.add_argument("--wait-for-store", action="store_true", help="wait if it is away at the start")
 
+    @override
     def handle(self, *_: object, **options: Any) -> None:
-        """See Django's `BaseCommand`."""
         alias = options["backend"]
         name = options["queue"]
         backend = task_backends[alias] if alias in task_backends.settings else None

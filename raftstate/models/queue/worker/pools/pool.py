@@ -12,6 +12,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, NamedTuple
 
+from typing_extensions import override
+
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models.base import telemetry
 from raftstate.models.base.failures import Failure
@@ -208,12 +210,12 @@ class TaskPool(Pool):
     _has_started = False
 
     @property
+    @override
     def idle(self) -> int:
-        """See `Pool.idle`."""
         return self.size
 
+    @override
     async def start(self) -> None:
-        """See `Pool.start`."""
         if self._calls.on_start is not None:
             await _await_if_needed(self._calls.on_start())
         self._has_started = True
@@ -222,8 +224,8 @@ class TaskPool(Pool):
         if self._has_started and self._calls.on_stop is not None:
             await _await_if_needed(self._calls.on_stop())
 
+    @override
     async def call(self, job: AsyncJob, late: OnLateResult | None, has_ended: bool) -> bytes | Failure:
-        """See `Pool.call`."""
         acting_for.set(job._record.sealed_for)
         job._run.begin_task()
         try:

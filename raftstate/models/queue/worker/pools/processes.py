@@ -22,6 +22,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from typing_extensions import override
+
 from raftstate._util import job_process
 from raftstate._util.inherited import leave_to_parent
 from raftstate._util.tasks import Tasks
@@ -302,19 +304,19 @@ class ProcessPool(Pool):
         self._is_closed = False
 
     @property
+    @override
     def idle(self) -> int:
-        """See `Pool.idle`."""
         return len(self._idle)
 
+    @override
     async def start(self) -> None:
-        """See `Pool.start`."""
         self._tasks = [
             asyncio.create_task(self._supervise(), name="raftstate-worker") for _ in range(self.size)
         ]
         await self._until_idle(self.size)
 
+    @override
     async def ready(self) -> None:
-        """See `Pool.ready`."""
         await self._until_idle(1)
 
     async def _until_idle(self, count: int) -> None:
@@ -367,8 +369,8 @@ class ProcessPool(Pool):
             self._changed.set()
             self.on_change()
 
+    @override
     async def call(self, job: AsyncJob, late: OnLateResult | None, has_ended: bool) -> TryEnd:
-        """See `Pool.call`."""
         await self.ready()
         child = self._idle.pop()
         child.calls += not has_ended

@@ -14,6 +14,8 @@ from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
 
+from typing_extensions import override
+
 from raftstate.models.base.failures import Failure
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.run import ending
@@ -88,12 +90,12 @@ class ThreadPool(Pool):
         self._is_closed = False
 
     @property
+    @override
     def idle(self) -> int:
-        """See `Pool.idle`."""
         return self._idle.qsize()
 
+    @override
     async def start(self) -> None:
-        """See `Pool.start`."""
         self._places = self.size
         starts = [self._add_thread() for _ in range(self.size)]
         for error in await asyncio.gather(*starts, return_exceptions=True):
@@ -113,8 +115,8 @@ class ThreadPool(Pool):
         self._idle.put_nowait(thread)
         self.on_change()
 
+    @override
     async def call(self, job: AsyncJob, late: OnLateResult | None, has_ended: bool) -> bytes | Failure:
-        """See `Pool.call`."""
         thread = await self._idle.get()
         context = self._context.copy()
         context.run(acting_for.set, job._record.sealed_for)
@@ -187,13 +189,13 @@ class MixedPool(ThreadPool):
         self._tasks = TaskPool(calls, size)
         self.has_on_end = self._tasks.has_on_end
 
+    @override
     async def start(self) -> None:
-        """See `Pool.start`."""
         await self._tasks.start()
         await super().start()
 
+    @override
     async def call(self, job: AsyncJob, late: OnLateResult | None, has_ended: bool) -> bytes | Failure:
-        """See `Pool.call`."""
         if has_ended or self._calls.is_async(job.queue):
             return await self._tasks.call(job, late, has_ended)
         return await super().call(job, late, has_ended)
