@@ -23,7 +23,7 @@ from raftstate.supervisor import free_ports
 
 HOST = "127.0.0.1"
 PEER_PORTS = {"n1": 7101, "n2": 7102, "n3": 7103}
-"""As in compose.yml."""
+"""The ports on which compose.yml lets the nodes reach each other."""
 START_TIMEOUT_S = 120.0
 """Limit for a start that hangs. Normally it takes some seconds."""
 STOP_TIMEOUT_S = 30

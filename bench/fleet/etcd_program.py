@@ -11,8 +11,9 @@ from typing import NamedTuple
 
 import grpc.aio
 from google.protobuf.message import Message
+from typing_extensions import override
 
-from bench.fleet.program import ADDRESS, TTL_S, Target
+from bench.fleet.program import ADDRESS, TTL_S, Program, Target
 from bench.fleet.tasks import STORE_ERRORS, Tasks
 from bench.systems.etcd import BATCH_PUTS_MAX
 from raftstate.pb.etcd import rpc_pb2 as pb
@@ -43,7 +44,7 @@ async def _read(stream: grpc.aio.StreamStreamCall) -> bytes:
     return answer
 
 
-class EtcdProgram:
+class EtcdProgram(Program):
     """Implements `Program`. It starts at a random member, and moves to the next one after an error."""
 
     def __init__(self, target: Target, tasks: Tasks) -> None:
@@ -66,55 +67,55 @@ class EtcdProgram:
             self._leave(channel)
             raise
 
+    @override
     async def put(self, key: bytes, timeout_s: float = _TIMEOUT_S) -> int:
-        """See `Program.put`."""
         answer = await self.call("KV/Put", pb.PutRequest(key=key, value=b"1"), timeout_s)
         return pb.PutResponse.FromString(answer).header.revision
 
+    @override
     async def put_through_failover(self, key: bytes) -> int:
-        """See `Program.put_through_failover`."""
         return await self.put(key, 0.5)  # etcd drops a put that it has forwarded to a dead leader
 
+    @override
     async def get(self, key: bytes) -> None:
-        """See `Program.get`."""
         await self._range(pb.RangeRequest(key=key))
 
+    @override
     async def local_revision(self, key: bytes) -> int:
-        """See `Program.local_revision`."""
         pairs = await self._range(pb.RangeRequest(key=key, serializable=True))
         return pairs[0].mod_revision if pairs else 0
 
+    @override
     async def created(self, prefix: bytes) -> set[tuple[bytes, int]]:
-        """See `Program.created`."""
         pairs = await self._range(pb.RangeRequest(key=prefix, range_end=_end_of(prefix)))
         return {(pair.key, pair.create_revision) for pair in pairs}
 
+    @override
     async def has_keys(self, prefix: bytes) -> bool:
-        """See `Program.has_keys`."""
         return bool(await self._range(pb.RangeRequest(key=prefix, range_end=_end_of(prefix), limit=1)))
 
+    @override
     async def put_expiring(self, keys: list[bytes], ttl_s: int) -> None:
-        """See `Program.put_expiring`."""
         pairs = zip(keys, await asyncio.gather(*(self._grant(ttl_s) for _ in keys)), strict=True)
         puts = [{"request_put": pb.PutRequest(key=key, value=b"1", lease=lease)} for key, lease in pairs]
         batches = (puts[at : at + BATCH_PUTS_MAX] for at in range(0, len(puts), BATCH_PUTS_MAX))
         await asyncio.gather(*(self.call("KV/Txn", pb.TxnRequest(success=batch)) for batch in batches))
 
+    @override
     async def register(self, key: bytes, ttl_s: int = TTL_S) -> None:
-        """See `Program.register`."""
         self._registration_lease = await self._keep_lease(ttl_s)
         await self.call("KV/Put", pb.PutRequest(key=key, value=ADDRESS, lease=self._registration_lease))
 
+    @override
     async def unregister(self) -> None:
-        """See `Program.unregister`."""
         await self.call("Lease/LeaseRevoke", pb.LeaseRequest(ID=self._registration_lease))
 
+    @override
     def renewed_s(self) -> float:
-        """See `Program.renewed_s`."""
         return self._renewed_s[self._registration_lease]
 
+    @override
     async def watch(self, key: bytes, on_change: Callable[[int], None], is_prefix: bool = True) -> None:
-        """See `Program.watch`."""
         if not self._watches:
             self._tasks.spawn(self._keep_stream("Watch/Watch", self._follow))
         end = _end_of(key) if is_prefix else b""
@@ -123,29 +124,29 @@ class EtcdProgram:
         self._unsent.put_nowait(request)
         await watch.begun.wait()
 
+    @override
     async def mirror(self, prefix: bytes) -> None:
-        """See `Program.mirror`."""
         await self.created(prefix)
         await self.watch(prefix, lambda revision: None)
 
+    @override
     async def lock(self, name: bytes) -> None:
-        """See `Program.lock`."""
         lease = await self._keep_lease(TTL_S)
         request = pb.CampaignRequest(name=name, lease=lease)
         await self._channel.unary_unary("/v3lockpb.Lock/Lock")(request.SerializeToString())
         self._lock_lease = lease
 
+    @override
     async def unlock(self) -> None:
-        """See `Program.unlock`."""
         lease, self._lock_lease = self._lock_lease, 0
         await self.call("Lease/LeaseRevoke", pb.LeaseRequest(ID=lease))
 
+    @override
     def has_lost_lock(self) -> bool:
-        """See `Program.has_lost_lock`."""
         return bool(self._lock_lease) and boot_s() > self._renewed_s[self._lock_lease] + TTL_S
 
+    @override
     async def close(self) -> None:
-        """See `Program.close`."""
         await self._channel.close()
 
     def _connect(self) -> grpc.aio.Channel:

@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
+from typing_extensions import override
+
 import raftstate
 from bench.fleet.tasks import Tasks
 
@@ -76,7 +78,7 @@ class Program(Protocol):
         """Close the connections."""
 
 
-class RaftstateProgram:
+class RaftstateProgram(Program):
     """Implements `Program` with a client that has the default settings."""
 
     def __init__(self, target: Target, tasks: Tasks) -> None:
@@ -85,53 +87,53 @@ class RaftstateProgram:
         self._tasks = tasks
         self._lock: raftstate.AsyncLock | None = None
 
+    @override
     async def put(self, key: bytes) -> int:
-        """See `Program.put`."""
         return (await self.store.put(key, b"1")).revision
 
     put_through_failover = put
 
+    @override
     async def get(self, key: bytes) -> None:
-        """See `Program.get`."""
         await self.store.get(key)
 
+    @override
     async def local_revision(self, key: bytes) -> int:
-        """See `Program.local_revision`."""
         pair = await self.store.get(key, consistency="bounded", if_stale="wait")
         return pair.mod_revision if pair else 0
 
+    @override
     async def created(self, prefix: bytes) -> set[tuple[bytes, int]]:
-        """See `Program.created`."""
         pairs = self.store.scan(prefix=prefix, keys_only=True)
         return {(pair.key, pair.create_revision) async for pair in pairs}
 
+    @override
     async def has_keys(self, prefix: bytes) -> bool:
-        """See `Program.has_keys`."""
         return bool((await self.store.range(prefix=prefix, limit=1)).kvs)
 
+    @override
     async def put_expiring(self, keys: list[bytes], ttl_s: int) -> None:
-        """See `Program.put_expiring`."""
         leases = await asyncio.gather(*(self.store.lease(ttl_s).grant() for _ in keys))
         pairs = zip(keys, leases, strict=True)
         await asyncio.gather(*(self.store.put(key, b"1", lease=lease.id) for key, lease in pairs))
 
+    @override
     async def register(self, key: bytes, ttl_s: int = TTL_S) -> None:
-        """See `Program.register`."""
         self._registration = await self.store.register(key, ADDRESS, ttl=ttl_s).__aenter__()
 
+    @override
     async def unregister(self) -> None:
-        """See `Program.unregister`."""
         await self._registration.close()
 
+    @override
     def renewed_s(self) -> float:
-        """See `Program.renewed_s`."""
         # The public way is to ask the cluster, and that would add to the load that is measured.
         lease = self._registration._lease
         assert lease is not None
         return lease._renewed_s
 
+    @override
     async def watch(self, key: bytes, on_change: Callable[[int], None], is_prefix: bool = True) -> None:
-        """See `Program.watch`."""
         watch = await (self.store.watch(prefix=key) if is_prefix else self.store.watch(key)).__aenter__()
 
         async def follow() -> None:
@@ -140,22 +142,22 @@ class RaftstateProgram:
 
         self._tasks.spawn(follow())
 
+    @override
     async def mirror(self, prefix: bytes) -> None:
-        """See `Program.mirror`."""
         self._mirror = await self.store.mirror(prefix).__aenter__()
 
+    @override
     async def lock(self, name: bytes) -> None:
-        """See `Program.lock`."""
         self._lock = await self.store.lock(name).acquire()
 
+    @override
     async def unlock(self) -> None:
-        """See `Program.unlock`."""
         lock, self._lock = self._lock, None
         assert lock is not None
         await lock.release()
 
+    @override
     def has_lost_lock(self) -> bool:
-        """See `Program.has_lost_lock`."""
         try:
             if self._lock is not None:
                 self._lock.check()
@@ -163,6 +165,6 @@ class RaftstateProgram:
             return True
         return False
 
+    @override
     async def close(self) -> None:
-        """See `Program.close`."""
         await self.store.close()

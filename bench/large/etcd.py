@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import grpc.aio
+from typing_extensions import override
 
 from bench.etcd_members import Members, environment
 from bench.large.cluster import NODES, Cluster, channel
@@ -22,14 +23,14 @@ SNAPSHOT_EVERY_PUTS = 100_000
 
 
 def missing() -> str | None:
-    """See `System.missing`."""
+    """Return how to install etcd or etcdctl, if one is missing."""
     if shutil.which("etcdctl") is None:
         return "etcdctl is not installed (Debian: apt-get install etcd-server etcd-client)"
     return etcd.missing()
 
 
 class EtcdCluster(Cluster):
-    """See `Cluster`."""
+    """A cluster of etcd, with a process for each member."""
 
     state_file = "member/snap/db"
     errors = grpc.aio.AioRpcError
@@ -59,48 +60,50 @@ class EtcdCluster(Cluster):
             f" transactions, and a scan in {16**self._scan_digits:,} ranges"
         )
 
+    @override
     async def start_all(self) -> None:
-        """See `Cluster.start_all`."""
         for node in range(NODES):
             await self.start(node)
 
+    @override
     def stop(self) -> None:
-        """See `Cluster.stop`."""
         self._started.clear()
         self._members.close()
 
+    @override
     async def connect(self) -> None:
-        """See `Cluster.connect`."""
         await self.disconnect()
         self._channels = [channel(address) for address in self.addresses]
         self._assign_roles(self._channels.index(await etcd.agreed_leader(self._channels)))
 
+    @override
     async def disconnect(self) -> None:
-        """See `Cluster.disconnect`."""
         while self._channels:
             await self._channels.pop().close()
 
+    @override
     def pid(self, node: int) -> int | None:
-        """See `Cluster.pid`."""
         return self._members.processes[node].pid if node in self._members.processes else None
 
+    @override
     def log(self, node: int) -> str:
-        """See `Cluster.log`. Each start begins a new log."""
+        """Each start begins a new log."""
         return self._members.log(node).read_text("utf-8", errors="replace")
 
+    @override
     def kill(self, node: int) -> None:
-        """See `Cluster.kill`."""
         self._started.discard(node)
         self._members.stop(node)
 
+    @override
     async def start(self, node: int, *, is_wiped: bool = False) -> None:
-        """See `Cluster.start`."""
         self._members.log(node).write_text("")
         self._members.start(node, f"--initial-cluster-state={'existing' if is_wiped else 'new'}")
         self._started.add(node)
 
+    @override
     async def wipe(self, node: int) -> None:
-        """See `Cluster.wipe`. etcd wants the member removed, and added again."""
+        """etcd wants the member removed, and added again."""
         name, member = self.folders[node].name, (await self._status(node)).header.member_id
         self.kill(node)
         shutil.rmtree(self.folders[node])
@@ -110,16 +113,16 @@ class EtcdCluster(Cluster):
             self.leader, "member", "add", name, f"--peer-urls={self._members.peer_urls[node]}"
         )
 
+    @override
     def count_snapshots(self, node: int) -> int:
-        """See `Cluster.count_snapshots`."""
         return self.log(node).count("applied snapshot")
 
+    @override
     async def term(self) -> int:
-        """See `Cluster.term`."""
         return (await self._status(self.leader)).header.raft_term
 
+    @override
     async def put(self, pairs: Pairs) -> int:
-        """See `Cluster.put`."""
         request = rpc_pb2.TxnRequest()
         for key, value in dict(pairs).items():  # etcd refuses a transaction that has a key twice
             put = request.success.add().request_put
@@ -127,23 +130,23 @@ class EtcdCluster(Cluster):
         call = self._channels[self.leader].unary_unary("/etcdserverpb.KV/Txn")
         return rpc_pb2.TxnResponse.FromString(await call(request.SerializeToString())).header.revision
 
+    @override
     async def revision_at_follower(self, key: bytes) -> int:
-        """See `Cluster.revision_at_follower`."""
         found = await _range(self._channels[self.follower], rpc_pb2.RangeRequest(key=key, serializable=True))
         return found.kvs[0].mod_revision if found.kvs else 0
 
+    @override
     async def get_at(self, node: grpc.aio.Channel, key: bytes, timeout_s: float) -> bytes:
-        """See `Cluster.get_at`."""
         found = await _range(node, rpc_pb2.RangeRequest(key=key), timeout_s)
         return found.kvs[0].value if found.kvs else b""
 
+    @override
     async def count_at(self, node: grpc.aio.Channel, prefix: bytes) -> int:
-        """See `Cluster.count_at`."""
         request = rpc_pb2.RangeRequest(key=prefix, range_end=prefix_end(prefix), count_only=True)
         return (await _range(node, request)).count
 
+    @override
     async def scan(self) -> int:
-        """See `Cluster.scan`."""
         found = revision = 0
         for prefix in prefixes(self._scan_digits):
             request = rpc_pb2.RangeRequest(key=prefix, range_end=prefix_end(prefix), revision=revision)
@@ -153,26 +156,26 @@ class EtcdCluster(Cluster):
             found += sum(bool(pair.key) and len(pair.value) == self.data.value_bytes for pair in page.kvs)
         return found
 
+    @override
     async def compact(self, revision: int) -> None:
-        """See `Cluster.compact`."""
         await self._control(self.leader, "compact", revision)
         finished = re.compile(rf'finished scheduled compaction.*"compact-revision":{revision}\b')
         for node in range(NODES):
             while not finished.search(self.log(node)):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
 
+    @override
     async def back_up(self, target: Path) -> None:
-        """See `Cluster.back_up`."""
         await self._control(self.follower, "snapshot", "save", target)
 
+    @override
     async def restore(self, backup: Path, folder: Path) -> tuple[str, Sequence[str]]:
-        """See `Cluster.restore`."""
         restored = Members([folder], self._command)
         await self.run_command("etcdctl", "snapshot", "restore", backup, *restored.identity(0))
         return restored.addresses[0], restored.command(0)
 
+    @override
     def environment(self) -> Mapping[str, str]:
-        """See `Cluster.environment`."""
         return environment() | {"ETCDCTL_API": "3"}
 
     async def _control(self, node: int, *words: object) -> None:

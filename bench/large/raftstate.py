@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import grpc.aio
+from typing_extensions import override
 
 from bench.housekeeping import until_swept
 from bench.large.cgroups import entering
@@ -53,8 +54,8 @@ class RaftstateCluster(Cluster):
         for node in range(NODES):
             self._extend_settings(node)
 
+    @override
     async def start_all(self) -> None:
-        """See `Cluster.start_all`."""
         await asyncio.to_thread(self._cluster.start, timeout_s=TIMEOUT_S)
         self._started.update(range(NODES))
         if self._groups:  # only a restart takes a command for each node
@@ -63,13 +64,13 @@ class RaftstateCluster(Cluster):
                 self.kill(node)
             await asyncio.gather(*map(self.start, range(NODES)))
 
+    @override
     def stop(self) -> None:
-        """See `Cluster.stop`."""
         self._started.clear()
         self._cluster.stop(timeout_s=0)  # their files are deleted anyway
 
+    @override
     async def connect(self) -> None:
-        """See `Cluster.connect`."""
         await self.disconnect()
         leader = await asyncio.to_thread(self._cluster.wait_for_leader, timeout_s=TIMEOUT_S)
         self._assign_roles(self._names.index(leader))
@@ -80,25 +81,25 @@ class RaftstateCluster(Cluster):
         while any(member.learner for member in (await self._client.members()).members):  # noqa: ASYNC110
             await asyncio.sleep(0.2)
 
+    @override
     async def disconnect(self) -> None:
-        """See `Cluster.disconnect`."""
         await self._clients.aclose()
 
+    @override
     def pid(self, node: int) -> int | None:
-        """See `Cluster.pid`."""
         return self._cluster.nodes[node].pid
 
+    @override
     def log(self, node: int) -> str:
-        """See `Cluster.log`."""
         return self._cluster.nodes[node].log.read_text("utf-8", errors="replace")
 
+    @override
     def kill(self, node: int) -> None:
-        """See `Cluster.kill`."""
         self._started.discard(node)
         self._cluster.kill(self._names[node], timeout_s=TIMEOUT_S)
 
+    @override
     async def start(self, node: int, *, is_wiped: bool = False) -> None:
-        """See `Cluster.start`."""
         is_founder = is_wiped and node not in self._replaced
         command = (*self._limited(node), *SERVE_COMMAND, *(["--bootstrap"] if is_founder else []))
         await asyncio.to_thread(
@@ -106,13 +107,13 @@ class RaftstateCluster(Cluster):
         )
         self._started.add(node)
 
+    @override
     async def wipe(self, node: int) -> None:
-        """See `Cluster.wipe`."""
         self.kill(node)
         shutil.rmtree(self.folders[node] / "data")
 
+    @override
     async def replace(self, node: int) -> None:
-        """See `Cluster.replace`."""
         await self.wipe(node)
         out = self.root / "replacement"
         await self.run_command(
@@ -127,60 +128,60 @@ class RaftstateCluster(Cluster):
         file = self.folders[node] / "node.toml"
         file.write_text(self._more_settings + file.read_text())
 
+    @override
     def count_snapshots(self, node: int) -> int:
-        """See `Cluster.count_snapshots`."""
         return self.log(node).count("snapshot installed")
 
+    @override
     async def term(self) -> int:
-        """See `Cluster.term`."""
         return max(node.term for node in await self._client.status())
 
+    @override
     async def put(self, pairs: Pairs) -> int:
-        """See `Cluster.put`."""
         return max(result.revision for result in await self._client.put_many(pairs))
 
+    @override
     async def revision_at_follower(self, key: bytes) -> int:
-        """See `Cluster.revision_at_follower`."""
         pair = await self._of_follower.get(key, consistency="bounded", if_stale="wait")
         return 0 if pair is None else pair.mod_revision
 
+    @override
     async def get_at(self, node: grpc.aio.Channel, key: bytes, timeout_s: float) -> bytes:
-        """See `Cluster.get_at`."""
         request = kv_pb2.GetRequest(key=key).SerializeToString()
         answer = await node.unary_unary("/raftstate.v1.KV/Get")(request, timeout=timeout_s)
         return kv_pb2.GetResponse.FromString(answer).kv.value
 
+    @override
     async def count_at(self, node: grpc.aio.Channel, prefix: bytes) -> int:
-        """See `Cluster.count_at`."""
         request = kv_pb2.RangeRequest(key=prefix, range_end=prefix_end(prefix), count_only=True)
         answer = await node.unary_unary("/raftstate.v1.KV/Range")(request.SerializeToString())
         return kv_pb2.RangeResponse.FromString(answer).count
 
+    @override
     async def scan(self) -> int:
-        """See `Cluster.scan`."""
         found = 0
         async for pair in self._client.scan(prefix=PREFIX):
             found += len(pair.value) == self.data.value_bytes
         return found
 
+    @override
     async def compact(self, revision: int) -> None:
-        """See `Cluster.compact`."""
         await self._client.compact(revision)
         await until_swept(self._cluster, revision)
 
+    @override
     async def back_up(self, target: Path) -> None:
-        """See `Cluster.back_up`."""
         options = "--url", self._cluster.url, "--timeout", 60
         await self.run_command(*self._limited(NODES), *_CLI, "backup", target, *options)
 
+    @override
     async def restore(self, backup: Path, folder: Path) -> tuple[str, Sequence[str]]:
-        """See `Cluster.restore`."""
         limited = self._limited(NODES)
         printed = await self.run_command(*limited, *_CLI, "restore", backup, folder, "--port", 0, "--json")
         return json.loads(printed)["endpoint"], (*limited, *SERVE_COMMAND, "--data", str(folder))
 
+    @override
     def environment(self) -> Mapping[str, str]:
-        """See `Cluster.environment`."""
         return {name: value for name, value in os.environ.items() if not name.startswith("RAFTSTATE_")}
 
     def _limited(self, group: int) -> tuple[str, ...]:

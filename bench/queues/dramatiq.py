@@ -11,9 +11,11 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
+from typing_extensions import override
+
 from bench import savers
 from bench.processes import last_words, servers
-from bench.queues import Data, Function, Server
+from bench.queues import Data, Function, Queue, Server
 from bench.systems import redis as redis_system
 from chaos.errors import UnavailableError
 from raftstate.supervisor import free_ports
@@ -24,14 +26,14 @@ POLL_MS = 10
 """The longest pause of an idle worker. The default is a second."""
 
 
-class DramatiqQueue:
+class DramatiqQueue(Queue):
     """See `Queue`. dramatiq has no async calls, so callers and jobs are threads."""
 
     def __init__(self, broker: Any) -> None:
         self._broker = broker
 
+    @override
     async def add(self, jobs: Iterable[Data], callers: int) -> None:
-        """See `Queue.add`."""
         from dramatiq import Message
 
         left = iter(list(jobs))  # threads can't share a generator
@@ -43,8 +45,8 @@ class DramatiqQueue:
         with ThreadPoolExecutor(callers) as threads:
             await asyncio.gather(*(asyncio.wrap_future(threads.submit(call)) for _ in range(callers)))
 
+    @override
     async def work(self, function: Function, tasks: int) -> None:
-        """See `Queue.work`."""
         from dramatiq import Worker, actor
 
         actor(function, actor_name="job", broker=self._broker)
@@ -54,23 +56,24 @@ class DramatiqQueue:
         worker.start()
         await asyncio.Future()
 
+    @override
     async def count_done(self) -> None:
-        """See `Queue.count_done`."""
+        """Return None, because dramatiq keeps no finished jobs."""
 
+    @override
     async def is_empty(self) -> bool:
-        """See `Queue.is_empty`."""
         # A message stays in this hash until a worker acknowledges its end.
         return not self._broker.client.hlen("dramatiq:default.msgs")
 
 
 def missing() -> str | None:
-    """See `System.missing`."""
+    """Return how to install Redis or dramatiq, if one is missing."""
     return redis_system.missing() or savers.missing_module("dramatiq")
 
 
 @contextmanager
 def serve(scratch: Path) -> Iterator[Server]:
-    """See `System.serve`."""
+    """Run one fresh Redis as the broker."""
     [port] = free_ports(1)
     address = f"redis://127.0.0.1:{port}"
     with servers({"redis": redis_system.command(scratch / "redis", port, port)}, scratch):
@@ -99,7 +102,7 @@ def _release(address: str, scratch: Path) -> str:
 
 @asynccontextmanager
 async def connect(address: str, at_once: int) -> AsyncIterator[DramatiqQueue]:
-    """See `System.connect`."""
+    """Yield a queue with enough connections for `at_once` threads."""
     from dramatiq.brokers.redis import RedisBroker
     from redis import ConnectionPool, Redis
 

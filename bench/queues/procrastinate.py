@@ -8,52 +8,53 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
+from typing_extensions import override
+
 from bench import savers
-from bench.queues import Data, Function, Server, add_in_tasks
+from bench.queues import Data, Function, Queue, Server, add_in_tasks
 
 USERS_PER_CONNECTION = 4
 """Callers or jobs that share a connection. With one for each, a worker was no faster."""
 
 
-class ProcrastinateQueue:
-    """See `Queue`."""
+class ProcrastinateQueue(Queue):
+    """A queue of procrastinate, in PostgreSQL."""
 
     def __init__(self, app: Any) -> None:
         self._app = app
 
+    @override
     async def add(self, jobs: Iterable[Data], callers: int) -> None:
-        """See `Queue.add`."""
         task = self._app.configure_task("job")
         await add_in_tasks(lambda data: task.defer_async(**data), jobs, callers)
 
+    @override
     async def work(self, function: Function, tasks: int) -> None:
-        """See `Queue.work`."""
-
         @self._app.task(name="job")
         async def do(**data: Any) -> None:
             function(data)
 
         await self._app.run_worker_async(concurrency=tasks, install_signal_handlers=False)
 
+    @override
     async def count_done(self) -> int:
-        """See `Queue.count_done`."""
         query = "SELECT count(*) FROM procrastinate_jobs WHERE status = 'succeeded'"
         return int((await self._app.connector.execute_query_one_async(query))["count"])
 
+    @override
     async def is_empty(self) -> bool:
-        """See `Queue.is_empty`."""
         query = "SELECT 1 FROM procrastinate_jobs WHERE status IN ('todo', 'doing') LIMIT 1"
         return not await self._app.connector.execute_query_all_async(query)
 
 
 def missing() -> str | None:
-    """See `System.missing`."""
+    """Return how to install PostgreSQL, procrastinate or psycopg, if one is missing."""
     return savers.missing_postgres() or savers.missing_module("procrastinate", "psycopg")
 
 
 @contextmanager
 def serve(scratch: Path, *, standby: bool = False) -> Iterator[Server]:
-    """See `System.serve`, and `savers.postgres`."""
+    """Run a fresh PostgreSQL with procrastinate's schema. `standby`: also run a standby server."""
     import psycopg
     from procrastinate.schema import SchemaManager
 
@@ -71,7 +72,7 @@ def serve(scratch: Path, *, standby: bool = False) -> Iterator[Server]:
 
 @asynccontextmanager
 async def connect(address: str, at_once: int) -> AsyncIterator[ProcrastinateQueue]:
-    """See `System.connect`."""
+    """Yield a queue with a pool of connections for `at_once` callers or jobs."""
     from procrastinate import App, PsycopgConnector
     from psycopg_pool import AsyncConnectionPool
 

@@ -7,7 +7,9 @@ from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
 
-from bench.queues import Data, Function, Server, add_in_tasks
+from typing_extensions import override
+
+from bench.queues import Data, Function, Queue, Server, add_in_tasks
 from raftstate import AsyncClient, connect_async
 from raftstate.models import AsyncJob
 from raftstate.models.queue.stored.rows import JobRows, are_empty
@@ -16,24 +18,23 @@ from raftstate.supervisor import LocalCluster
 NAME = "bench"
 
 
-class RaftstateQueue:
-    """See `Queue`."""
+class RaftstateQueue(Queue):
+    """A queue of raftstate, on any engine."""
 
     def __init__(self, store: AsyncClient) -> None:
         self._queue = store.queue(NAME)
         self.is_empty = partial(are_empty, [JobRows(store, NAME)])
 
+    @override
     async def add(self, jobs: Iterable[Data], callers: int) -> None:
-        """See `Queue.add`."""
         await add_in_tasks(self._queue.add, jobs, callers)
 
+    @override
     async def count_done(self) -> int:
-        """See `Queue.count_done`."""
         return (await self._queue.stats()).done
 
+    @override
     async def work(self, function: Function, tasks: int) -> None:
-        """See `Queue.work`."""
-
         async def do(job: AsyncJob) -> None:
             function(job.data)
 
@@ -41,12 +42,12 @@ class RaftstateQueue:
 
 
 def missing() -> None:
-    """See `System.missing`."""
+    """Return None, because raftstate needs nothing else."""
 
 
 @contextmanager
 def serve(scratch: Path) -> Iterator[Server]:
-    """See `System.serve`."""
+    """Run a fresh cluster of three nodes."""
     with LocalCluster(scratch / "raftstate", nodes=3, port=0) as cluster:
         cluster.wait_for_leader()
         settings = "3 nodes, fsync on a majority before every acknowledgement, AsyncClient; keeps ended jobs"
@@ -55,7 +56,7 @@ def serve(scratch: Path) -> Iterator[Server]:
 
 @asynccontextmanager
 async def connect(address: str, at_once: int) -> AsyncIterator[RaftstateQueue]:
-    """See `System.connect`."""
+    """Yield a queue whose client has connected. One client serves any number of callers."""
     async with connect_async(address, timeout=30) as store:
         queue = RaftstateQueue(store)
         await queue.is_empty()  # the client connects at its first call

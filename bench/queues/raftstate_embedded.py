@@ -21,7 +21,7 @@ SETTINGS = (
 
 @contextmanager
 def serve(scratch: Path) -> Iterator[Server]:
-    """See `System.serve`."""
+    """Run a node in this process, with a port for the workers."""
     address = f"127.0.0.1:{free_ports(1)[0]}"
     url = f"embedded:{scratch / 'raftstate'}?listen={address}"
     with raftstate.connect(url, timeout=30) as store:

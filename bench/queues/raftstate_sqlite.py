@@ -16,6 +16,6 @@ SETTINGS = "1 file that all processes open, fsync before every acknowledgement, 
 
 @contextmanager
 def serve(scratch: Path) -> Iterator[Server]:
-    """See `System.serve`."""
+    """Yield the URL of a new SQLite file, which needs no server."""
     url = f"sqlite:///{scratch / 'state.db'}"
     yield Server(url, url, SETTINGS)

@@ -58,7 +58,7 @@ class Followed(Protocol):
 
     @property
     def pids(self) -> list[int]:
-        """See `Store.pids`."""
+        """The process ids of its servers."""
         ...
 
     @property

@@ -17,10 +17,12 @@ from pathlib import Path
 
 import grpc
 import grpc.aio
+from typing_extensions import override
 
 from bench.etcd_members import Members
 from bench.load import OVER_GRPC
 from bench.processes import last_words
+from bench.systems import SelfHealing
 from bench.systems.plain_grpc import open_channel
 from bench.systems.workloads import PREFIX, Operation, Watched, checkpoints, mixed, reading
 from chaos.errors import UnavailableError
@@ -37,7 +39,7 @@ _Call = Callable[[bytes], Awaitable[bytes]]
 
 
 def missing() -> str | None:
-    """See `System.missing`."""
+    """Return how to install etcd, if it is missing."""
     return None if shutil.which("etcd") else "etcd is not installed (Debian: apt-get install etcd-server)"
 
 
@@ -76,7 +78,7 @@ class _KVStub:
         )
 
 
-class EtcdStore:
+class EtcdStore(SelfHealing):
     """A cluster of etcd. Writes and linearizable reads use its leader, other reads a follower.
 
     `channels`: to all members, the leader's first; each with the process id of its member. `addresses`: where
@@ -103,13 +105,13 @@ class EtcdStore:
             [channel.unary_unary("/etcdserverpb.KV/Put") for channel in channels]
         )
 
+    @override
     async def put(self, key: bytes, value: bytes) -> object:
-        """See `Store.put`."""
         return await self._put(_field(1, key) + _field(2, value))
 
     @asynccontextmanager
+    @override
     async def workload(self, name: str) -> AsyncIterator[Operation]:
-        """See `Store.workload`."""
         match name:
             case "put":
                 yield self.put
@@ -161,18 +163,18 @@ class EtcdStore:
         await watched.until(_revision(await self._put(_field(1, key) + _field(2, value))))
 
     async def put_for_revision(self, key: bytes) -> int:
-        """See `Followed.put_for_revision`."""
+        """Put a key, and return the revision in the answer's header."""
         return _revision(await self._put(_field(1, key) + _field(2, b"1")))
 
     async def read_at_follower(self, key: bytes) -> tuple[int, None]:
-        """See `Followed.read_at_follower`."""
+        """Return a key's revision from a serializable read. etcd promises no age."""
         pair = dict(_fields(await self._range_there(_field(1, key) + _SERIALIZABLE))).get(2)
         revision = dict(_fields(pair))[3] if isinstance(pair, bytes) else 0
         assert isinstance(revision, int)
         return revision, None
 
     async def watch_at_follower(self, key: bytes) -> AsyncGenerator[int]:
-        """See `Followed.watch_at_follower`."""
+        """Yield 0 once the follower has confirmed a watch, and then the revision of each change."""
         call = self._watch_there()
         try:
             await call.write(_field(1, _field(1, key)))
@@ -183,12 +185,13 @@ class EtcdStore:
         finally:
             call.cancel()
 
+    @override
     async def put_anywhere(self, key: bytes, value: bytes) -> object:
         """See `SelfHealing.put_anywhere`: each put goes to the next member."""
         return await next(self._puts)(_field(1, key) + _field(2, value))
 
+    @override
     async def leader_pid(self) -> int:
-        """See `SelfHealing.leader_pid`."""
         return self._pids[await agreed_leader(list(self._pids))]
 
 

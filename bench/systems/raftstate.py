@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import grpc.aio
+from typing_extensions import override
 
 from bench import load
+from bench.systems import SelfHealing
 from bench.systems.plain_grpc import pipelined_put, unary_get, unary_put
 from bench.systems.workloads import PREFIX, Operation, Watched, checkpoints, mixed, reading
 from raftstate import AsyncClient, AsyncMirror, AsyncWatch, Put, RaftstateError, connect_async, where
@@ -20,7 +22,7 @@ from raftstate.supervisor import SERVE_COMMAND, START_TIMEOUT_S, LocalCluster
 WORKLOADS = tuple(load.WORKLOADS)
 
 
-class RaftstateStore:
+class RaftstateStore(SelfHealing):
     """A client of the cluster, and one that reads from a follower."""
 
     errors = RaftstateError
@@ -41,12 +43,12 @@ class RaftstateStore:
 
     @property
     def pids(self) -> list[int]:
-        """See `Store.pids`."""
+        """The process ids of the nodes that run."""
         return [node.pid for node in self._cluster.nodes if node.pid is not None]
 
     @asynccontextmanager
+    @override
     async def workload(self, name: str) -> AsyncIterator[Operation]:
-        """See `Store.workload`."""
         client = self._client
         match name:
             case "put":
@@ -92,23 +94,23 @@ class RaftstateStore:
             yield channel
 
     async def put_for_revision(self, key: bytes) -> int:
-        """See `Followed.put_for_revision`."""
+        """Put a key, and return the revision of that write."""
         return (await self._client.put(key, b"1")).revision
 
     async def read_at_follower(self, key: bytes) -> tuple[int, float | None]:
-        """See `Followed.read_at_follower`."""
+        """Return a key's revision from a bounded read, and the answer's greatest age in ms."""
         pair = await self._of_follower.get(key, consistency="bounded", if_stale="wait")
         return (0, None) if pair is None else (pair.mod_revision, pair.staleness_ms)
 
     async def watch_at_follower(self, key: bytes) -> AsyncGenerator[int]:
-        """See `Followed.watch_at_follower`."""
+        """Yield 0 once the follower watches a key, and then the revision of each change."""
         async with self._of_follower.watch(key) as watch:
             yield 0
             async for event in watch:
                 yield event.revision
 
+    @override
     async def leader_pid(self) -> int:
-        """See `SelfHealing.leader_pid`."""
         async with asyncio.timeout(START_TIMEOUT_S):
             while True:
                 nodes = await self._client.status()
@@ -145,7 +147,7 @@ async def writer(address: str) -> AsyncIterator[Operation]:
 
 
 def missing() -> None:
-    """See `System.missing`."""
+    """Return None, because raftstate needs nothing else."""
 
 
 @asynccontextmanager

@@ -14,6 +14,6 @@ missing = raftstate.missing
 
 
 def start(scratch: Path) -> AbstractAsyncContextManager[raftstate.RaftstateStore]:
-    """See `System.start`."""
+    """Start three nodes without their TCP streams, so that the client speaks gRPC."""
     command = ("env", "RAFTSTATE_LISTEN_STREAMS=off", *SERVE_COMMAND)
     return raftstate.start(scratch, command=command, transport="gRPC")

@@ -16,7 +16,7 @@ missing = raftstate.missing
 
 @asynccontextmanager
 async def start(scratch: Path) -> AsyncIterator[raftstate.RaftstateStore]:
-    """See `System.start`."""
+    """Start three nodes with fresh certificates."""
     certs.init(scratch / "certs")
     certs.issue("node", ["127.0.0.1"], scratch / "certs")
     async with raftstate.start(scratch, scratch / "certs" / "node") as store:

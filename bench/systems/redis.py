@@ -11,7 +11,10 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from typing_extensions import override
+
 from bench.processes import last_words, servers
+from bench.systems import Store
 from bench.systems.workloads import Operation, mixed, reading
 from chaos.errors import UnavailableError
 from raftstate.supervisor import free_ports
@@ -26,7 +29,7 @@ CONNECTIONS_MAX = 4096
 
 
 def missing() -> str | None:
-    """See `System.missing`."""
+    """Return how to install Redis or its Python client, if one is missing."""
     if shutil.which("redis-server") is None:
         return "redis is not installed (Debian: apt-get install redis-server)"
     if find_spec("redis") is None:
@@ -34,7 +37,7 @@ def missing() -> str | None:
     return None
 
 
-class RedisStore:
+class RedisStore(Store):
     """The primary, and the replica that serves reads."""
 
     settings = (
@@ -47,13 +50,13 @@ class RedisStore:
         self._primary = primary
         self._replica = replica
 
+    @override
     async def put(self, key: bytes, value: bytes) -> object:
-        """See `Store.put`."""
         return await self._put(key, value, only_if_there=False)
 
     @asynccontextmanager
+    @override
     async def workload(self, name: str) -> AsyncIterator[Operation]:
-        """See `Store.workload`."""
         match name:
             case "put":
                 yield self.put
@@ -99,7 +102,7 @@ def command(folder: Path, port: int, primary: int) -> list[str]:
 
 @asynccontextmanager
 async def start(scratch: Path) -> AsyncIterator[RedisStore]:
-    """See `System.start`."""
+    """Start three fresh servers of Redis, and stop them at the end."""
     from redis.asyncio import Redis
 
     ports = free_ports(3)

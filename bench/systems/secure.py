@@ -43,7 +43,7 @@ def make_certificates(scratch: Path) -> Path:
 
 @asynccontextmanager
 async def start_etcd(scratch: Path, program: str = "etcd") -> AsyncIterator[Secured]:
-    """See `System.start`."""
+    """Start an etcd with TLS, and add the user of the benchmark."""
     tls = make_certificates(scratch)
     async with etcd.start(scratch, program, tls) as store:
         async with open_channel(store.address, tls) as channel:

@@ -14,7 +14,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from functools import partial
 
-from bench.workflows import AT_ONCE, END, Conversation, Effect, RunJob
+from typing_extensions import override
+
+from bench.workflows import AT_ONCE, END, Conversation, Effect, RunJob, Workflows
 
 # DBOS reads these as it is imported. They could point it to its cloud, a collector or another database.
 for _name in [name for name in os.environ if name.startswith("DBOS")]:
@@ -51,20 +53,20 @@ def _converse() -> None:
         _reply(message)
 
 
-class DbosWorkflows:
-    """See `Workflows`."""
+class DbosWorkflows(Workflows):
+    """Runs the benchmark's workflows on DBOS."""
 
     def __init__(self, threads: ThreadPoolExecutor) -> None:
         self._on_thread = partial(asyncio.get_running_loop().run_in_executor, threads)
 
     @asynccontextmanager
+    @override
     async def jobs(self, steps: int) -> AsyncIterator[RunJob]:
-        """See `Workflows.jobs`."""
         yield partial(self._on_thread, _count_up, steps)
 
     @asynccontextmanager
+    @override
     async def conversation(self, effect: Effect, backlog: int) -> AsyncIterator[Conversation]:
-        """See `Workflows.conversation`."""
         _effects.append(effect)
         handle = await self._on_thread(DBOS.start_workflow, _converse)
         send = partial(self._on_thread, DBOS.send, handle.workflow_id)
@@ -75,8 +77,9 @@ class DbosWorkflows:
         await send(END)
         await self._on_thread(handle.get_result)
 
+    @override
     async def count_requests(self, run_job: RunJob) -> None:
-        """See `Workflows.count_requests`."""
+        """Return None, because the requests of DBOS aren't counted."""
 
 
 @asynccontextmanager

@@ -8,8 +8,10 @@ from contextlib import asynccontextmanager
 from itertools import count
 from unittest.mock import patch
 
+from typing_extensions import override
+
 import raftstate
-from bench.workflows import AT_ONCE, END, Conversation, Effect, RunJob
+from bench.workflows import AT_ONCE, END, Conversation, Effect, RunJob, Workflows
 from raftstate import AsyncClient, AsyncJobContext
 
 MESSAGE = raftstate.Topic("message", int)
@@ -20,16 +22,15 @@ async def _add_one(number: int) -> int:
     return number + 1
 
 
-class RaftstateWorkflows:
-    """See `Workflows`."""
+class RaftstateWorkflows(Workflows):
+    """Runs the benchmark's workflows on raftstate."""
 
     def __init__(self, store: AsyncClient) -> None:
         self._store = store
 
     @asynccontextmanager
+    @override
     async def jobs(self, steps: int) -> AsyncIterator[RunJob]:
-        """See `Workflows.jobs`."""
-
         @raftstate.job(name=f"steps-{steps}")
         async def count_up(job: AsyncJobContext, number: int) -> int:
             for step in range(steps):
@@ -44,9 +45,8 @@ class RaftstateWorkflows:
             yield run_job
 
     @asynccontextmanager
+    @override
     async def conversation(self, effect: Effect, backlog: int) -> AsyncIterator[Conversation]:
-        """See `Workflows.conversation`."""
-
         async def reply(message: int) -> int:
             effect(message)
             return message
@@ -73,8 +73,8 @@ class RaftstateWorkflows:
             await added.send(MESSAGE, END)
             await added.result()
 
+    @override
     async def count_requests(self, run_job: RunJob) -> int:
-        """See `Workflows.count_requests`."""
         with (
             patch.object(AsyncClient, "_read", autospec=True, side_effect=AsyncClient._read) as reads,
             patch.object(AsyncClient, "_execute", autospec=True, side_effect=AsyncClient._execute) as writes,

@@ -16,13 +16,14 @@ from functools import partial
 from typing import Literal
 
 import msgspec
+from typing_extensions import override
 
 from chaos.history import Operation, Recorder
 from chaos.live.clients import KEY_PREFIX, PINNED_TIMEOUT_S, TIMEOUT_S, ended_ns, written_value
 from raftstate.client import AsyncClient
 from raftstate.client.connection.connections import to_nodes
 from raftstate.client.connection.errors import RpcFailure, StatusCode
-from raftstate.client.connection.transport import LazyStream, Method, Request, Response, Stream
+from raftstate.client.connection.transport import LazyStream, Method, Request, Response, Stream, Transport
 from raftstate.client.watch.mirror import AsyncMirror
 from raftstate.errors import RaftstateError
 
@@ -63,13 +64,14 @@ def as_of_ns(read: Operation) -> int:
     return read.invoke_ns - read.bound_ns
 
 
-class OneNode:
+class OneNode(Transport):
     """A `Transport` on which all addresses but one are unreachable."""
 
     def __init__(self, endpoint: str) -> None:
         self._endpoint = endpoint
         self._transport = to_nodes()
 
+    @override
     async def unary(
         self,
         address: str,
@@ -78,21 +80,19 @@ class OneNode:
         timeout_s: float,
         silent_s: float | None = None,
     ) -> Response:
-        """See `Transport.unary`."""
         self._require_own(address)
         return await self._transport.unary(address, method, request, timeout_s, silent_s)
 
+    @override
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
-        """See `Transport.stream`."""
-
         async def open_stream() -> Stream[Request, Response]:
             self._require_own(address)
             return self._transport.stream(address, method)
 
         return LazyStream(open_stream)
 
+    @override
     async def close(self) -> None:
-        """See `Transport.close`."""
         await self._transport.close()
 
     def _require_own(self, address: str) -> None:

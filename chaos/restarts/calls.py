@@ -14,6 +14,7 @@ from contextlib import closing, contextmanager
 from typing import Any, Protocol
 
 import grpc
+from typing_extensions import override
 
 import raftstate
 from chaos.live.clients import TRAILER
@@ -96,14 +97,14 @@ def translating() -> Iterator[None]:
         raise CallError(outcome, UNAVAILABLE, type(error).__name__) from error
 
 
-class Library:
+class Library(Writer):
     """The Python client, which knows all nodes."""
 
     def __init__(self, store: raftstate.Client) -> None:
         self._store = store
 
+    @override
     def put(self, key: str, value: int) -> None:
-        """See `Writer`."""
         with translating():
             self._store.put(key, b"%d" % value)
 
@@ -114,14 +115,14 @@ class Library:
         return None if pair is None else int(pair.value)
 
 
-class Plain:
+class Plain(Writer):
     """Our unary calls."""
 
     def __init__(self, channel: grpc.Channel) -> None:
         self._stub = kv_pb2_grpc.KVStub(channel)  # type: ignore[no-untyped-call]
 
+    @override
     def put(self, key: str, value: int) -> None:
-        """See `Writer`."""
         with translating():
             self._stub.Put(kv_pb2.PutRequest(key=key.encode(), value=b"%d" % value), timeout=TIMEOUT_S)
 
@@ -132,7 +133,7 @@ class Plain:
         return int(found.kv.value) if found.HasField("kv") else None
 
 
-class Etcd:
+class Etcd(Writer):
     """etcd's calls over gRPC."""
 
     def __init__(self, channel: grpc.Channel) -> None:
@@ -141,8 +142,8 @@ class Etcd:
             "/etcdserverpb.KV/Range", etcd.RangeRequest.SerializeToString, etcd.RangeResponse.FromString
         )
 
+    @override
     def put(self, key: str, value: int) -> None:
-        """See `Writer`."""
         with translating():
             self._put(etcd.PutRequest(key=key.encode(), value=b"%d" % value), timeout=TIMEOUT_S)
 
@@ -153,14 +154,14 @@ class Etcd:
         return int(found.kvs[0].value) if found.kvs else None
 
 
-class Gateway:
+class Gateway(Writer):
     """etcd's calls as JSON, on one connection at a time. Only one thread may use it."""
 
     def __init__(self, endpoint: str) -> None:
         self._connection = http.client.HTTPConnection(endpoint, timeout=TIMEOUT_S)
 
+    @override
     def put(self, key: str, value: int) -> None:
-        """See `Writer`."""
         list(self.post("/v3/kv/put", {"key": to_base64(key), "value": to_base64(value)}))
 
     def get(self, key: str) -> int | None:

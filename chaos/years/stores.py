@@ -15,6 +15,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from typing_extensions import override
+
 import raftstate
 from chaos import postgres_server
 from chaos.years import probe
@@ -139,8 +141,8 @@ class _Database(Store):
         rows["log"] -= rows.pop("keys")  # the keys have figures of their own; each has its newest change
         return {f"rows in {table}": count for table, count in rows.items()}
 
+    @override
     def has_swept(self, revision: int) -> bool:
-        """See `Store`."""
         return self.query(f"select swept from {self.schema}meta")[0][0] >= revision
 
 
@@ -153,11 +155,12 @@ class Sqlite(_Database):
         self._create()
         self.query(f"update meta set retention_s = {RETENTION_S}")
 
+    @override
     def query(self, statement: str) -> list[tuple[Any, ...]]:
-        """See `_Database`."""
         with closing(sqlite3.connect(self.folder / "store.db", timeout=TIMEOUT_S)) as db, db:
             return db.execute(statement).fetchall()
 
+    @override
     def figures(self) -> dict[str, int]:
         """Return the rows of each table, and the size of each file."""
         tables = [name for (name,) in self.query("select name from sqlite_master where type = 'table'")]
@@ -180,19 +183,20 @@ class Postgres(_Database):
         self.query(f"update raftstate.meta set retention = '{RETENTION_S} s' returning 1")
 
     @staticmethod
+    @override
     def obstacle() -> str:
-        """See `Store`."""
         if find_spec("psycopg") is None:
             return "psycopg is not installed; run `make setup PART=all`"
         return "" if postgres_server.find_programs() else "PostgreSQL is not installed"
 
+    @override
     def query(self, statement: str) -> list[tuple[Any, ...]]:
-        """See `_Database`."""
         import psycopg
 
         with psycopg.connect(self.url, autocommit=True) as connection:
             return connection.execute(statement.encode()).fetchall()
 
+    @override
     def figures(self) -> dict[str, int]:
         """Return the rows and the size of each table, and the server's connections."""
         sizes = dict(
@@ -205,6 +209,7 @@ class Postgres(_Database):
         named = {f"bytes in {table}": size for table, size in sizes.items()}
         return self._rows(list(sizes)) | named | {"connections": connections}
 
+    @override
     def age_sessions(self) -> None:
         """Make the sessions that are not in use look ten minutes older."""
         self.query(

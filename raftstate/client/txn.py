@@ -59,7 +59,6 @@ class TxnCommand:
             )
 
     def _fill(self, command: pipeline_pb2.Command) -> None:
-        """See `Operation._fill`."""
         txn = command.txn
         txn.SetInParent()  # marks the command as a transaction, even if it is empty
         add_compare = txn.compares.add
@@ -72,11 +71,9 @@ class TxnCommand:
             operation._fill(txn.failure.add())
 
     def _done(self, revision: int) -> TxnResult:
-        """See `Operation._done`."""
         raise IndefiniteError("the node answered a transaction without its result")
 
     def _result(self, answer: pipeline_pb2.Answer) -> TxnResult:
-        """See `Operation._result`."""
         txn = answer.txn
         revision = answer.revision
         succeeded = txn.succeeded

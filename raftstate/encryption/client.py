@@ -10,6 +10,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from datetime import timedelta
 from typing import Any, TypeVar
 
+from typing_extensions import override
+
 from raftstate.client.api.kv import PORTION, KvCalls
 from raftstate.client.async_client import AsyncClient
 from raftstate.client.connection.connections import Connections, to_nodes
@@ -90,12 +92,14 @@ class EncryptingClient(AsyncClient):
         super().__init__(endpoints, timeout=timeout, cluster_id=cluster_id, transport=transport)
         self.encryption = Keys(_Raw(self), keyring)
 
+    @override
     def _reset_after_loss(self, error: WrongClusterError) -> None:
         super()._reset_after_loss(error)
         self.encryption.distrust()
 
     # ---- on the way out
 
+    @override
     def _put(self, put: Put, timeout: Timeout) -> Awaitable[PutResult]:
         cache = self.encryption.trusted()
         if cache is not None and not put.prev_kv and cache.root.phase != "announced":
@@ -110,6 +114,7 @@ class EncryptingClient(AsyncClient):
                 return self._execute(writing.seal(put, key), timeout)
         return self._write(put, timeout)
 
+    @override
     async def _put_all(self, puts: Sequence[Put], timeout: Timeout) -> list[PutResult]:
         cache = await self.encryption.fresh(timeout)
         if cache.root.phase != "announced" and any(map(keeping.keeps_owner, puts)):
@@ -121,6 +126,7 @@ class EncryptingClient(AsyncClient):
                 await asyncio.sleep(0)
         return await self._execute_all(sealed, timeout)
 
+    @override
     async def _write(self, operation: Operation[T], timeout: Timeout) -> Any:
         keys = self.encryption
         if isinstance(operation, TxnCommand):
@@ -133,11 +139,13 @@ class EncryptingClient(AsyncClient):
             return await keeping.put(keys, cache, operation, timeout)
         return await writing.write(keys, operation, timeout)
 
+    @override
     async def _as_sent(self, command: TxnCommand, timeout: Timeout) -> TxnCommand:
         return await keeping.as_sent(self.encryption, command, timeout)
 
     # ---- on the way in
 
+    @override
     async def _opened(self, key: bytes, pair: KeyValue | None, timeout: Timeout) -> KeyValue | None:
         check_rows((pair,), key)
         cache = await self.encryption.for_rows(() if pair is None else (pair,), timeout)
@@ -147,16 +155,19 @@ class EncryptingClient(AsyncClient):
         opened = cache.open(pair)
         return None if opened is None else answered_by(pair.node_id, opened)
 
+    @override
     async def _page(
         self, request: kv_pb2.RangeRequest, timeout: Timeout, if_stale: IfStale = "forward"
     ) -> tuple[RangeResult, common_pb2.ResponseHeader]:
         return await reading.read_page(self.encryption, request, timeout, if_stale)
 
+    @override
     async def _pages(
         self, requests: Sequence[kv_pb2.RangeRequest], timeout: Timeout
     ) -> list[tuple[RangeResult, common_pb2.ResponseHeader]]:
         return await reading.read_pages(self.encryption, requests, timeout)
 
+    @override
     def _watch(self, request: watch_pb2.WatchCreate) -> AsyncWatch:
         return OpeningWatch(
             lambda: self._connected().watcher,
@@ -168,6 +179,7 @@ class EncryptingClient(AsyncClient):
 
     # ---- forgetting
 
+    @override
     async def forget(
         self,
         owner: str,
@@ -177,7 +189,6 @@ class EncryptingClient(AsyncClient):
         copies_expire: bool = False,
         timeout: Timeout = None,
     ) -> ForgetResult:
-        """See `AsyncClient.forget`."""
         if plain and await self.encryption.phase(timeout) == "announced":
             return await super().forget(owner, plain=plain, timeout=timeout)
         limits.check_flag(copies_expire, "copies_expire")
@@ -198,8 +209,8 @@ class EncryptingClient(AsyncClient):
         with WholeCall():
             return await forgetting.forget(self.encryption, str(checked_owner(owner)), sweep, timeout)
 
+    @override
     async def upkeep(self, *, timeout: Timeout = None) -> dict[str, int]:
-        """See `AsyncClient.upkeep`."""
         with WholeCall():
             swept = await forgetting.sweep(self.encryption, timeout)
             return await super().upkeep(timeout=timeout) | {"rows of forgotten owners": swept}

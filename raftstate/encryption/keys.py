@@ -21,6 +21,7 @@ from weakref import WeakValueDictionary
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from typing_extensions import override
 
 from raftstate.client.api.kv import KvCalls
 from raftstate.client.watch.checks import now_ns
@@ -43,7 +44,7 @@ from raftstate.errors import (
     NeededKeyMissingError,
     PermissionDeniedError,
 )
-from raftstate.models.base.store import HASHED_OWNER_BYTES
+from raftstate.models.base.store import HASHED_OWNER_BYTES, Encryption
 from raftstate.protocol import backup_note
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
@@ -142,7 +143,7 @@ def is_unsealed(key: bytes) -> bool:
     return START <= key < END or key.startswith(backup_note.PREFIX)
 
 
-class Keys:
+class Keys(Encryption):
     """The keys of one client. Implements `base.store.Encryption`.
 
     Args:
@@ -421,12 +422,12 @@ class Keys:
 
     # ---- for the models
 
+    @override
     async def phase(self, timeout: Timeout) -> Phase:
-        """See `Encryption.phase`."""
         return (self.trusted() or await self.fresh(timeout)).root.phase
 
+    @override
     async def owner(self, name: str | None, timeout: Timeout, *, returns: bool = True) -> Owner:
-        """See `Encryption.owner`."""
         cache = self.trusted() or await self.fresh(timeout)
         if not name:
             return cache.store_key.owner
@@ -437,13 +438,13 @@ class Keys:
                 raise forgotten_error(name)
         return (await self.key_of(cache, name, timeout)).owner
 
+    @override
     async def hash_key(self, owner: str | None, timeout: Timeout) -> bytes:
-        """See `Encryption.hash_key`."""
         key = await self.key_of(await self.fresh(timeout), owner, timeout)
         return derive_key(key.secrets[0], b"hashes")
 
+    @override
     def hashed(self, owner: str) -> bytes | None:
-        """See `Encryption.hashed`."""
         assert self.cache is not None
         root = self.cache.root
         if root.phase == "announced":
@@ -451,8 +452,8 @@ class Keys:
         return derive_key(root.hash_secret, b"list of " + owner.encode())[:HASHED_OWNER_BYTES]
 
     @property
+    @override
     def has_forgotten(self) -> bool:
-        """See `Encryption.has_forgotten`."""
         cache = self.cache
         return cache is not None and (cache.root.forgets > 0 or None in cache.by_id.values())
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 
+from typing_extensions import override
+
 from raftstate.client.watch.inbox import WatchEvent
 from raftstate.client.watch.stream import Watcher
 from raftstate.client.watch.watch import AsyncWatch
@@ -37,8 +39,9 @@ class OpeningWatch(AsyncWatch):
         self._prepared: KeyCache | None = None
         """For the next `_take`. So a watch goes on even if keys take longer to read than they are trusted."""
 
+    @override
     def _take(self) -> WatchEvent | None:
-        """See `AsyncWatch._take`. It also returns None if the next event's key must be read first."""
+        """It also returns None if the next event's key must be read first."""
         prepared, self._prepared = self._prepared, None
         events = self._inbox.events
         while True:
@@ -61,15 +64,15 @@ class OpeningWatch(AsyncWatch):
             if opened is not None:
                 return opened
 
+    @override
     async def _arrival(
         self, timeout: float | timedelta | None, waited_s: float = 0.0, confirms: bool = True
     ) -> None:
-        """See `AsyncWatch._arrival`."""
         await super()._arrival(timeout, waited_s, confirms)
         await self._prepare(waits_for_leader=timeout is None)
 
+    @override
     async def _news(self, cache: int) -> list[WatchEvent]:
-        """See `AsyncWatch._news`."""
         while not (events := await super()._news(cache)) and self._inbox.events:
             await self._prepare(waits_for_leader=True)
         return events

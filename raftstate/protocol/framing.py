@@ -32,6 +32,7 @@ from enum import IntEnum
 from typing import cast
 
 import msgspec
+from typing_extensions import override
 
 from raftstate._util.address import join_socket_address
 from raftstate._util.inherited import leave_to_parent
@@ -245,16 +246,16 @@ class Frames(asyncio.Protocol):
 
     # ---- for asyncio
 
+    @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """See `asyncio.Protocol`."""
         self._transport = cast(asyncio.Transport, transport)
         connection = transport.get_extra_info("socket")
         leave_to_parent(connection)
         if connection.family in (socket.AF_INET, socket.AF_INET6):
             _enable_keepalive(connection)
 
+    @override
     def data_received(self, data: bytes) -> None:
-        """See `asyncio.Protocol`."""
         if self._is_ignored:
             return
         if self.on_received is not None:
@@ -294,20 +295,20 @@ class Frames(asyncio.Protocol):
             self._stop_reading()
         self._wake()
 
+    @override
     def connection_lost(self, error: Exception | None) -> None:
-        """See `asyncio.Protocol`."""
         if not self.closed.done():
             self.closed.set_result(None)
         self._received = bytearray()  # the rest of that frame won't come
         self._wake()
         self.resume_writing()
 
+    @override
     def pause_writing(self) -> None:
-        """See `asyncio.Protocol`."""
         self._writable = self._loop.create_future()
 
+    @override
     def resume_writing(self) -> None:
-        """See `asyncio.Protocol`."""
         writable, self._writable = self._writable, None
         if writable is not None and not writable.done():
             writable.set_result(None)

@@ -56,7 +56,6 @@ class _Command:
     weight: ClassVar[int] = 1
 
     def _done(self: Operation[T], revision: int) -> T:
-        """See `Operation._done`."""
         return self._result(pipeline_pb2.Answer(revision=revision))
 
 
@@ -112,7 +111,6 @@ class Put:
         self.size_bytes = len(key) + len(value) + len(needs) + _COMMAND_BYTES
 
     def _fill(self, command: pipeline_pb2.Command | txn_pb2.RequestOp) -> None:
-        """See `Operation._fill`."""
         put = command.put
         put.key = self.key
         put.value = self.value
@@ -124,10 +122,9 @@ class Put:
             put.needs = self.needs
 
     _done = staticmethod(PutResult)
-    """See `Operation._done`."""
+    """A bare revision is the whole result. The class itself saves a call for each put."""
 
     def _result(self, answer: pipeline_pb2.Answer) -> PutResult:
-        """See `Operation._result`."""
         return PutResult(answer.revision, key_value(answer.prev_kvs[0]) if answer.prev_kvs else None)
 
     def _response(self, response: txn_pb2.ResponseOp, revision: int) -> PutResult:
@@ -168,7 +165,6 @@ class Delete(_Command):
         self.size_bytes = len(self.key) + len(self.range_end) + _COMMAND_BYTES
 
     def _fill(self, command: pipeline_pb2.Command | txn_pb2.RequestOp) -> None:
-        """See `Operation._fill`."""
         delete = command.delete
         delete.key = self.key
         if self.range_end:
@@ -177,7 +173,6 @@ class Delete(_Command):
             delete.prev_kv = True
 
     def _result(self, answer: pipeline_pb2.Answer) -> DeleteResult:
-        """See `Operation._result`."""
         return DeleteResult(answer.revision, answer.deleted, tuple(map(key_value, answer.prev_kvs)))
 
     def _response(self, response: txn_pb2.ResponseOp, revision: int) -> DeleteResult:
@@ -281,11 +276,10 @@ class Compact(_Command):
     size_bytes: ClassVar[int] = _COMMAND_BYTES
 
     def _fill(self, command: pipeline_pb2.Command) -> None:
-        """See `Operation._fill`."""
         command.compact.revision = self.revision
 
     def _result(self, answer: pipeline_pb2.Answer) -> None:
-        """See `Operation._result`."""
+        """Return nothing: an answer without an error says all."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,11 +291,10 @@ class RaiseRevision(_Command):
     size_bytes: ClassVar[int] = _COMMAND_BYTES
 
     def _fill(self, command: pipeline_pb2.Command) -> None:
-        """See `Operation._fill`."""
         command.raise_revision.revision = self.revision
 
     def _result(self, answer: pipeline_pb2.Answer) -> None:
-        """See `Operation._result`."""
+        """Return nothing: an answer without an error says all."""
 
 
 class Erased(NamedTuple):
@@ -328,12 +321,10 @@ class Erase(_Command):
         self.size_bytes = len(self.key) + _COMMAND_BYTES
 
     def _fill(self, command: pipeline_pb2.Command) -> None:
-        """See `Operation._fill`."""
         command.erase.key = self.key
         command.erase.keep_other_history = self.keep_other_history
 
     def _result(self, answer: pipeline_pb2.Answer) -> Erased:
-        """See `Operation._result`."""
         return Erased(answer.revision, bool(answer.deleted))
 
 
@@ -352,7 +343,6 @@ class _Lease(_Command):
     size_bytes: ClassVar[int] = _COMMAND_BYTES
 
     def _result(self, answer: pipeline_pb2.Answer) -> Granted:
-        """See `Operation._result`."""
         if not answer.HasField("lease"):
             raise IndefiniteError("the node answered a grant or renewal of a lease without the lease's id")
         return Granted(answer.lease.id, answer.lease.ttl_ms)
@@ -366,7 +356,6 @@ class GrantLease(_Lease):
     ttl_ms: int
 
     def _fill(self, command: pipeline_pb2.Command) -> None:
-        """See `Operation._fill`."""
         command.lease_grant.id = self.id
         command.lease_grant.ttl_ms = self.ttl_ms
 
@@ -381,7 +370,6 @@ class RenewLease(_Lease):
     """Whether the client may send copies if the answer is late."""
 
     def _fill(self, command: pipeline_pb2.Command) -> None:
-        """See `Operation._fill`."""
         command.lease_renew.id = self.id
 
 
@@ -394,9 +382,7 @@ class RevokeLease(_Command):
     size_bytes: ClassVar[int] = _COMMAND_BYTES
 
     def _fill(self, command: pipeline_pb2.Command) -> None:
-        """See `Operation._fill`."""
         command.lease_revoke.id = self.id
 
     def _result(self, answer: pipeline_pb2.Answer) -> int:
-        """See `Operation._result`."""
         return answer.deleted

@@ -9,6 +9,8 @@ from collections.abc import Iterable
 from contextvars import ContextVar
 from typing import Self
 
+from typing_extensions import override
+
 from raftstate.errors import ConfigError, InvalidArgumentError
 from raftstate.protocol import limits
 from raftstate.protocol.types import KeyValue
@@ -52,8 +54,8 @@ class OwnedKeyValue(KeyValue, frozen=True):
     sealed_for: str = ""
 
     @property
+    @override
     def owner(self) -> str | None:
-        """See `KeyValue.owner`."""
         return self.sealed_for or None
 
 

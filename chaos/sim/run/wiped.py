@@ -121,7 +121,7 @@ class ToWiped:
         self._node = node
 
     def send(self, to: int, body: PeerBody) -> bool:
-        """See `Network.send`."""
+        """Hand a `ReplaceReply` to a wiped node. Return False for all other messages and receivers."""
         wiped = self._node.cluster.wiped.get(to)
         if wiped is None or not isinstance(body, ReplaceReply):
             return False

@@ -13,9 +13,10 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Generic, cast
 
 from google.protobuf.message import Message
+from typing_extensions import override
 
 from raftstate.client.connection.errors import RpcFailure, StatusCode
-from raftstate.client.connection.transport import Method, Request, Response, Stream
+from raftstate.client.connection.transport import Method, Request, Response, Stream, Transport
 from raftstate.server.rpc.access import Caller, Gate
 from raftstate.server.rpc.methods import StreamMethod, UnaryMethod, call, serve
 from raftstate.server.rpc.refusals import RefusedError, status_text
@@ -33,7 +34,7 @@ ANSWER_PART = 0.9
 """Share of a call's timeout after which the node answers, so that the answer arrives before the deadline."""
 
 
-class SimWire:
+class SimWire(Transport):
     """Implements `client.transport.Transport`. `random`: the random numbers of its client."""
 
     def __init__(self, sim: Simulation, random: random.Random) -> None:
@@ -53,6 +54,7 @@ class SimWire:
         finally:
             self._packet_ns = None
 
+    @override
     async def unary(
         self,
         address: str,
@@ -61,7 +63,6 @@ class SimWire:
         timeout_s: float,
         silent_s: float | None = None,
     ) -> Response:
-        """See `client.transport.Transport.unary`."""
         timeout_s = min(timeout_s, silent_s or timeout_s)
         one = _Call(self, address)
         raw = cast(Message, request).SerializeToString()
@@ -90,8 +91,8 @@ class SimWire:
         finally:
             one.end()
 
+    @override
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
-        """See `client.transport.Transport.stream`."""
         stream = _ClientStream(self, address, method.name)
         self._streams = [each for each in self._streams if not each.is_over]
         self._streams.append(stream.call)
@@ -103,8 +104,9 @@ class SimWire:
             if not each.is_over:
                 each.reset("reset")
 
+    @override
     async def close(self) -> None:
-        """See `client.transport.Transport.close`. Calls end with their callers here."""
+        """Calls end with their callers here."""
 
     # -- for the calls
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import msgspec
+from typing_extensions import override
 
 from raftstate.errors import InvariantError, RaftstateError
 from raftstate.server.raft.errors import Compacted, Unavailable
-from raftstate.server.raft.storage import limit_entries
+from raftstate.server.raft.storage import Storage, limit_entries
 from raftstate.server.raft.types import ConfState, Entry, HardState, Snapshot, SnapshotMetadata
 
 
@@ -16,7 +17,7 @@ class SnapshotOutOfDate(RaftstateError):  # noqa: N818 - named like the errors o
     """A snapshot is not newer than the one that the storage holds."""
 
 
-class MemoryStorage:
+class MemoryStorage(Storage):
     """A `Storage` in a list, with the writes that handling a `Ready` needs."""
 
     def __init__(self) -> None:
@@ -25,12 +26,13 @@ class MemoryStorage:
         # The first element is the boundary. Only its index and term are valid.
         self._log = [Entry(index=0, term=0)]
 
+    @override
     def initial_state(self) -> tuple[HardState, ConfState]:
         """The saved hard state and the configuration of the newest snapshot."""
         return self._hard_state, self._snapshot.metadata.conf_state
 
+    @override
     def entries(self, lo: int, hi: int, max_bytes: int) -> list[Entry]:
-        """See `Storage.entries`."""
         boundary = self._log[0].index
         if lo <= boundary:
             raise Compacted(f"entry {lo} is compacted; the first index is {boundary + 1}")
@@ -38,8 +40,8 @@ class MemoryStorage:
             raise Unavailable(f"entry {hi - 1} is not in the log; the last index is {self.last_index()}")
         return limit_entries(self._log[lo - boundary : hi - boundary], max_bytes)
 
+    @override
     def term(self, index: int) -> int:
-        """See `Storage.term`."""
         offset = index - self._log[0].index
         if offset < 0:
             raise Compacted(f"the term of entry {index} is compacted; the boundary is {self._log[0].index}")
@@ -47,14 +49,15 @@ class MemoryStorage:
             raise Unavailable(f"entry {index} is not in the log; the last index is {self.last_index()}")
         return self._log[offset].term
 
+    @override
     def first_index(self) -> int:
-        """See `Storage.first_index`."""
         return self._log[0].index + 1
 
+    @override
     def last_index(self) -> int:
-        """See `Storage.last_index`."""
         return self._log[0].index + len(self._log) - 1
 
+    @override
     def snapshot(self) -> Snapshot:
         """The newest snapshot; an empty one (index 0) if there never was one."""
         return self._snapshot

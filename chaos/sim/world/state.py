@@ -59,7 +59,7 @@ class SimState:
         return self._node.cluster.time.now_ns < self._cold_until_ns or bool(self._node.page_throttle.delay_s)
 
     def spend_apply_time(self) -> None:
-        """See `SimCluster.apply_time`."""
+        """Advance the simulated clock by the time of one transaction."""
         cluster = self._node.cluster
         if cluster.apply_time is not None:
             cluster.time.now_ns += cluster.apply_time.took_ns

@@ -94,7 +94,7 @@ class NodeCalls(BaseClient):
         return Survey(connections.tracker, connections.transport, min(self._timeout_s(timeout), STATUS_S_MAX))
 
     async def _direct(self, node: NodeStatus, what: str, timeout: Timeout = None) -> NodeStatus:
-        """See `Survey.direct`."""
+        """Return a node's status with an endpoint that leads only to that node."""
         return await self._survey(timeout).direct(node, what)
 
     async def transfer_leader(self, target: int | str | None = None, *, timeout: Timeout = None) -> int:

@@ -12,6 +12,7 @@ from typing import Any, Generic, Protocol
 
 import grpc
 import grpc.aio
+from typing_extensions import override
 
 from raftstate._util.tasks import Tasks
 from raftstate._util.tls import Certificates, Loaded
@@ -19,7 +20,16 @@ from raftstate.client.connection.errors import RpcFailure, StatusCode, TlsFailur
 from raftstate.client.connection.grpc_failures import failure_of, fault_at, may_be_tls
 from raftstate.client.connection.names import Names
 from raftstate.client.connection.token import NO_TOKEN, Token
-from raftstate.client.connection.transport import Metadata, Method, Request, Response, Stream
+from raftstate.client.connection.transport import (
+    Metadata,
+    Method,
+    Reconnecting,
+    Remembering,
+    Request,
+    Response,
+    Stream,
+    Transport,
+)
 from raftstate.client.runtime import fork
 from raftstate.client.runtime.grpc_loops import forget_closed_loops
 from raftstate.errors import ClosedError
@@ -75,7 +85,7 @@ class _Timeout(float):
         return (now if abs(now - real) < 1 else real) + float(self)
 
 
-class Channels:
+class Channels(Transport, Reconnecting, Remembering):
     """Implements `transport.Transport`. Channels are created on first use and kept.
 
     `certificates`: for TLS; None: plain connections. `token`: sent with each call.
@@ -123,13 +133,13 @@ class Channels:
             self._closing.start(self._channels.pop(address).close())
             self.on_move(address)
 
+    @override
     def reconnect(self, address: str) -> None:
-        """See `transport.Reconnecting.reconnect`."""
         if address in self._channels:
             self._retire(address, self._channels[address])
 
+    @override
     def drop_address(self, address: str) -> None:
-        """See `transport.Remembering.drop_address`."""
         self.reconnect(address)
         self._no_tls_fault_until.pop(address, None)
         self._names.drop(address)
@@ -154,6 +164,7 @@ class Channels:
             self._retired.remove(channel)
             self._closing.start(channel.close())
 
+    @override
     async def unary(
         self,
         address: str,
@@ -162,7 +173,6 @@ class Channels:
         timeout_s: float,
         silent_s: float | None = None,
     ) -> Response:
-        """See `transport.Transport.unary`."""
         # A unary call gives no sign of life before its response.
         timeout_s = timeout_s if silent_s is None else silent_s
         # Clients ask for a node's status whenever it is silent.
@@ -194,8 +204,8 @@ class Channels:
             self._no_tls_fault_until[address] = loop.time() + TLS_CHECK_S
         return fault
 
+    @override
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
-        """See `transport.Transport.stream`."""
         channel = self._channel(address)
         stream = channel.stream(method, self._metadata(address, method))
         self._open_calls[channel] += 1
@@ -205,6 +215,7 @@ class Channels:
         token = self._token.read()
         return (("authorization", f"Bearer {token}"),) if token else ()
 
+    @override
     async def close(self) -> None:
         """Close every channel for good. Their open calls end."""
         self._closed = True

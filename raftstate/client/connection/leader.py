@@ -17,6 +17,8 @@ import math
 import random
 from collections.abc import Callable, Iterable
 
+from typing_extensions import override
+
 from raftstate._util.logs import get_logger
 from raftstate._util.tasks import mark_error_seen
 from raftstate.client.connection.backoff import OUTAGE_PART, SLOW_S_MAX, backoff_s, jitter
@@ -103,8 +105,8 @@ class LeaderTracker(KnownNodes):
         if choice.note_call(now) and not self._is_closed.is_set():
             self._begin_round()
 
+    @override
     def ask_other_members(self) -> None:
-        """See `KnownNodes`."""
         is_open = self._is_discovered and not self._is_closed.is_set()
         if is_open and not self._reached.issuperset(self._learned):
             self._begin_round()
@@ -213,6 +215,7 @@ class LeaderTracker(KnownNodes):
         """Return a node's status; None: it has given none within this time. The call stays open."""
         return await self._calls.status(address, wait_s)
 
+    @override
     async def close(self) -> None:
         """Wait for the current round. Closing the transport ends it."""
         self._is_closed.set()

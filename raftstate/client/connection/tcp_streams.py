@@ -15,6 +15,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Generic, NamedTuple
 
+from typing_extensions import override
+
 from raftstate._util.address import split_address
 from raftstate._util.tasks import Tasks
 from raftstate._util.tls import Certificates
@@ -26,6 +28,8 @@ from raftstate.client.connection.token import NO_TOKEN, Token
 from raftstate.client.connection.transport import (
     LazyStream,
     Method,
+    Reconnecting,
+    Remembering,
     Request,
     Response,
     Stream,
@@ -65,7 +69,7 @@ class _StreamPort(NamedTuple):
     token: int
 
 
-class TcpStreams:
+class TcpStreams(Transport, Reconnecting, Remembering):
     """Implements `transport.Transport` on top of another one.
 
     `certificates`: for TLS; None: plain connections. `token`: sent when a stream opens.
@@ -98,6 +102,7 @@ class TcpStreams:
         self._connections: weakref.WeakKeyDictionary[Frames, str] = weakref.WeakKeyDictionary()
         """The open connections, each with its node's address."""
 
+    @override
     async def unary(
         self,
         address: str,
@@ -106,7 +111,6 @@ class TcpStreams:
         timeout_s: float,
         silent_s: float | None = None,
     ) -> Response:
-        """See `transport.Transport.unary`."""
         loop = asyncio.get_running_loop()
         asked_at = loop.time()
         response = await self._transport.unary(address, method, request, timeout_s, silent_s)
@@ -127,18 +131,18 @@ class TcpStreams:
         if self._answers >= self._answers_min:
             self._answers_min = 0
 
+    @override
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
-        """See `transport.Transport.stream`."""
         return _NodeStream(
             partial(self._open, address, method), partial(self._usable_port, address, method.name)
         )
 
+    @override
     def reconnect(self, address: str) -> None:
-        """See `transport.Reconnecting.reconnect`."""
         reconnect(self._transport, address)
 
+    @override
     def drop_address(self, address: str) -> None:
-        """See `transport.Remembering.drop_address`."""
         self._ports.pop(address, None)
         self._answered.pop(address, None)
         drop_address(self._transport, address)
@@ -167,8 +171,8 @@ class TcpStreams:
                 frames.abort()
                 self._avoided.pop(port, None)
 
+    @override
     async def close(self) -> None:
-        """See `transport.Transport.close`."""
         self._ports.clear()
         await self._retrying.stop()
         await self._transport.close()
@@ -307,7 +311,7 @@ async def open_stream(request: bytes, **where: Any) -> Frames | None:
     return frames if answer is not None and answer.kind == Kind.OPENED else None
 
 
-class FramedStream(Generic[Request, Response]):
+class FramedStream(Stream[Request, Response]):
     """Implements `transport.Stream` on a connection that is already open for it."""
 
     def __init__(self, frames: Frames, address: str, method: Method[Request, Response]) -> None:
@@ -317,8 +321,8 @@ class FramedStream(Generic[Request, Response]):
         self._has_ended = False
         self._failure: RpcFailure | None = None
 
+    @override
     async def write(self, message: Request) -> None:
-        """See `transport.Stream.write`."""
         sent: Any = message  # always a protobuf message, which the type variable doesn't say
         body = sent.SerializeToString()
         if len(body) > MESSAGE_BYTES_MAX:
@@ -330,8 +334,8 @@ class FramedStream(Generic[Request, Response]):
         self._frames.send(Kind.MESSAGE, body)
         await self._frames.drain()
 
+    @override
     async def read(self) -> Response | None:
-        """See `transport.Stream.read`."""
         if not self._has_ended:
             try:
                 frame = await self._frames.receive()
@@ -346,8 +350,8 @@ class FramedStream(Generic[Request, Response]):
             raise self._failure
         return None
 
+    @override
     def cancel(self) -> None:
-        """See `transport.Stream.cancel`."""
         self._frames.abort()
 
     def _end(self, failure: RpcFailure | None) -> None:

@@ -11,6 +11,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar, runtime_checkable
 
+from typing_extensions import override
+
 Request = TypeVar("Request")
 Response = TypeVar("Response")
 Outgoing = TypeVar("Outgoing", contravariant=True)
@@ -114,7 +116,7 @@ def has_tls(transport: Transport) -> bool:
     return getattr(transport, "has_tls", False)
 
 
-class LazyStream(Generic[Request, Response]):
+class LazyStream(Stream[Request, Response]):
     """A `Stream` that is opened when first used. `open` raises the errors of that first use."""
 
     def __init__(self, open: Callable[[], Awaitable[Stream[Request, Response]]]) -> None:
@@ -123,16 +125,16 @@ class LazyStream(Generic[Request, Response]):
         self._stream: Stream[Request, Response] | None = None
         self._is_cancelled = False
 
+    @override
     async def write(self, message: Request) -> None:
-        """See `Stream.write`."""
         await (self._stream or await self._opened()).write(message)
 
+    @override
     async def read(self) -> Response | None:
-        """See `Stream.read`."""
         return await (self._stream or await self._opened()).read()
 
+    @override
     def cancel(self) -> None:
-        """See `Stream.cancel`."""
         self._is_cancelled = True
         if self._stream is not None:
             self._stream.cancel()

@@ -86,7 +86,7 @@ class CallerThread:
         return result
 
     async def call(self, function: Callable[[], T]) -> T:
-        """Implements `Blocking`."""
+        """Run a function on the caller's thread, and return its result."""
         outcome: Outcome[T] = Outcome()
         self._inbox.put((function, outcome))
         if self._thread is None:

@@ -44,7 +44,7 @@ class ClusterThread:
         OwnThread("raftstate-client", self._serve).start()
 
     def begin(self, call: Call[Any]) -> None:
-        """See `SharedLoop.begin`."""
+        """Run a call on the loop. If the loop has ended, the call fails with `ClosedError`."""
         self._call_queue.begin(call)
 
     def share(self) -> bool:
@@ -57,7 +57,7 @@ class ClusterThread:
         return False
 
     async def remove_user(self) -> bool:
-        """See `SharedLoop.remove_user`."""
+        """Remove a user, on the loop. Return whether the loop now ends because it was the last."""
         self._users.pop()
         if not self._users:
             self._refuse_new_users()

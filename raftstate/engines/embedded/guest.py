@@ -12,11 +12,12 @@ from functools import partial
 from typing import cast
 
 from google.protobuf.message import Message
+from typing_extensions import override
 
 from raftstate._util import unix_socket
 from raftstate.client.connection.errors import RpcFailure, StatusCode, no_answer
 from raftstate.client.connection.tcp_streams import FramedStream, open_stream
-from raftstate.client.connection.transport import LazyStream, Method, Request, Response, Stream
+from raftstate.client.connection.transport import LazyStream, Method, Request, Response, Stream, Transport
 from raftstate.engines.embedded import local
 from raftstate.engines.embedded.node import EmbeddedNode
 from raftstate.protocol.framing import Frames, Kind, opening, with_timeout
@@ -27,12 +28,13 @@ ACCEPT_S = 1.0
 """After this long without a sign from the host, check that it still holds the folder."""
 
 
-class Guest:
+class Guest(Transport):
     """Implements `connection.transport.Transport`. `node`: returns the open folder."""
 
     def __init__(self, node: Callable[[], Awaitable[EmbeddedNode]]) -> None:
         self._node = node
 
+    @override
     async def unary(
         self,
         address: str,
@@ -41,7 +43,6 @@ class Guest:
         timeout_s: float,
         silent_s: float | None = None,
     ) -> Response:
-        """See `connection.transport.Transport.unary`."""
         node = await self._node()
         loop = asyncio.get_running_loop()
         end = loop.time() + timeout_s
@@ -55,12 +56,13 @@ class Guest:
             raise no_answer(address, timeout_s) from None
         return await local.unary(node, address, method, request, end - loop.time())
 
+    @override
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
-        """See `connection.transport.Transport.stream`."""
         return LazyStream(partial(self._stream, address, method))
 
+    @override
     async def close(self) -> None:
-        """See `connection.transport.Transport.close`. Each call closes its own connection."""
+        """Each call closes its own connection."""
 
     async def _stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
         node = await self._node()

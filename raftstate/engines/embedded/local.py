@@ -8,10 +8,11 @@ from contextlib import suppress
 from typing import Generic, TypeVar, cast
 
 from google.protobuf.message import Message
+from typing_extensions import override
 
 from raftstate._util.loop_calls import Call
 from raftstate.client.connection.errors import RpcFailure, StatusCode, no_answer
-from raftstate.client.connection.transport import Method, Request, Response
+from raftstate.client.connection.transport import Method, Request, Response, Stream
 from raftstate.engines.embedded.node import EmbeddedNode
 from raftstate.errors import ClosedError
 from raftstate.server.rpc.methods import UnaryMethod, call
@@ -32,7 +33,7 @@ deadline.
 async def unary(
     node: EmbeddedNode, address: str, method: Method[Request, Response], request: Request, timeout_s: float
 ) -> Response:
-    """See `connection.transport.Transport.unary`."""
+    """Call a method of the node in this process, and return its response. Raises `RpcFailure`."""
     handler = node.methods.get(method.name)
     if not isinstance(handler, UnaryMethod):
         raise RpcFailure(address, StatusCode.UNAVAILABLE, "the node has stopped", None)
@@ -125,7 +126,7 @@ class _NodeStream:
             raise ConnectionResetError("the client has gone")
 
 
-class LocalStream(Generic[Request, Response]):
+class LocalStream(Stream[Request, Response]):
     """The client's side of a stream: `connection.transport.Stream`."""
 
     def __init__(self, node: EmbeddedNode, address: str, name: str) -> None:
@@ -137,21 +138,21 @@ class LocalStream(Generic[Request, Response]):
         self._serving = Call(self._serve(node, name))
         node.begin(self._serving)
 
+    @override
     async def write(self, message: Request) -> None:
-        """See `Stream.write`."""
         if not await self._requests.put(cast(Message, message).SerializeToString()):
             status = StatusCode.UNAVAILABLE
             raise self._failure or RpcFailure(self._address, status, "the stream ended", None)
 
+    @override
     async def read(self) -> Response | None:
-        """See `Stream.read`."""
         message = await self._replies.get()
         if message is None and self._failure is not None:
             raise self._failure
         return cast(Response | None, message)
 
+    @override
     def cancel(self) -> None:
-        """See `Stream.cancel`."""
         self._requests.end()
         self._replies.end()
         self._serving.cancel()

@@ -6,13 +6,15 @@ import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress
 
+from typing_extensions import override
+
 from raftstate._util.loop_calls import Call, Outcome
 from raftstate._util.threads import Workers
 from raftstate.client.batching.shared_reads import SharedReads
 from raftstate.client.connection.errors import RpcFailure, StatusCode
 from raftstate.client.connection.many_reads import ReadMany, Replies
 from raftstate.client.connection.methods import STATUS
-from raftstate.client.connection.transport import Method, Request, Response, Stream
+from raftstate.client.connection.transport import Method, Request, Response, Stream, Transport
 from raftstate.engines.embedded import local
 from raftstate.engines.embedded.guest import RETRY_S, Guest
 from raftstate.engines.embedded.node import EmbeddedNode, open_node, share_here
@@ -22,7 +24,7 @@ from raftstate.server.app.auto_recover import MasterKeys
 _CUT_OFF = (StatusCode.UNAVAILABLE, StatusCode.CANCELLED)
 
 
-class EmbeddedTransport:
+class EmbeddedTransport(Transport):
     """Implements `connection.transport.Transport`. It opens the node at the first call; `close` releases it.
 
     `url`, `keys`: see `open_node`.
@@ -38,6 +40,7 @@ class EmbeddedTransport:
         self._closed = False
         self._guest = SharedReads(Guest(self.opened))
 
+    @override
     async def unary(
         self,
         address: str,
@@ -46,7 +49,6 @@ class EmbeddedTransport:
         timeout_s: float,
         silent_s: float | None = None,
     ) -> Response:
-        """See `connection.transport.Transport.unary`."""
         loop = asyncio.get_running_loop()
         end = loop.time() + timeout_s
         while True:
@@ -83,8 +85,8 @@ class EmbeddedTransport:
         node = await self.opened()
         return await _explaining_silence(node, self._guest.read_many(address, request, timeout_s, silent_s))
 
+    @override
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
-        """See `connection.transport.Transport.stream`."""
         if self._closed:
             raise ClosedError("the client was closed")
         return self._guest.stream(address, method)
@@ -120,8 +122,9 @@ class EmbeddedTransport:
         else:
             opening.succeed(None)
 
+    @override
     async def close(self) -> None:
-        """See `connection.transport.Transport.close`. If it is cancelled, call it again to finish."""
+        """If it is cancelled, call it again to finish."""
         self._closed = True
         await self._guest.close()
         if (opening := self._opening) is not None:

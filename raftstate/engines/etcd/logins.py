@@ -13,6 +13,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
 
+from typing_extensions import override
+
 from raftstate._util.tls import Certificates
 from raftstate.client.connection.channels import Channels
 from raftstate.client.connection.errors import RpcFailure, StatusCode, no_answer, not_applied
@@ -62,6 +64,7 @@ class LoggedIn(Channels):
         self._refused: dict[str, tuple[int, float]] = {}
         """By address: the hash of the last refused password, and when to try it again."""
 
+    @override
     async def unary(
         self,
         address: str,
@@ -70,7 +73,6 @@ class LoggedIn(Channels):
         timeout_s: float,
         silent_s: float | None = None,
     ) -> Response:
-        """See `connection.transport.Transport.unary`."""
         call = partial(super().unary, address, method, request)
         timeout_s = timeout_s if silent_s is None else silent_s
         return await self._with_token(address, call, timeout_s, is_local=is_local_read(request))
@@ -92,11 +94,12 @@ class LoggedIn(Channels):
             await self._logins.run(address, timeout_s)
         return self._tokens.get(address, "")
 
+    @override
     async def close(self) -> None:
-        """See `connection.transport.Transport.close`."""
         await super().close()
         await self._logins.close()
 
+    @override
     def _metadata(self, address: str, method: Method[Any, Any]) -> Metadata:
         token = self._tokens.get(address)
         return (("token", token),) if token and method is not AUTHENTICATE else ()

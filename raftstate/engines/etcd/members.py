@@ -7,6 +7,8 @@ import math
 from functools import partial
 from typing import Any
 
+from typing_extensions import override
+
 from raftstate._util.tls import Certificates
 from raftstate.client.connection.errors import RpcFailure, StatusCode
 from raftstate.client.connection.transport import Method, Request, Response
@@ -42,6 +44,7 @@ class Members(LoggedIn):
         self._trusted_until_s: dict[str, float] = {}
         self._checks = SharedTasks(self._verify)
 
+    @override
     async def unary(
         self,
         address: str,
@@ -50,7 +53,6 @@ class Members(LoggedIn):
         timeout_s: float,
         silent_s: float | None = None,
     ) -> Response:
-        """See `connection.transport.Transport.unary`."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + (timeout_s if silent_s is None else silent_s)
         # A local read may be old, and must not wait for a leader.
@@ -90,8 +92,8 @@ class Members(LoggedIn):
         answer: Response = reply
         return answer
 
+    @override
     async def renew(self, address: str, lease_id: int, timeout_s: float) -> etcd.LeaseResponse:
-        """See `LoggedIn.renew`."""
         self.history.raise_if_lost()
         try:
             return await super().renew(address, lease_id, timeout_s)
@@ -123,8 +125,8 @@ class Members(LoggedIn):
         if self._is_due(address, asyncio.get_running_loop().time()) and self.history.seen.revision:
             await self._checks.run(address, timeout_s)
 
+    @override
     async def close(self) -> None:
-        """See `connection.transport.Transport.close`."""
         await super().close()
         await self._checks.close()
 

@@ -6,11 +6,14 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
+from typing_extensions import override
+
 from raftstate._util.tls import Certificates
+from raftstate.client.api.base import MayLoseCommits
 from raftstate.client.connection import methods
 from raftstate.client.connection.errors import RpcFailure, StatusCode, not_applied
 from raftstate.client.connection.many_reads import Read, ReadMany, Replies, method_of
-from raftstate.client.connection.transport import Method, Request, Response, Stream
+from raftstate.client.connection.transport import Method, Request, Response, Stream, Transport
 from raftstate.engines.etcd.calls import LEASES, RANGE, TIME_TO_LIVE, TXN
 from raftstate.engines.etcd.clocks import MemberClocks
 from raftstate.engines.etcd.commands import no_lease
@@ -46,7 +49,7 @@ CLOCK_WAIT_S = 1.0
 _Handler = Callable[[str, Any, float], Awaitable[Any]]
 
 
-class EtcdStore:
+class EtcdStore(MayLoseCommits):
     """Makes the transports of one client, and implements `base.MayLoseCommits`.
 
     `certificates`: for TLS; None: connections are plain. Raises `ConfigError` for unusable credentials.
@@ -62,16 +65,17 @@ class EtcdStore:
         members = Members(self._certificates, self._credentials, self._history)
         return EtcdTransport(members, MemberClocks(self._certificates))
 
+    @override
     def has_lost_commits(self) -> bool:
-        """See `base.MayLoseCommits.has_lost_commits`."""
         return bool(self._history.loss)
 
+    @override
     def on_reconnect(self, reset: Callable[[WrongClusterError], None]) -> None:
         """Never call the function: an etcd's URL can't ask the client to go on after a loss."""
 
 
-class EtcdTransport:
-    """Implements `connection.transport.Transport`."""
+class EtcdTransport(Transport):
+    """Answers a client's requests by translating them for an etcd."""
 
     def __init__(self, members: Members, clocks: MemberClocks) -> None:
         self._members = members
@@ -88,6 +92,7 @@ class EtcdTransport:
             methods.CLOSE.name: self._sessions.close,
         }
 
+    @override
     async def unary(
         self,
         address: str,
@@ -96,7 +101,7 @@ class EtcdTransport:
         timeout_s: float,
         silent_s: float | None = None,
     ) -> Response:
-        """See `connection.transport.Transport.unary`. Raises `UnimplementedError` for methods that etcd
+        """Raises `UnimplementedError` for methods that etcd
         lacks.
         """
         handler = self._handlers.get(method.name)
@@ -106,8 +111,8 @@ class EtcdTransport:
             )
         return cast(Response, await handler(address, request, timeout_s if silent_s is None else silent_s))
 
+    @override
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
-        """See `connection.transport.Transport.stream`."""
         self._members.history.raise_if_lost()
         stream: Any
         if method.name == methods.WATCH.name:
@@ -116,8 +121,8 @@ class EtcdTransport:
             stream = WriteStream(self._members, address, self._sessions, self._turns)
         return cast(Stream[Request, Response], stream)
 
+    @override
     async def close(self) -> None:
-        """See `connection.transport.Transport.close`."""
         await self._members.close()
         await self._clocks.close()
 

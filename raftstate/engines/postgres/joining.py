@@ -17,12 +17,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakKeyDictionary
 
 import msgspec
+from typing_extensions import override
 
 from raftstate.client.connection.clock_check import conclude, may_hold_time
 from raftstate.client.connection.errors import as_error
 from raftstate.client.connection.methods import GET
 from raftstate.client.runtime.borrowing import Blocking, Loan
-from raftstate.client.together import Written
+from raftstate.client.together import Transaction, Written
 from raftstate.client.txn import TxnCommand
 from raftstate.engines.postgres import restores, schema
 from raftstate.engines.postgres.database import Database
@@ -88,7 +89,7 @@ _pending: WeakKeyDictionary[object, dict[int, _Added]] = WeakKeyDictionary()
 
 
 class _State(msgspec.Struct):
-    """See the function `joined`."""
+    """The result of the SQL function `joined`: what a client must know before it adds a command."""
 
     store: int
     isolation: str
@@ -107,7 +108,7 @@ class _Read(msgspec.Struct):
     pairs: str = ""
 
 
-class Joined:
+class Joined(Transaction):
     """Implements `together.Transaction`. `blocking`: None for a connection for asyncio."""
 
     def __init__(self, database: Database, connection: object, loan: Loan, blocking: Blocking | None) -> None:
@@ -129,8 +130,8 @@ class Joined:
         self._earlier_count = 0
         """The number of earlier commands that this call has seen."""
 
+    @override
     async def begin(self, client: AsyncClient, timeout_s: float) -> tuple[int, Written]:
-        """See `together.Transaction.begin`."""
         database = self._database
         self._timeout_s = timeout_s
         self._is_over = False
@@ -166,8 +167,8 @@ class Joined:
         self._loan.begin(self._borrowed_read)
         return revision, self._added.rows
 
+    @override
     async def add(self, command: TxnCommand, written: Written) -> None:
-        """See `together.Transaction.add`."""
         if self._clocks.is_over_limit and may_hold_time(command):
             booted_s = booted_at_s()
             await self._compare_clocks()
@@ -178,16 +179,18 @@ class Joined:
             if time.monotonic() >= deadline:
                 raise self._locked_error("nothing was added", self._timeout_s)
 
+    @override
     async def can_guard(self) -> bool:
-        """See `together.Transaction.can_guard`. In autocommit, each statement has another transaction."""
+        """In autocommit, each statement has another transaction."""
         is_writable = "current_setting('transaction_read_only') = 'off'"
         _, transaction = await self._select(
             f"select case when {is_writable} then pg_current_xact_id()::text end"
         )
         return bool(transaction == self._added.transaction)
 
+    @override
     async def wait_idle(self) -> None:
-        """See `together.Transaction.wait_idle`. A connection that stays silent gets a real cancel."""
+        """A connection that stays silent gets a real cancel."""
         self._is_over = True
         timer = asyncio.get_running_loop().call_later(self._timeout_s + _SETTLE_S, self._cancel_statement)
         try:
@@ -234,7 +237,7 @@ class Joined:
     async def _borrowed_read(
         self, request: kv_pb2.GetRequest | kv_pb2.RangeRequest, timeout_s: float
     ) -> kv_pb2.GetResponse | kv_pb2.RangeResponse:
-        """Implements `borrowing.Read`."""
+        """Answer a get or a range through the application's connection."""
         operation = get_json(request) if isinstance(request, kv_pb2.GetRequest) else range_json(request)
         head, found = await self._read(operation, timeout_s)
         result = found.result

@@ -24,7 +24,7 @@ _OVERDUE_MS = 1_000
 
 
 class ReadReply(Reply):
-    """See the type `read_reply`."""
+    """The results of a batch of reads: the SQL type `read_reply`."""
 
     results: list[Result]
 

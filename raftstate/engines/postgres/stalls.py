@@ -25,6 +25,8 @@ from contextlib import closing
 from functools import partial
 from typing import Any
 
+from typing_extensions import override
+
 from raftstate._util.logs import get_logger
 from raftstate._util.threads import to_thread
 from raftstate.client.connection.errors import RpcFailure
@@ -103,15 +105,16 @@ class WritingConnection(Connection):
         self._silence_limit_s = PATIENCE_S
         self._ending: asyncio.Task[None] | None = None
 
+    @override
     async def call(self, routine: str, request: dict[str, Any], kind: type[R]) -> tuple[R, Pairs]:
-        """See `Connection.call`. When old history is due for deletion, this also ends paused readers."""
+        """When old history is due for deletion, this also ends paused readers."""
         reply, pairs = await super().call(routine, request, kind)
         if reply.head.is_sweep_due and (self._ending is None or self._ending.done()):
             self._ending = asyncio.create_task(self._end_paused_readers(), name="raftstate-paused-readers")
         return reply, pairs
 
+    @override
     async def wait_closed(self) -> None:
-        """See `Connection.wait_closed`."""
         await super().wait_closed()
         if self._ending is not None and self._loop is asyncio.get_running_loop():
             await asyncio.wait([self._ending])
@@ -125,12 +128,13 @@ class WritingConnection(Connection):
         except (RpcFailure, RaftstateError) as error:  # the next sweep tries again
             log.debug("could not look for paused readers", reason=str(error))
 
+    @override
     def close(self) -> None:
-        """See `Connection.close`."""
         if self._timer is not None:
             self._timer.cancel()
         super().close()
 
+    @override
     def _set_up(self, connection: Any) -> None:
         if right := missing_right(connection, self._database.url.schema, self._database.version):
             raise StatementError(
@@ -138,6 +142,7 @@ class WritingConnection(Connection):
             )
         self._database.has_had_rights = True
 
+    @override
     def _send(self, statement: bytes, *arguments: bytes) -> None:
         super()._send(statement, *arguments)
         if self._timer is None:

@@ -7,12 +7,15 @@ from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
 import grpc
+from typing_extensions import override
 
+from raftstate.client.api.base import MayLoseCommits
 from raftstate.client.connection import methods
 from raftstate.client.connection.errors import RpcFailure, as_error
 from raftstate.client.connection.postgres_url import PostgresUrl
-from raftstate.client.connection.transport import Method, Request, Response, Stream
+from raftstate.client.connection.transport import Method, Request, Response, Stream, Transport
 from raftstate.client.runtime.borrowing import Blocking, Loan
+from raftstate.client.together import Joinable
 from raftstate.engines.postgres.connection import Connection
 from raftstate.engines.postgres.database import Database
 from raftstate.engines.postgres.joining import Joined
@@ -42,7 +45,7 @@ class _Times(Reply):
     points: Json
 
 
-class PostgresStore:
+class PostgresStore(MayLoseCommits, Joinable):
     """Makes the transports of one client, and implements `together.Joinable` and `base.MayLoseCommits`.
 
     Raises `ConfigError` if psycopg is not installed.
@@ -55,22 +58,22 @@ class PostgresStore:
         """Return a transport for the running event loop."""
         return PostgresTransport(self.database)
 
+    @override
     def has_lost_commits(self) -> bool:
-        """See `base.MayLoseCommits.has_lost_commits`."""
         return self.database.is_lost
 
+    @override
     def on_reconnect(self, reset: Callable[[WrongClusterError], None]) -> None:
-        """See `base.MayLoseCommits.on_reconnect`."""
         if self.database.url.reconnects:
             self.database.on_reconnect = reset
 
+    @override
     def join(self, connection: object, loan: Loan, blocking: Blocking | None) -> Joined:
-        """See `together.Joinable.join`."""
         return Joined(self.database, connection, loan, blocking)
 
 
-class PostgresTransport:
-    """Implements `connection.transport.Transport`."""
+class PostgresTransport(Transport):
+    """Answers a client's requests by calling the store's routines in PostgreSQL."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
@@ -93,6 +96,7 @@ class PostgresTransport:
             methods.CLOSE.name: self._close_session,
         }
 
+    @override
     async def unary(
         self,
         address: str,
@@ -101,7 +105,7 @@ class PostgresTransport:
         timeout_s: float,
         silent_s: float | None = None,
     ) -> Response:
-        """See `connection.transport.Transport.unary`. Final errors are `RaftstateError`s."""
+        """Final errors are `RaftstateError`s."""
         handler = self._handlers.get(method.name)
         if handler is None:
             raise UnimplementedError(f"this store is a PostgreSQL, which does not support {method.name}")
@@ -115,8 +119,8 @@ class PostgresTransport:
             self._reading.drop_if_silent(max(_SILENT_S_MIN, timeout_s / 2))
         raise RpcFailure(address, grpc.StatusCode.DEADLINE_EXCEEDED, "no answer in time", None)
 
+    @override
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
-        """See `connection.transport.Transport.stream`."""
         if self._is_closed:
             raise ClosedError("the client was closed")
         stream: Any
@@ -127,8 +131,8 @@ class PostgresTransport:
             stream = WriteStream(self._database, self._writing)
         return cast(Stream[Request, Response], stream)
 
+    @override
     async def close(self) -> None:
-        """See `connection.transport.Transport.close`."""
         self._is_closed = True
         streams = filter(None, (*self._watching, self._ended))
         connections = [self._writing, self._reading, *(stream.connection for stream in streams)]

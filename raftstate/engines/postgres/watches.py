@@ -7,6 +7,8 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable
 
+from typing_extensions import override
+
 from raftstate.engines.postgres.connection import Connection
 from raftstate.engines.postgres.database import Database
 from raftstate.engines.postgres.messages import Head, Reply, bytea
@@ -28,7 +30,7 @@ _NOTIFIED_BYTES = 60
 
 
 class WatchReply(Reply):
-    """See the type `watch_reply`."""
+    """The ids of the changes that a look at the log has found: the SQL type `watch_reply`."""
 
     next: int
     ids: list[int]
@@ -52,8 +54,8 @@ class WatchStream(LogWatches[Head]):
         self._known_keys: deque[bytes] = deque(maxlen=100)
         """The keys of recent watches. An idle worker repeats the same watches, which is no activity."""
 
+    @override
     async def write(self, message: watch_pb2.WatchRequest) -> None:
-        """See `LogWatches.write`."""
         if message.HasField("create"):
             self._notified_bounds = None
             if message.create.key not in self._known_keys:
@@ -78,6 +80,7 @@ class WatchStream(LogWatches[Head]):
         if not text or any(bisect_right(bounds, bytes.fromhex(key)) % 2 for key in text.split()):
             self._wake.set()
 
+    @override
     async def _changes(self, since: int | None, bounds: list[bytes], prev_kv: bool) -> Changes[Head]:
         """Call the function `changes`. Write first if the store needs that, as `Reader.call` does."""
         request = {"since": since, "bounds": list(map(bytea, bounds)), "prev_kv": prev_kv}
@@ -91,6 +94,7 @@ class WatchStream(LogWatches[Head]):
                 return Changes(reply.head, reply.next, reply.ids, pairs)
             await asyncio.shield(self._confirmer.begin())
 
+    @override
     def _schedule_fetch(self, head: Head) -> None:
         """Schedule the next poll. Begin a write if the store needs one, because there may be no writer."""
         if head.revision != self._revision or head.revision == head.last:

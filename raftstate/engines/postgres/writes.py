@@ -21,7 +21,7 @@ from raftstate.server.machine.commands.checks import check_batch
 
 
 class LeaseStatus(msgspec.Struct):
-    """See the type `lease_status`."""
+    """A lease's time to live and keys: the SQL type `lease_status`."""
 
     id: int
     ttl_ms: int
@@ -31,7 +31,7 @@ class LeaseStatus(msgspec.Struct):
 
 
 class WriteReply(Reply):
-    """See the type `write_reply`."""
+    """The answers to a batch of commands: the SQL type `write_reply`."""
 
     answers: list[Answer] | None
     leases: list[LeaseStatus] | None

@@ -11,10 +11,13 @@ from itertools import takewhile
 from os.path import dirname
 from typing import Any, cast
 
+from typing_extensions import override
+
 from raftstate.client.connection import methods
 from raftstate.client.connection.engine import SQLITE
-from raftstate.client.connection.many_reads import READ_MANY, ReadMany, Replies
-from raftstate.client.connection.transport import Method, Request, Response, Stream
+from raftstate.client.connection.many_reads import READ_MANY, ReadingMany, ReadMany, Replies
+from raftstate.client.connection.transport import Method, Request, Response, Stream, Transport
+from raftstate.client.runtime.in_place import ReadsInPlace
 from raftstate.engines.sql.changes import POSITION_BITS, signed, unsigned
 from raftstate.engines.sql.refusals import too_early_error
 from raftstate.engines.sqlite.commands import clock_ms
@@ -35,21 +38,21 @@ _WITHOUT_LEASES = methods.STATUS.name, methods.REGISTER.name, methods.CLOSE.name
 """A client calls these while its writes are slow, so they must not wait for a write."""
 
 
-class SqliteStore(File):
+class SqliteStore(File, ReadsInPlace):
     """Makes the transports of one client."""
 
     def __call__(self) -> SqliteTransport:
         """Return a transport for the running event loop."""
         return SqliteTransport(Database(self))
 
+    @override
     async def read_in_place(self, method: Method[Request, Response], request: Request) -> Response:
-        """See `runtime.in_place.ReadsInPlace.read_in_place`."""
         response: Response = self.read_here(partial(_KEY_READS[method.name], request))
         return response
 
 
-class SqliteTransport:
-    """Implements `connection.transport.Transport`."""
+class SqliteTransport(Transport, ReadingMany):
+    """Answers a client's requests from a SQLite file."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
@@ -66,6 +69,7 @@ class SqliteTransport:
             methods.CLOSE.name: lambda _, state: session_pb2.CloseResponse(header=state.header()),
         }
 
+    @override
     async def unary(
         self,
         address: str,
@@ -74,27 +78,27 @@ class SqliteTransport:
         timeout_s: float,
         silent_s: float | None = None,
     ) -> Response:
-        """See `connection.transport.Transport.unary`. Final errors are `RaftstateError`s."""
+        """Final errors are `RaftstateError`s."""
         handler = self._handlers.get(method.name)
         if handler is None:
             raise UnimplementedError(f"this store is {SQLITE.name}, which does not support {method.name}")
         work: Callable[[Snapshot], Response] = partial(handler, request)
         return await self._database.read(work, timeout_s, ends_leases=method.name not in _WITHOUT_LEASES)
 
+    @override
     async def read_many(self, address: str, request: ReadMany, timeout_s: float, silent_s: float) -> Replies:
-        """See `connection.many_reads.ReadingMany.read_many`."""
         return await self.unary(address, READ_MANY, request, timeout_s)
 
+    @override
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
-        """See `connection.transport.Transport.stream`."""
         if self._database.is_closed:
             raise ClosedError("the client was closed")
         if method.name == methods.WATCH.name:
             return cast(Stream[Request, Response], WatchStream(self._database))
         return cast(Stream[Request, Response], WriteStream(self._database, self._sessions))
 
+    @override
     async def close(self) -> None:
-        """See `connection.transport.Transport.close`."""
         await self._database.close()
 
     def _members(self, request: object, state: Snapshot) -> cluster_pb2.MemberListResponse:

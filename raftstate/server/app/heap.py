@@ -24,6 +24,8 @@ import time
 from contextlib import suppress
 from typing import Protocol
 
+from typing_extensions import override
+
 from raftstate._util.threads import OwnThread
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.rpc.budgets.memory import ClientMemory
@@ -101,8 +103,8 @@ class Heap(DriverPart):
         self._should_watch.set()  # the next tick may be late
         return FULL_BYTES - excess_bytes, excess_bytes > SHORT_BYTES
 
+    @override
     def ticked(self) -> None:
-        """See `DriverPart.ticked`."""
         excess_bytes = self._trim_and_measure()
         self._detect_surge(excess_bytes)  # only to take the sample
         if self._port.may_receive_much():
@@ -164,8 +166,8 @@ class Heap(DriverPart):
         anonymous_bytes = (int(resident_pages) - int(shared_pages)) * mmap.PAGESIZE
         return anonymous_bytes - self._clients.limit_bytes
 
+    @override
     def stopped(self, _reason: str) -> None:
-        """See `DriverPart.stopped`."""
         self._is_stopped = True
         self._should_watch.set()
         self._thread.join()

@@ -150,7 +150,7 @@ class Eager:
             task.add_done_callback(self._task_ended)
 
     def cancel(self) -> None:
-        """As `Task.cancel`."""
+        """Have `CancelledError` raised in the coroutine, whether it has a task yet or not."""
         if self._task is not None:
             self._task.cancel()
         else:
@@ -159,7 +159,7 @@ class Eager:
             self._interrupt()
 
     def uncancel(self) -> int:
-        """As `Task.uncancel`."""
+        """Take back one cancel, and return how many remain."""
         if self._cancels:
             self._cancels -= 1
         elif self._task is not None:

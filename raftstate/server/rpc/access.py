@@ -343,7 +343,7 @@ class Gate:
         self.uploads = Reservations(self.memory, lambda: service.term)
         """Large requests have their own line, because they keep their memory while their answers wait."""
         self.heap_room: Callable[[], tuple[float, bool]] = lambda: (math.inf, False)
-        """See `Heap.room`."""
+        """Returns how many bytes arriving requests may take, and whether memory is short already."""
         self.service = service
         self.set_secret(secret)
         self.refusals = {"unauthenticated": 0, "permission_denied": 0}

@@ -23,7 +23,7 @@ class Meter:
 
     def __init__(self, refusals: Mapping[str, int] | None = None) -> None:
         self.refusals = refusals or {}
-        """See `Gate.refusals`."""
+        """The counts of refused requests, also of those on streams, which gRPC's status codes miss."""
         self.started: dict[CallKind, int] = {}
         self.handled: dict[tuple[CallKind, str], int] = {}
         """(method, status name as in grpc.StatusCode) -> finished calls."""

@@ -189,7 +189,7 @@ def _encode_refusal(refusal: Refusal) -> bytes:
 
 
 class ServedStream:
-    """Implements `stream.Stream`."""
+    """The node's side of a stream over plain TCP. Handlers use it as a `stream.Stream`."""
 
     def __init__(self, frames: Frames, meter: Meter, caller: Caller) -> None:
         self._frames = frames
@@ -198,7 +198,7 @@ class ServedStream:
         self._meter = meter
 
     async def read(self) -> bytes:
-        """See `Stream.read`."""
+        """Return the client's next message, serialized. It counts towards the client's memory."""
         if self._frames.on_received is None:
             self._memory.add(self._frames.buffered_bytes)
             self._frames.on_received = self._memory.add
@@ -222,7 +222,7 @@ class ServedStream:
         upload.begin_transfer()
 
     async def write(self, message: Message) -> None:
-        """See `Stream.write`."""
+        """Send a message. Raises `ConnectionResetError` if the client has gone."""
         if not self._frames.is_open:
             raise ConnectionResetError("the client has gone")
         body: bytes = message.SerializeToString()

@@ -10,6 +10,8 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Iterator
 
+from typing_extensions import override
+
 from raftstate.errors import DataLossError
 from raftstate.server.machine.digest import BUCKET_MASK, SUM_MASK
 from raftstate.server.machine.keyspace import NEVER, Keyspace
@@ -193,7 +195,7 @@ class Step:
             self._keys[start:end] = sorted(self._keys[start:end] + deleted)
 
 
-class _View:
+class _View(ReadTables):
     """The tables as a step sees them. It counts the reads for the call of apply."""
 
     def __init__(self, keyspace: Keyspace) -> None:
@@ -201,8 +203,8 @@ class _View:
         self._changes = keyspace.changes
         self._budget = keyspace.budget
 
+    @override
     def get(self, table: Table, key: bytes) -> bytes | None:
-        """See `ReadTables.get`."""
         row = self._changes.get(key) if table is Table.CHANGES else None
         if row is None:
             row = self._tables.get(table, key)
@@ -210,14 +212,14 @@ class _View:
             self._budget.spend(0, len(row))
         return row
 
+    @override
     def scan(
         self, table: Table, start: bytes = b"", end: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See `ReadTables.scan`."""
         return self._tables.scan(table, start, end)
 
+    @override
     def count(self, table: Table) -> int:
-        """See `ReadTables.count`."""
         return self._tables.count(table)
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from typing_extensions import override
+
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, RaftstateError
 from raftstate.server.machine.types import Code
 from raftstate.server.node.consensus.driver import Driver
@@ -25,13 +27,13 @@ class Handover(DriverPart):
         self._leader_listeners: list[Callable[[int], None]] = []
         driver.add(self)
 
+    @override
     def leader_changed(self, leader: int) -> None:
-        """See `DriverPart.leader_changed`."""
         for changed in self._leader_listeners:
             changed(leader)
 
     async def transfer(self, target_id: int, timeout_s: float) -> int:
-        """See `LocalService.transfer_leader`."""
+        """Hand leadership to a voter (0: the nearest up-to-date one). Return the new leader's id."""
         await need_task()
         raft = self._driver.raw.raft
         voters = self._driver.applied.conf_state.voters

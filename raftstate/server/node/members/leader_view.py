@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing_extensions import override
+
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.members.addresses import Addresses
@@ -51,13 +53,14 @@ class LeaderView(DriverPart):
         """Forget a member, because it starts over under a new incarnation."""
         self._heard_ns.pop(id, None)
 
+    @override
     def leader_changed(self, leader: int) -> None:
-        """See `DriverPart.leader_changed`. A voter is not silent before it has had time to answer."""
+        """A voter is not silent before it has had time to answer."""
         self._heard_ns.clear()
         self._heard_ns.update(dict.fromkeys(self._raft.tracker.voter_nodes(), self._clock.monotonic_ns()))
 
+    @override
     def ticked(self) -> None:
-        """See `DriverPart.ticked`."""
         if self._raft.state is Role.LEADER:
             self._note_heard()
 

@@ -11,6 +11,7 @@ from http import HTTPStatus
 from itertools import chain
 
 from grpc import StatusCode
+from typing_extensions import override
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.pb.etcd import rpc_pb2 as pb
@@ -22,7 +23,7 @@ from raftstate.server.rpc.etcd.methods import Form, Method
 from raftstate.server.rpc.etcd.serving import LOGIN_BYTES_MAX
 from raftstate.server.rpc.etcd.stream import REQUEST_BYTES_MAX
 from raftstate.server.rpc.loop_budget import LoopBudget
-from raftstate.server.rpc.port.call import Metadata, Received
+from raftstate.server.rpc.port.call import Metadata, PortCall, Received
 
 BODY_BYTES_MAX = REQUEST_BYTES_MAX * 3 // 2
 """base64 adds a third."""
@@ -64,7 +65,7 @@ async def send_error(http: HttpConnection, status: Status, *, is_stream: bool = 
     await (http.send_chunk(body) if http.is_answering else http.respond(http_status, body))
 
 
-class JsonCall:
+class JsonCall(PortCall):
     """Implements `PortCall`. `offset`: the distance from each member's port for clients to its gateway."""
 
     def __init__(
@@ -106,27 +107,30 @@ class JsonCall:
             on_closed(self._end.cancelled())
 
     @property
+    @override
     def is_open(self) -> bool:
-        """See `PortCall`."""
         return not self._end.done()
 
+    @override
     def remaining_s(self) -> None:
         """HTTP has no deadlines."""
 
+    @override
     def until_spent_s(self, _fraction: float, /) -> float:
         """HTTP has no deadlines."""
         return math.inf
 
+    @override
     def has_tls(self) -> bool:
-        """See `PortCall`."""
         return self._http.has_tls
 
+    @override
     def certificate_name(self) -> str:
-        """See `PortCall`."""
         return self._http.certificate_name
 
+    @override
     def receive(self, done: Callable[[Received], None]) -> None:
-        """See `PortCall`. As in etcd, a stream's requests all come before its first answer."""
+        """As in etcd, a stream's requests all come before its first answer."""
 
         def ended(_reading: Eager, raw: bytes | None, error: BaseException | None) -> None:
             self._reading = None
@@ -150,14 +154,17 @@ class JsonCall:
             await asyncio.sleep(0)  # a body may have thousands of requests
         return self._requests.popleft() if self._requests else None
 
+    @override
     def watch(self) -> None:
         """Do nothing. The gateway watches each connection."""
 
+    @override
     def send_headers(self, *, at_once: bool = True) -> None:
         """Do nothing. The head leaves with the first message, so that an early error gets its HTTP status."""
 
+    @override
     async def write(self, message: bytes) -> None:
-        """See `PortCall`. Each message of a stream is one chunk, because some clients parse chunks alone."""
+        """Each message of a stream is one chunk, because some clients parse chunks alone."""
         http = self._http
         self._is_within_message = True
         if self._method.response is pb.MembersResponse:
@@ -197,6 +204,7 @@ class JsonCall:
             member.clientURLs[0] = f"{host}:{int(port) + self._offset}"
         return response.SerializeToString()
 
+    @override
     def finish(
         self,
         status: StatusCode = StatusCode.OK,
@@ -206,10 +214,9 @@ class JsonCall:
         *,
         message: bytes | None = None,
     ) -> None:
-        """See `PortCall`."""
         if self.is_open:
             self._end.set_result((Status(status, details), message))
 
+    @override
     def cancel(self, _status: tuple[StatusCode, str] | None = None, /) -> None:
-        """See `PortCall`."""
         self._http.abort()

@@ -22,13 +22,14 @@ from typing import Any
 from urllib.parse import unquote
 
 import grpc
+from typing_extensions import override
 
 from raftstate._util.private_names import PrivateNames, missing_name_error, require
 from raftstate._util.threads import OwnThread
 from raftstate.errors import InvariantError
 from raftstate.server.node.eager import Waiter
 from raftstate.server.rpc.loop_budget import BUSY_CPU_FRACTION
-from raftstate.server.rpc.port.call import Metadata, Received
+from raftstate.server.rpc.port.call import Metadata, PortCall, Received
 from raftstate.server.rpc.port.cork import WRITES_MIN, Corks
 from raftstate.server.rpc.port.sockets import PortSockets
 
@@ -84,8 +85,8 @@ _Completed = Callable[[Any], None]
 """The tag of a request to the core. It gets the event that completes the request."""
 
 
-class Call:
-    """Implements `PortCall`."""
+class Call(PortCall):
+    """A client's call that gRPC's core carries."""
 
     def __init__(self, server: CoreServer, event: Any) -> None:
         self._server = server
@@ -104,52 +105,53 @@ class Call:
         self.on_closed: Callable[[bool], object] = _ignore
 
     @property
+    @override
     def is_open(self) -> bool:
-        """See `PortCall`."""
         return self._core is not None
 
+    @override
     def remaining_s(self) -> float | None:
-        """See `PortCall`."""
         remaining_s = self._deadline - time.time()
         return None if remaining_s > _NO_DEADLINE_S else max(0.0, remaining_s)
 
+    @override
     def until_spent_s(self, fraction: float) -> float:
-        """See `PortCall`."""
         return self.accepted_s + (self._deadline - self.accepted_s) * fraction - time.time()
 
+    @override
     def has_tls(self) -> bool:
-        """See `PortCall`."""
         context = self._core and cygrpc.auth_context(self._core)
         return b"ssl" in (context or {}).get(b"transport_security_type", ())
 
+    @override
     def certificate_name(self) -> str:
-        """See `PortCall`."""
         if self._core is None or not self._server.has_tls:
             return ""
         names = (cygrpc.auth_context(self._core) or {}).get(b"x509_common_name") or (b"",)
         return str(names[0].decode(errors="replace"))
 
+    @override
     def receive(self, done: Callable[[Received], None]) -> None:
-        """See `PortCall`."""
         if self._core is None:
             done(ConnectionResetError("the client has gone"))
         else:
             operations = [cygrpc.ReceiveMessageOperation(_NO_FLAGS)]
             self._server.operate(self._core, operations, partial(self._received, done))
 
+    @override
     def send_headers(self, *, at_once: bool = True) -> None:
-        """See `PortCall`."""
         self._owes_headers = True
         if at_once or self not in self._server.unwatched:
             self._send(None, _ignore)  # the core keeps the order, so nothing needs to wait for this
 
+    @override
     def write(self, message: bytes) -> Waiter[None]:
-        """See `PortCall`."""
         waiter: Waiter[None] = Waiter()
         self._send(message, partial(self._sent, waiter))
         self._server.sending[self] = True
         return waiter
 
+    @override
     def finish(
         self,
         status: grpc.StatusCode = _STATUS_OK,
@@ -158,7 +160,6 @@ class Call:
         *,
         message: bytes | None = None,
     ) -> None:
-        """See `PortCall`."""
         if self._core is None or self._is_finished:
             return
         self._is_finished = True
@@ -177,16 +178,18 @@ class Call:
             completed = self.__call__ if message is None else self
         self._server.operate(self._core, operations, completed)
 
+    @override
     def watch(self) -> None:
-        """See `PortCall`. It also sends the headers that have waited."""
+        """It also sends the headers that have waited."""
         if not self._server.unwatched.pop(self, False):
             return
         if self._owes_headers and not self._has_sent_headers:
             self._send(None, _ignore)
         self._server.operate(self._core, [cygrpc.ReceiveCloseOnServerOperation(_NO_FLAGS)], self.__call__)
 
+    @override
     def cancel(self, status: tuple[grpc.StatusCode, str] | None = None, /) -> None:
-        """See `PortCall`. Any thread may call this."""
+        """Any thread may call this."""
         core = self._core
         arguments = () if status is None else (status[0].value[0], status[1].encode())
         if core is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from google.protobuf.message import Message
+from typing_extensions import override
 
 from raftstate.errors import ResourceExhaustedError
 from raftstate.protocol.framing import LARGE_BYTES
@@ -22,7 +23,7 @@ class CallStream:
         self._meter = meter
 
     async def read(self) -> bytes | None:
-        """See `Stream.read`."""
+        """Return the client's next message, and count its bytes; None: the client has finished."""
         raw = await read(self._call)
         self._meter.received_bytes += len(raw or b"")
         return raw
@@ -51,8 +52,8 @@ class WriteStream(CallStream):
         self._budget = budget
         self._is_new = True
 
+    @override
     async def read(self) -> bytes | None:
-        """See `Stream.read`."""
         try:
             raw = await (self._read_first() if self._is_new else read(self._call))
             size_bytes = len(raw or b"")

@@ -20,10 +20,11 @@ from pathlib import Path
 from time import monotonic
 
 import lmdb
+from typing_extensions import override
 
 from raftstate.errors import DataLossError, InvariantError
 from raftstate.server.raft.errors import Compacted, Damaged, SnapshotTemporarilyUnavailable, Unavailable
-from raftstate.server.raft.storage import entry_bytes, limit_entries
+from raftstate.server.raft.storage import Storage, entry_bytes, limit_entries
 from raftstate.server.raft.types import ConfState, Entry, HardState, Snapshot
 from raftstate.server.storage.files import disk_failure
 from raftstate.server.storage.log import format
@@ -41,7 +42,7 @@ WINDOW_BYTES = 32 << 20
 """The default for how much of the log's end is held in memory: twice what a leader has in flight."""
 
 
-class LogStore(LogTransactions):
+class LogStore(LogTransactions, Storage):
     """The log in one directory. `LogStore.open` makes it.
 
     Records may be damaged. `damaged` lists those found so far, at opening and by reads, which verify
@@ -183,20 +184,22 @@ class LogStore(LogTransactions):
         """The hard state of the last published write."""
         return self._published_hard_state
 
+    @override
     def initial_state(self) -> tuple[HardState, ConfState]:
         """Return the hard state. The configuration is empty here, because the state contains it, not the
         log.
         """
         return self._published_hard_state, ConfState()
 
+    @override
     def first_index(self) -> int:
-        """See `Storage.first_index`."""
         return self._published.boundary_index + 1
 
+    @override
     def last_index(self) -> int:
-        """See `Storage.last_index`."""
         return self._published.last_index
 
+    @override
     def term(self, index: int) -> int:
         """See `Storage.term`.
 
@@ -220,6 +223,7 @@ class LogStore(LogTransactions):
             )
         return self._read(index, index + 1, 0, self.budget)[0].term
 
+    @override
     def entries(self, lo: int, hi: int, max_bytes: int) -> list[Entry]:
         """See `Storage.entries`.
 
@@ -254,8 +258,8 @@ class LogStore(LogTransactions):
         if self._published.boundary_index < index <= self._published.last_index and index not in self.damaged:
             self.damaged = tuple(sorted({*self.damaged, index}))
 
+    @override
     def snapshot(self) -> Snapshot:
-        """See `Storage.snapshot`."""
         raise SnapshotTemporarilyUnavailable("the log has no snapshot, and none is made of the state yet")
 
     def publish(self, write: LogWrite) -> None:

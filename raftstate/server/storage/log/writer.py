@@ -220,11 +220,11 @@ class LogWriter:
         self._queue.put(_Compaction(to_index, done))
 
     def first_index(self) -> int:
-        """See `LogStore.first_index`."""
+        """Return the first index after the log's boundary, whether it has an entry or not."""
         return self._log.first_index()
 
     def size_bytes(self) -> int:
-        """See `LogStore.size_bytes`."""
+        """Return the size of the pages with the log's rows."""
         return self._log.size_bytes()
 
     @property

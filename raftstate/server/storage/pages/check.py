@@ -142,7 +142,7 @@ class Walk:
                 pass
 
     def run(self) -> int:
-        """See `check_pages`."""
+        """Check all trees and the free list, and that they share no page. Raises `DataLossError`."""
         free_pages = self.free_pages()
         self.check_trees()
         shared = self._reached & free_pages

@@ -20,8 +20,10 @@ from contextlib import contextmanager, suppress
 from itertools import groupby
 from pathlib import Path
 
+from typing_extensions import override
+
 from raftstate.errors import DataLossError
-from raftstate.server.machine.rows.tables import Table
+from raftstate.server.machine.rows.tables import ReadTables, Table
 from raftstate.server.storage.files import disk_failure, open_descriptor
 from raftstate.server.storage.pages.layout import (
     BRANCH,
@@ -288,7 +290,7 @@ def table_tree(content: mmap.mmap, page_bytes: int, table: Table, record: bytes 
     return PageTree(content, page_bytes, tree)
 
 
-class PageTables:
+class PageTables(ReadTables):
     """`rows.tables.ReadTables` for the named trees of a meta page."""
 
     def __init__(self, content: mmap.mmap, meta: MetaPage) -> None:
@@ -297,25 +299,25 @@ class PageTables:
         for table in Table:
             self._trees[table] = table_tree(content, meta.page_bytes, table, records.get(table_name(table)))
 
+    @override
     def get(self, table: Table, key: bytes) -> bytes | None:
-        """See `ReadTables.get`."""
         return self._trees[table].get(key)
 
+    @override
     def scan(
         self, table: Table, start: bytes = b"", end: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See `ReadTables.scan`."""
         for row in self._trees[table].scan(start):
             if end is not None and row[0] >= end:
                 return
             yield row
 
+    @override
     def count(self, table: Table) -> int:
-        """See `ReadTables.count`."""
         return self._trees[table].count
 
     def check_headers(self) -> None:
-        """See `PageTree.check_headers`."""
+        """Check each table's page headers and number of rows. Raises `DataLossError`."""
         for tree in self._trees.values():
             tree.check_headers()
 

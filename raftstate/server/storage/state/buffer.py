@@ -28,6 +28,7 @@ from operator import is_not, itemgetter, lt
 from typing import Any, Generic, TypeVar
 
 import msgspec
+from typing_extensions import override
 
 from raftstate.errors import InvariantError
 from raftstate.server.machine.rows.tables import ReadTables, Table, TwoWayTables, WriteTables
@@ -181,7 +182,7 @@ class BufferedReads(Generic[Readable]):
         self._buffers = buffers
 
     def get(self, table: Table, key: bytes) -> bytes | None:
-        """See `ReadTables.get`."""
+        """Return the buffered value under a key, or else the stored one; None: there is none."""
         buffer = self._buffers.get(table)
         if buffer is not None and key in buffer.rows:
             return buffer.rows[key]
@@ -200,7 +201,7 @@ class BufferedReads(Generic[Readable]):
     def scan_back(
         self: BufferedReads[TwoWay], table: Table, start: bytes, end: bytes | None
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See `TwoWayTables.scan_back`."""
+        """Yield the rows of `scan` in descending order."""
         stored = self._stored.scan_back(table, start, end)
         buffer = self._buffers.get(table)
         if buffer is not None and (positions := _between(buffer.keys, start, end)):
@@ -208,7 +209,7 @@ class BufferedReads(Generic[Readable]):
         return stored
 
     def count(self, table: Table) -> int:
-        """See `ReadTables.count`."""
+        """Return the number of a table's rows, with the buffered changes."""
         return self._stored.count(table) + self._more_between(table, b"", None)
 
     def _more_between(self, table: Table, start: bytes, end: bytes | None) -> int:
@@ -237,8 +238,8 @@ class BufferedWrites(BufferedReads[Writable]):
         """The tables whose buffers nobody else sees."""
         self._is_stored = defaultdict(dict, version.is_stored)
 
+    @override
     def get(self, table: Table, key: bytes) -> bytes | None:
-        """See `ReadTables.get`."""
         rows, _ = self._open.get(table, _NO_ROWS)
         if key in rows or key in (rows := self._buffers.get(table, _EMPTY).rows):
             return rows[key]
@@ -250,7 +251,7 @@ class BufferedWrites(BufferedReads[Writable]):
         return row
 
     def get_many(self, table: Table, keys: Sequence[bytes]) -> list[bytes | None]:
-        """See `WriteTables.get_many`."""
+        """Return the value or None for each key, and note which keys have a stored row."""
         rows, _ = self._open.get(table, _NO_ROWS)
         buffered = self._buffers.get(table, _EMPTY).rows
         others = [key for key in keys if key not in rows and key not in buffered]
@@ -258,43 +259,44 @@ class BufferedWrites(BufferedReads[Writable]):
         self._is_stored[table].update(zip(others, map(is_not, stored.values(), repeat(None)), strict=True))
         return [stored[key] if key in stored else rows[key] if key in rows else buffered[key] for key in keys]
 
+    @override
     def scan(
         self, table: Table, start: bytes = b"", end: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See `BufferedReads.scan`."""
         self._buffer_open_rows(table)
         return super().scan(table, start, end)
 
+    @override
     def scan_back(
         self: BufferedWrites[Any], table: Table, start: bytes, end: bytes | None
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See `TwoWayTables.scan_back`."""
         self._buffer_open_rows(table)
         return super().scan_back(table, start, end)
 
+    @override
     def _more_between(self, table: Table, start: bytes, end: bytes | None) -> int:
         self._buffer_open_rows(table)
         return super()._more_between(table, start, end)
 
     def put(self, table: Table, key: bytes, value: bytes) -> None:
-        """See `WriteTables.put`."""
+        """Insert or replace one row, in memory if it fits."""
         if not self._keep(table, {key: value}, len(value)):
             self._stored.put(table, key, value)
 
     def put_many(self, table: Table, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
-        """See `WriteTables.put_many`."""
+        """Insert or replace rows in ascending order of key. `append`: they follow the table's last key."""
         if append and rows and not self._follow(table, rows):
             raise InvariantError(f"rows appended to {table.name} do not follow its last key")
         if not self._keep(table, dict(rows), sum(map(len, chain.from_iterable(rows))), append=append):
             self._stored.put_many(table, rows, append=append)
 
     def delete_many(self, table: Table, keys: Sequence[bytes]) -> None:
-        """See `WriteTables.delete_many`."""
+        """Delete rows, in memory if that fits. Missing ones are ignored."""
         if not self._keep(table, dict.fromkeys(keys), 0):
             self._stored.delete_many(table, keys)
 
     def delete(self, table: Table, key: bytes) -> bool:
-        """See `WriteTables.delete`."""
+        """Delete one row, in memory if that fits. Return whether it was there."""
         was_there = self.get(table, key) is not None
         if was_there and not self._keep(table, {key: None}, 0):
             self._stored.delete(table, key)

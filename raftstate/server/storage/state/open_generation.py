@@ -125,7 +125,7 @@ class ReadTransaction(BufferedReads[_CommittedRows]):
         return stored + self._more_between(table, start, end)
 
     def limit_values(self, bytes_max: float) -> float:
-        """See `CommittedTables.limit_values`."""
+        """Let a read of a larger change raise `LargeValueError` from now on. Return the limit before."""
         before, self._stored.value_bytes_max = self._stored.value_bytes_max, bytes_max
         return before
 
@@ -243,7 +243,7 @@ class OpenGeneration:
         self._data_fd = os.open(generation.data_file, os.O_RDONLY | os.O_CLOEXEC)
         self.page_bytes = environment.stat()["psize"]
         self._value_offset = 0
-        """See `Rows`."""
+        """Where LMDB's cursors have the value that they found (`large_values`); 0: unknown."""
         self._is_examined = False
         """Whether a transaction has looked for large values."""
         self._pin: Pin | None = None
@@ -298,7 +298,7 @@ class OpenGeneration:
 
     @property
     def dirtied_bytes(self) -> int:
-        """See `StateStore.dirtied_bytes`."""
+        """A high estimate of the pages written since the last checkpoint began, and of those to come."""
         return self._written_bytes + self._version.flush_bytes + self._version.open_bytes
 
     @property
@@ -360,7 +360,7 @@ class OpenGeneration:
         return ReadTransaction(self, transaction, version.at(transaction.id()).commit(), budget)
 
     def write(self, budget: WaitBudget | None = None) -> WriteTransaction:
-        """See `StateStore.write`."""
+        """Begin the only write transaction. With a `budget`, it may raise `ColdError` on the event loop."""
         self._require_open()
         if self._writing:
             raise InvariantError("a writing transaction is begun while another one is open")
@@ -373,7 +373,7 @@ class OpenGeneration:
         return WriteTransaction(self, transaction, budget)
 
     def begin_checkpoint(self, applied_index: int) -> Checkpoint:
-        """See `StateStore.begin_checkpoint`."""
+        """Begin a checkpoint of all commits, whose last applied entry is `applied_index`."""
         self._require_open()
         if self.failure is not None:
             raise _stopped_error(self.failure) from self.failure
@@ -411,7 +411,7 @@ class OpenGeneration:
         checkpoint.finish()
 
     def clear_dead_readers(self) -> int:
-        """See `StateStore.clear_dead_readers`."""
+        """Free the slots of readers whose process is gone. Return how many."""
         self._require_open()
         with lmdb_errors("clearing dead readers", self.path):
             return self.environment.reader_check()

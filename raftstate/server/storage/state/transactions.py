@@ -163,7 +163,7 @@ class Rows:
         self._skip = 0
         self._value_offset = value_offset
         self.value_bytes_max = inf
-        """See `CommittedTables.limit_values`."""
+        """Reading a larger change may raise `LargeValueError` instead of copying it."""
         self._changes: tuple[lmdb.Cursor[bytes], FoundValue] | None = None
 
     def end(self) -> None:

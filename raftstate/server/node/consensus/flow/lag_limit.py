@@ -24,6 +24,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from typing_extensions import override
+
 from raftstate.server.machine.types import EntryResult
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.consensus.flow.admission import BATCH_NS
@@ -96,15 +98,16 @@ class LagLimit(DriverPart):
         in_flight.retry_after(min(wait_ns, BATCH_NS))  # in case that no report comes
         return Hold.FOLLOWER_LAG
 
+    @override
     def leader_changed(self, _leader: int) -> None:
-        """See `DriverPart.leader_changed`."""
         self.followers.clear()
         self._retry_ns.clear()
 
+    @override
     def link_lost(self, peer: int) -> None:
-        """See `DriverPart.link_lost`."""
         self.followers.pop(peer, None)
 
+    @override
     def applied(self, results: Sequence[EntryResult]) -> None:
         """On a leader: begin to time a bulk entry."""
         if self.followers and self._raft.state is Role.LEADER:
