@@ -5,7 +5,7 @@
     │   ├── InvalidArgumentError        malformed, or over a limit; `field` says where
     │   ├── ResourceExhaustedError      a limit, rate or floor was reached; try later
     │   ├── OutOfRangeError             a revision that is compacted or lies in the future
-    │   │   └── NotFoundError           there is no such job, checkpoint, message or other thing
+    │   │   └── NotFoundError           there is no such job, checkpoint, message or other object
     │   ├── ConflictError               a condition of the request did not hold
     │   ├── NoLeaderError               no leader within the deadline
     │   ├── SessionExpiredError         the client session is gone
@@ -26,7 +26,7 @@
     │   ├── JobFailedError              a job was cancelled, or is dead and its exception can't be made again
     │   ├── JobCancelledError           tells a job's function to undo its work and end
     │   ├── NonRetryableError           a job's function or a step raises it to fail without retries
-    │   ├── WaitTimeoutError            a DeadlineError: the awaited thing did not happen in time
+    │   ├── WaitTimeoutError            a DeadlineError: the awaited event did not happen in time
     │   └── StepTimeoutError            a DeadlineError: a step's function took longer than its timeout
     ├── IndefiniteError                 a write was sent, and whether it was applied can't be known
     └── for those who run nodes
@@ -176,7 +176,7 @@ class DeadlineError(RaftstateError, TimeoutError):
 
 
 class WaitTimeoutError(DeadlineError):
-    """The store answers, but the awaited thing did not happen in time: a message, a result or a free lock."""
+    """The store answers, but the awaited event did not happen in time: a message, a result or a free lock."""
 
     outcome = "unknown"
 

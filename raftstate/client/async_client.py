@@ -285,11 +285,11 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
 
         Args:
             name: the semaphore's name. Its keys begin with `name/`.
-            limit: the number of places, from 1 to 10,000. All who use the name at one time must give the same
+            limit: the number of slots, from 1 to 10,000. All who use the name at one time must give the same
                 limit; a lock or an election counts as 1. To change it under load, use a new name.
-            ttl: how long a place survives a holder that has died or lost its connection, in seconds, from 1
+            ttl: how long a slot survives a holder that has died or lost its connection, in seconds, from 1
                 to 86,400.
-            timeout: how long to wait for a place, in seconds; None: for ever; 0: take one only if it is free.
+            timeout: how long to wait for a slot, in seconds; None: for ever; 0: take one only if it is free.
 
         Returns:
             See `raftstate.AsyncSemaphore`.
@@ -464,7 +464,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             owner: as it was given to `put` and to the models.
             sweep: also delete the owner's rows, which nobody can open any more. This reads the whole store.
                 False: leave that to the next `upkeep`. Until then, the store's clients are slower.
-            plain: on a store without encryption, delete the owner's things instead. `rows` of the result is
+            plain: on a store without encryption, delete the owner's objects instead. `rows` of the result is
                 their number. History and backups still have them, which a logged warning says. Your own keys
                 and the data of agent frameworks have no owner there, so they stay.
             copies_expire: needed for a store in PostgreSQL, whose WAL, backups and free pages keep the key.
@@ -487,7 +487,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         if not plain:
             raise FailedPreconditionError(
                 f"only a client with keys can forget an owner; {NO_KEYS}. If the store is not encrypted,"
-                " plain=True deletes the owner's things"
+                " plain=True deletes the owner's objects"
             )
         with WholeCall(), without_deadlines():
             await delete_left_copies(self, timeout)
@@ -496,8 +496,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
     async def upkeep(self, *, timeout: Timeout = None) -> dict[str, int]:
         """Delete everything that has outlived its `keep`, in all models.
 
-        Expired things are already invisible, and each model deletes a few of its own as it is used. This call
-        deletes the rest. Call it now and then, as `raftstate upkeep` does. It also migrates old rows,
+        Expired objects are already invisible, and each model deletes a few of its own as it is used. This
+        call deletes the rest. Call it now and then, as `raftstate upkeep` does. It also migrates old rows,
         repairs the lists of conversations, workflows and threads, fires the timeouts of agents, and finishes
         each `forget`.
 
@@ -505,7 +505,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             timeout: in seconds, for each request; None: the client's.
 
         Returns:
-            How many things of each kind were deleted.
+            How many objects of each kind were deleted.
 
         Raises:
             ConfigError: the store is encrypted, and the client has no keys.

@@ -4,15 +4,15 @@ The function gets a store that buffers its writes, and reads at one revision. So
 unchanged, and sees the writes of the others. We can't just merge the models' own transactions: two of them
 may write the same row, as two messages to one conversation do.
 
-Each commit also writes a random token to a small row, its *mark*:
+Each commit also writes a random token to a small row, its marker:
 
     ("together", day, random)
 
-If the answer is lost, the client overwrites the mark, unless the commit has changed it. This shows whether
-the commit was applied, and stops a late copy of it. A client reuses its marks until the day ends. A new mark
-deletes the marks of past days.
+If the answer is lost, the client overwrites the marker, unless the commit has changed it. This shows whether
+the commit was applied, and stops a late copy of it. A client reuses its markers until the day ends. A new
+marker deletes the markers of past days.
 
-With `connection=`, the commit is a part of the application's own transaction. That needs no mark: the
+With `connection=`, the commit is a part of the application's own transaction. That needs no marker: the
 application learns the outcome as for its other writes. Reads then use its connection, too.
 """
 
@@ -80,7 +80,7 @@ _next_step = itertools.count(1).__next__
 """Numbers the placeholders. So those of a call are above those of earlier calls in the same transaction."""
 _GUARDS_AT_ONCE = 500
 """How many compares go into one command, if it only guards an application's commit."""
-_MARKS = b"\x07together\x00"
+_MARKERS = b"\x07together\x00"
 _DAY_MS = 86_400_000
 _DAYS_KEPT = 3
 
@@ -131,14 +131,14 @@ def joinable(client: raftstate.AsyncClient) -> Joinable:
     return client._transport
 
 
-class _Mark(NamedTuple):
+class _Marker(NamedTuple):
     key: bytes
     revision: int
     origin: tuple[int, int]
-    """The process and the day. A forked process must not use its parent's marks."""
+    """The process and the day. A forked process must not use its parent's markers."""
 
 
-_free_marks: WeakKeyDictionary[raftstate.AsyncClient, list[_Mark]] = WeakKeyDictionary()
+_free_markers: WeakKeyDictionary[raftstate.AsyncClient, list[_Marker]] = WeakKeyDictionary()
 
 
 class AsyncTogether(ModelCalls):
@@ -249,9 +249,9 @@ class AsyncTogether(ModelCalls):
             return await self.range(page.kvs[-1].key + b"\x00", last, limit=limit, **options)
         if not last or first < last:
             self._ranges.add((first, kvs[-1].key + b"\x00" if more and skip_count else query.range_end))
-        self._listed.keys |= {row.key for row in kvs if not row.key.startswith(_MARKS)} - buffered.keys()
+        self._listed.keys |= {row.key for row in kvs if not row.key.startswith(_MARKERS)} - buffered.keys()
         if more and not skip_count:
-            self._listed.counted.update(_without_marks(first, query.range_end))
+            self._listed.counted.update(_without_markers(first, query.range_end))
         if keys_only:
             kvs = tuple(
                 KeyValue(row.key, b"", row.create_revision, row.mod_revision, row.version, row.lease)
@@ -430,7 +430,7 @@ class AsyncTogether(ModelCalls):
         self._transaction = transaction
         if transaction is None:
             await client._compare_clocks_once(self._timeout)
-            page = await client.range(_MARKS, _MARKS + b"\x00", skip_count=True, timeout=self._timeout)
+            page = await client.range(_MARKERS, _MARKERS + b"\x00", skip_count=True, timeout=self._timeout)
             self._revision = page.revision
             return
         client._connected()  # raises if it is closed
@@ -526,38 +526,38 @@ class AsyncTogether(ModelCalls):
     async def _commit_with(self, *guards: Compare) -> bool:
         from raftstate.models.base import records  # it loads the codec, which keys don't need
 
-        # Deleting a mark that is in use could make its commit run twice, so both clocks must agree to that.
+        # Deleting a marker that is in use could make its commit run twice, so both clocks must agree to that.
         today, oldest = (ms(self._client) // _DAY_MS for ms in (records.later_ms, records.earlier_ms))
-        free = _free_marks.setdefault(self._client, [])
+        free = _free_markers.setdefault(self._client, [])
         origin = (os.getpid(), today)
-        free[:] = [mark for mark in free if mark.origin == origin]
-        mark = free.pop() if free else _Mark(_day_prefix(today) + token_bytes(12), 0, origin)
+        free[:] = [marker for marker in free if marker.origin == origin]
+        marker = free.pop() if free else _Marker(_day_prefix(today) + token_bytes(12), 0, origin)
         token = token_bytes(8)
-        unchanged = where(mark.key).mod_revision == mark.revision
+        unchanged = where(marker.key).mod_revision == marker.revision
         txn = self._client.txn().when(unchanged, *self._compares()).when(*guards)
-        txn.then(Put(mark.key, token), *self._writes())
-        past_days = _MARKS, _day_prefix(oldest - _DAYS_KEPT)
-        if not mark.revision:
+        txn.then(Put(marker.key, token), *self._writes())
+        past_days = _MARKERS, _day_prefix(oldest - _DAYS_KEPT)
+        if not marker.revision:
             txn.then(Delete(past_days[0], range_end=past_days[1]))
         try:
-            done = await txn.otherwise(Get(mark.key)).commit(timeout=self._timeout)
+            done = await txn.otherwise(Get(marker.key)).commit(timeout=self._timeout)
             is_committed = done.succeeded
         except InvalidArgumentError:
-            free.append(mark)  # or each commit whose guards don't fit would leave a row behind
+            free.append(marker)  # or each commit whose guards don't fit would leave a row behind
             raise
         except ResourceExhaustedError:
-            # Each short program leaves a mark, and a day's marks may be too many for one commit.
-            if not mark.revision and await delete_in_batches(self._client, *past_days, self._timeout):
+            # Each short program leaves a marker, and a day's markers may be too many for one commit.
+            if not marker.revision and await delete_in_batches(self._client, *past_days, self._timeout):
                 return await self._commit_with(*guards)
             raise
         except IndefiniteError as error:
-            done = await self._find_outcome(mark.key, unchanged, error)
+            done = await self._find_outcome(marker.key, unchanged, error)
             is_committed = any(isinstance(row, KeyValue) and row.value == token for row in done.responses)
         row = done.responses[0]
         revision = done.revision if done.succeeded else 0
         if isinstance(row, KeyValue):
             revision = row.mod_revision
-        free.append(mark._replace(revision=revision))
+        free.append(marker._replace(revision=revision))
         return is_committed
 
     def _compares(self) -> list[Compare]:
@@ -569,8 +569,8 @@ class AsyncTogether(ModelCalls):
         return seen + [Compare(*part, "mod_revision", txn_pb2.Compare.RESULT_LESS, newer) for part in parts]
 
     def _spans(self) -> list[Span]:
-        # Marks change with every commit, so no range may cover them.
-        return [part for span in self._ranges for part in _without_marks(*span)]
+        # Markers change with every commit, so no range may cover them.
+        return [part for span in self._ranges for part in _without_markers(*span)]
 
     def _writes(self) -> list[Put | Delete]:
         rows = self._written.maps[0].items()
@@ -580,7 +580,7 @@ class AsyncTogether(ModelCalls):
         ]
 
     async def _find_outcome(self, key: bytes, unchanged: Compare, lost: IndefiniteError) -> TxnResult:
-        """Overwrite the mark if it is unchanged; otherwise read it. Raises `lost` if no node answers."""
+        """Overwrite the marker if it is unchanged; otherwise read it. Raises `lost` if no node answers."""
         txn = self._client.txn().when(unchanged).then(Put(key, b"")).otherwise(Get(key))
         for _ in range(_OUTCOME_TRIES_MAX):
             try:
@@ -615,14 +615,14 @@ def _real_revision(revision: int | None) -> int | None:
 
 
 def _day_prefix(day: int) -> bytes:
-    return _MARKS + b"%08d" % day
+    return _MARKERS + b"%08d" % day
 
 
-def _without_marks(start: bytes, end: bytes) -> list[Span]:
-    """Return the parts of an interval before and after the marks."""
-    after = _MARKS + b"\xff"
+def _without_markers(start: bytes, end: bytes) -> list[Span]:
+    """Return the parts of an interval before and after the markers."""
+    after = _MARKERS + b"\xff"
     is_open = end == limits.ALL_KEYS
-    parts = [(start, _MARKS if is_open else min(end, _MARKS))] if start < _MARKS else []
+    parts = [(start, _MARKERS if is_open else min(end, _MARKERS))] if start < _MARKERS else []
     return parts + ([(max(start, after), end)] if is_open or end > after else [])
 
 

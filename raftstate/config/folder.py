@@ -301,7 +301,7 @@ def _settings_without_file(
 ) -> NodeSettings:
     """Return the settings from the environment, for data in a folder.
 
-    The data is in FOLDER/data, as for other nodes, unless the environment names another place or FOLDER
+    The data is in FOLDER/data, as for other nodes, unless the environment names another location or FOLDER
     itself contains data (because it was a `data_dir` before).
     """
     default = "." if (folder / "identity").exists() else "data"
@@ -312,13 +312,13 @@ def _settings_without_file(
         unwritten={"name": NAME_DEFAULT, "cluster": {}},
         skipped=skipped,
     )
-    _check_place(folder, data, settings, skipped)
+    _check_location(folder, data, settings, skipped)
     if data == folder.absolute() / "data" and not data.exists():
         check_unused(folder, _LEFTOVERS)
     return settings.model_copy(update={"bootstrap": True})
 
 
-def _check_place(folder: Path, data: Path, settings: NodeSettings, skipped: Collection[str]) -> None:
+def _check_location(folder: Path, data: Path, settings: NodeSettings, skipped: Collection[str]) -> None:
     """Check that a node's folder and data directory exist if they must, or can be created.
 
     Raises `FailedPreconditionError`.
@@ -348,7 +348,7 @@ def _create_single_node(
     config = _single_node_config(None, None)
     unwritten = {"name": config.members[0].name, "data_dir": "data", "cluster": config.model_dump()}
     settings = load_settings(None, arguments, unwritten=unwritten, skipped=skipped)
-    _check_place(folder, (folder / settings.data_dir).absolute(), settings, skipped)
+    _check_location(folder, (folder / settings.data_dir).absolute(), settings, skipped)
     check(settings)
     make_folder(folder)
     with locked_folder(folder):

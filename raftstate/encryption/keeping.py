@@ -1,7 +1,7 @@
 """Lets a put that names no owner keep the owner of its key, so that `forget` reaches what was written last.
 
 A sealed value begins with the id of its encryption key, so a compare of values can ask whose it is. A write
-guesses that id, and *guards* the guess with compares. If it is wrong, the client reads the row, and the next
+guesses that id, and guards the guess with compares. If it is wrong, the client reads the row, and the next
 attempt knows.
 
 For a single put, one guess covers both a missing key and a value without an owner, because the store's own id
@@ -30,7 +30,7 @@ from raftstate.pb.v1 import txn_pb2
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.effects import WholeCall, after_effects
 from raftstate.protocol.operations import Delete, Get, Put
-from raftstate.protocol.sealed import MARK, MODELS_PREFIX
+from raftstate.protocol.sealed import MAGIC, MODELS_PREFIX
 from raftstate.protocol.types import KeyValue, PutResult, Timeout, TxnResult
 
 _ATTEMPTS_MAX = 200
@@ -64,7 +64,7 @@ def _stored(row: KeyValue | None) -> _Stored:
 
 def _above(key_id: bytes) -> bytes:
     """Return a bound just above the sealed values whose ids begin with these bytes."""
-    return (int.from_bytes(MARK + key_id) + 1).to_bytes(len(MARK + key_id))
+    return (int.from_bytes(MAGIC + key_id) + 1).to_bytes(len(MAGIC + key_id))
 
 
 def _guard(key: bytes, stored: _Stored) -> tuple[Compare, ...]:
@@ -76,7 +76,7 @@ def _guard(key: bytes, stored: _Stored) -> tuple[Compare, ...]:
     return (
         (value < _above(key_id),)
         if key_id.startswith(LOWEST)
-        else (value > MARK + key_id, value < _above(key_id))
+        else (value > MAGIC + key_id, value < _above(key_id))
     )
 
 
@@ -147,7 +147,7 @@ async def put(keys: Keys, cache: KeyCache, put: Put, timeout: Timeout) -> PutRes
 async def put_all(keys: Keys, cache: KeyCache, puts: Sequence[Put], timeout: Timeout) -> list[PutResult]:
     """Run many puts that name no owner."""
     results: dict[int, PutResult] = {}
-    guesses = {place: _Guess(put, cache) for place, put in enumerate(puts)}
+    guesses = {position: _Guess(put, cache) for position, put in enumerate(puts)}
     for _ in range(_ATTEMPTS_MAX):
         with WholeCall(has_effect=bool(results)):
             commands = []
@@ -156,13 +156,13 @@ async def put_all(keys: Keys, cache: KeyCache, puts: Sequence[Put], timeout: Tim
                 if not len(commands) % PORTION:
                     await asyncio.sleep(0)
             outcomes = await keys.raw._execute_all(commands, timeout)
-        for place, done in zip(list(guesses), outcomes, strict=True):
-            result = guesses[place].result(done, cache)
+        for position, done in zip(list(guesses), outcomes, strict=True):
+            result = guesses[position].result(done, cache)
             if result is not None:
-                results[place] = result
-                del guesses[place]
+                results[position] = result
+                del guesses[position]
         if not guesses:
-            return [results[place] for place in range(len(puts))]
+            return [results[position] for position in range(len(puts))]
     raise after_effects(_conflict(puts[min(guesses)].key))
 
 

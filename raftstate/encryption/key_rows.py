@@ -1,6 +1,6 @@
 """The rows in which a store holds its encryption keys. Their names begin with `wrapped_keys.PREFIX`.
 
-*Wrapped* means encrypted with a master key. A *forget* destroys an owner's key, and a *sweep* then deletes
+"Wrapped" means encrypted with a master key. A forget destroys an owner's key, and a sweep then deletes
 that owner's rows; see `forgetting`.
 
     root              the secret for hashing owners' names, and the state of the store; wrapped

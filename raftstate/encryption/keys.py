@@ -1,6 +1,6 @@
 """A client's cache of encryption keys, and how long it may use them. `key_rows` describes the stored keys.
 
-To *seal* a value is to encrypt it, and to *open* it is to decrypt it. Each owner has a key, and a *forget*
+To seal a value is to encrypt it, and to open it is to decrypt it. Each owner has a key, and a forget
 destroys that key. The *root row* holds the encryption state of the whole store.
 
 Nodes refuse a write whose key is gone. But they can't stop a client from opening values with a key that it

@@ -1,6 +1,6 @@
 """Encrypts ("seals") a value under an owner's key, with AES-256-GCM.
 
-    mark (6 bytes) | id of the key (16) | generation (2) | salt (4) | nonce (12) | ciphertext | tag (16)
+    magic (6 bytes) | id of the key (16) | generation (2) | salt (4) | nonce (12) | ciphertext | tag (16)
 
 The first four are the header. The tag also covers the header and the row's key, so a value that was changed
 or moved to another row is refused.
@@ -18,10 +18,10 @@ from os import urandom
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from raftstate.protocol.sealed import MARK, Owner
+from raftstate.protocol.sealed import MAGIC, Owner
 
 ID_BYTES = 16
-ID = slice(len(MARK), len(MARK) + ID_BYTES)
+ID = slice(len(MAGIC), len(MAGIC) + ID_BYTES)
 _GENERATION = slice(ID.stop, ID.stop + 2)
 _SALT_BYTES = 4
 NONCE_BYTES = 12
@@ -39,7 +39,7 @@ def derive_key(secret: bytes, purpose: bytes) -> bytes:
 
 def is_sealed(value: bytes) -> bool:
     """Return whether a value has the form of a sealed one."""
-    return len(value) >= OVERHEAD_BYTES and value.startswith(MARK)
+    return len(value) >= OVERHEAD_BYTES and value.startswith(MAGIC)
 
 
 def key_id_of(value: bytes) -> bytes:
@@ -73,7 +73,7 @@ class OwnerKey:
         """Return a value as it is stored under a row's key."""
         if not self._seals_left:
             generation = (len(self.secrets) - 1).to_bytes(2)
-            self._header = MARK + self.owner.key_id + generation + urandom(_SALT_BYTES)
+            self._header = MAGIC + self.owner.key_id + generation + urandom(_SALT_BYTES)
             self._encrypt = AESGCM(derive_key(self.secrets[-1], self._header)).encrypt
             self._seals_left = SEALS_PER_SALT
         self._seals_left -= 1

@@ -15,23 +15,23 @@ PREFIX = b"raftstate/backup/"
 """The prefix of all keys about backups."""
 LAST_KEY = PREFIX + b"last"
 FAILED_PREFIX = PREFIX + b"failed/"
-"""Below it, each place whose last backup failed has a key. The next one that succeeds there deletes the key.
-Any backup deletes the keys that no longer count.
+"""Below it, each location whose last backup failed has a key. The next one that succeeds there deletes the
+key. Any backup deletes the keys that no longer count.
 """
 FAILED_END = PREFIX + b"failed0"
 """The end of the range of these keys."""
 KEYS_PREFIX = PREFIX + b"keys/"
-"""Below it, each place with a key file has an empty key, which is put whenever that file is replaced."""
+"""Below it, each location with a key file has an empty key, which is put whenever that file is replaced."""
 HOURS_MAX = 26
 """The last backup is too old after this time: a day, plus the time that a backup takes. Older failures don't
-count, so that a place that nobody uses any more needs no attention. docs/alerts.yml has the same limit.
+count, so that a location that nobody uses any more needs no attention. docs/alerts.yml has the same limit.
 """
 
 T = TypeVar("T")
 
 
 class LastBackup(msgspec.Struct, frozen=True):
-    """The last completed backup: its end in ms since 1970, its newest revision, and the place that holds it.
+    """The last completed backup: its end in ms since 1970, its newest revision, and its location.
 
     `cluster_id`: the cluster that was backed up. A restored cluster also has this key, but no backup of its
     own yet.
@@ -46,7 +46,7 @@ class LastBackup(msgspec.Struct, frozen=True):
 class FailedBackup(msgspec.Struct, frozen=True):
     """A backup that failed, when (in ms since 1970) and why, and the cluster that was to be backed up.
 
-    `place`: its name, without secrets; empty: the note has none.
+    `place`: its location's name, without secrets; empty: the note has none.
     """
 
     time_ms: int
@@ -59,9 +59,9 @@ class FailedBackup(msgspec.Struct, frozen=True):
         return self.cluster_id == cluster_id and now_ms - self.time_ms < HOURS_MAX * 3_600_000
 
 
-def failed_key(place: str) -> bytes:
-    """Return the key for a failure. It has a hash of the place's name, which may be too long for a key."""
-    return FAILED_PREFIX + hashlib.sha256(place.encode(errors="surrogateescape")).hexdigest().encode()
+def failed_key(location: str) -> bytes:
+    """Return the key for a failure. It has a hash of the location's name, which may be too long for a key."""
+    return FAILED_PREFIX + hashlib.sha256(location.encode(errors="surrogateescape")).hexdigest().encode()
 
 
 def encode(note: LastBackup | FailedBackup) -> bytes:

@@ -15,7 +15,7 @@ from raftstate.errors import ConfigError, InvalidArgumentError
 from raftstate.protocol import limits
 from raftstate.protocol.types import KeyValue
 
-MARK = b"\xc1rsE\xff\x01"
+MAGIC = b"\xc1rsE\xff\x01"
 """The first bytes of a sealed value. No text and no MessagePack begins with them."""
 MODELS_PREFIX = b"\x07"
 """The rows of the models begin with this. Each model names their owners itself; other keys keep theirs."""
@@ -76,7 +76,7 @@ def owner_needs_keys(owner: str) -> InvalidArgumentError:
 def refuse_sealed(pairs: Iterable[KeyValue | None]) -> None:
     """Raise `ConfigError` if a client without keys has read a sealed value."""
     for pair in pairs:
-        if pair is not None and pair.value.startswith(MARK):
+        if pair is not None and pair.value.startswith(MAGIC):
             raise ConfigError(
                 f"the value of {pair.key!r:.200} is encrypted, and this client has no keys; {NO_KEYS}",
                 field="keys",

@@ -376,10 +376,10 @@ class MemberAdded(msgspec.Struct, frozen=True):
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The status of a node. If `error` is set, the node did not answer, and only `endpoint` is valid.
 
-    `birth` is a random number from the cluster's first start, which tells clusters with the same `cluster_id`
-    apart. `durable_applied_index` survives a power cut. `digest` is the same on all nodes that have the same
-    `applied_index`. `compacted_revision` is the oldest revision for reads of the past and for watches.
-    `watches` counts the watches that this node serves. `progress` is set on the leader only.
+    `birth` is the founding id: a random number from the cluster's first start, which tells clusters with the
+    same `cluster_id` apart. `durable_applied_index` survives a power cut. `digest` is the same on all nodes
+    that have the same `applied_index`. `compacted_revision` is the oldest revision for reads of the past and
+    for watches. `watches` counts the watches that this node serves. `progress` is set on the leader only.
     `metrics_address` is host:port of the node's HTTP port, if it has one. `stream_port` is the port for the
     streams of this client. `checkpoint_age_ms`: the age of the oldest applied change that is in no durable
     checkpoint yet. `wall_clock_ms`: the node's time of day when it answered, in ms since 1970. `disk`: "ok",

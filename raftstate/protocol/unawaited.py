@@ -27,9 +27,9 @@ _CHECK = "_await_check"
 class _Reporting(partial[Any]):
     """A method's function that reports its calls. `inspect` sees a coroutine function through a `partial`."""
 
-    def __call__(self, thing: object, /, *args: Any, **kwargs: Any) -> Any:
-        method = MethodType(self.func, thing)
-        check = vars(thing).get(_CHECK)
+    def __call__(self, target: object, /, *args: Any, **kwargs: Any) -> Any:
+        method = MethodType(self.func, target)
+        check = vars(target).get(_CHECK)
         return method(*args, **kwargs) if check is None else check.call(method, args, kwargs)
 
 
@@ -79,10 +79,10 @@ class AwaitCheck:
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self._is_open = False
-        for thing in (reference() for reference in self._watched):
-            if thing is not None:
-                for name in (*_method_names(self._only or type(thing)), _CHECK):
-                    vars(thing).pop(name, None)
+        for target in (reference() for reference in self._watched):
+            if target is not None:
+                for name in (*_method_names(self._only or type(target)), _CHECK):
+                    vars(target).pop(name, None)
         if kind is None:  # after an error or a wait, correct code leaves calls behind, too
             kept = [*iter(self._pop_kept, None)]
             if kept and not self._allows_late:
@@ -92,19 +92,19 @@ class AwaitCheck:
                         self._warn(call.__name__, line)
         self._calls.clear()
 
-    def watch(self, thing: T) -> T:
+    def watch(self, target: T) -> T:
         """Check the calls of an object, and of the objects that they return. Return the object."""
-        kind = type(thing)
+        kind = type(target)
         if self._is_open and kind.__name__.startswith("Async") and kind.__module__.startswith("raftstate."):
-            self._watched.append(weakref.ref(thing))
-            attributes = vars(thing)
+            self._watched.append(weakref.ref(target))
+            attributes = vars(target)
             attributes[_CHECK] = self
             for name in _method_names(self._only or kind):
                 function = getattr(kind, name)
                 if isinstance(function, FunctionType):  # a test may have put a mock there
-                    attributes[name] = MethodType(_reporting(function), thing)
+                    attributes[name] = MethodType(_reporting(function), target)
             self.watch(attributes.get("events"))  # of a workflow
-        return thing
+        return target
 
     def call(self, method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Call a method of a watched object."""

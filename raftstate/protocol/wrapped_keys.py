@@ -1,4 +1,4 @@
-"""The place of the encryption keys in a store. Clients write them there, wrapped by a master key.
+"""The prefix of the encryption keys in a store. Clients write them below it, wrapped by a master key.
 
 They are ordinary rows, with three exceptions: no range delete removes them, a delete of one also erases its
 history, and a backup keeps only their current values. This module imports none of our modules.

@@ -30,7 +30,7 @@ BREAKS = 0.04
 BREAKS_WITHIN_S = 0.01
 LATE_S = 0.01
 """How long a node may continue a call after it has learned that the caller is gone."""
-ANSWER_PART = 0.9
+ANSWER_FRACTION = 0.9
 """Share of a call's timeout after which the node answers, so that the answer arrives before the deadline."""
 
 
@@ -78,7 +78,7 @@ class SimWire(Transport):
 
         async def work(serving: Serving) -> None:
             known = cast(UnaryMethod, serving.methods[method.name])
-            response = await call(known, raw, timeout_s * ANSWER_PART, Caller(Gate(serving.service)))
+            response = await call(known, raw, timeout_s * ANSWER_FRACTION, Caller(Gate(serving.service)))
             one.tell(lambda: answer(response))
 
         one.begin(work, answer)

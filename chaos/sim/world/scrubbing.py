@@ -8,7 +8,7 @@ from raftstate.errors import DataLossError
 from raftstate.server.machine.digest import SumChanges
 from raftstate.server.machine.rows.layout import VanishedError
 from raftstate.server.machine.verify import Scrub
-from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.consensus.component import Component
 from raftstate.server.node.environment import Clock
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ SLICE_S = 0.01
 RETRY_S = 0.5
 
 
-class Scrubbing(DriverPart):
+class Scrubbing(Component):
     """Scrubs a node's state repeatedly, for one life of the node."""
 
     def __init__(self, node: SimNode, clock: Clock) -> None:

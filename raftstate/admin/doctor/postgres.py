@@ -82,7 +82,7 @@ def _findings(connection: Any, url: PostgresUrl) -> Iterator[Finding]:
     if not select(connection, _MAY_CREATE.format(name), LONG_ANSWER_S):
         yield failed("postgres", f"{where} has no store, and this role may not make one", rights_advice(name))
         return
-    if int(select(connection, restores.mark_sql(name), LONG_ANSWER_S)) == restores.HALF_RESTORED:
+    if int(select(connection, restores.sentinel_sql(name), LONG_ANSWER_S)) == restores.HALF_RESTORED:
         advice = "let the restore finish. If it has failed, drop the database, and restore it anew"
         yield failed("postgres", f"{where}: {restores.REFUSAL}", advice)
         return

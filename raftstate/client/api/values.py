@@ -2,7 +2,7 @@
 
 A client with encryption keys overrides them, to encrypt and decrypt (`raftstate.encryption.client`). The
 versions here are for a client without encryption keys. They refuse to write a value with an `owner`, which
-asks for encryption, and to return a *sealed* (encrypted) value. So a program that was started without its
+asks for encryption, and to return a sealed (encrypted) value. So a program that was started without its
 encryption keys fails, and neither stores plain text nor reads ciphertext.
 """
 

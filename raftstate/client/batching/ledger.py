@@ -1,7 +1,7 @@
 """Keeps track of one client's writes: which are waiting, which were sent, and what is known about them. It
 has no I/O and no clock.
 
-A write gets a serial when it is first sent, and no serial is used twice. From then on the write is *open*
+A write gets a serial when it is first sent, and no serial is used twice. From then on the write is open
 until it is answered or given up:
 
     queued --next_batch--> in flight --answer--> settled
@@ -83,7 +83,7 @@ _NO_ADVICE = 1 << 29
 _HEADER_BYTES = 128
 _SERIAL_BYTES = 10
 _TIMEOUT_MS_MAX = (1 << 32) - 1
-_ANSWER_PART = 0.9
+_ANSWER_FRACTION = 0.9
 """The fraction of the remaining time that a node may use, so that its answer arrives before the deadline."""
 
 
@@ -249,7 +249,7 @@ class Ledger:
             self._session_used_at = now
         elif self._has_nodes:
             message.ClearField("session")
-        left_ms = int((deadline - now) * 1_000 * _ANSWER_PART)
+        left_ms = int((deadline - now) * 1_000 * _ANSWER_FRACTION)
         message.timeout_ms = min(_TIMEOUT_MS_MAX, max(1, left_ms))
         self.batches_in_flight += 1
         self.bytes_in_flight += batch.size_bytes

@@ -30,7 +30,7 @@ blocked, and none is answered.
 """
 
 _SILENT_S_MIN = 1.0
-_SILENT_PARTS = 5
+_SILENT_DIVISOR = 5
 """A silent node gets a fifth of the timeout, at least 1 s. Then another node is asked, with twice the time.
 So even a slow node can answer in the end.
 """
@@ -166,7 +166,7 @@ class Reads:
         linearizable = consistency == common_pb2.CONSISTENCY_LINEARIZABLE
         if linearizable:
             tracker.note_call(loop.time(), timeout_s)
-        part_s = timeout_s / _SILENT_PARTS
+        part_s = timeout_s / _SILENT_DIVISOR
         if tracker.balancers.are_possible:  # each attempt may reach the same bad node, so more must fit in
             part_s = min(part_s, _SILENT_S_MIN if tracker.balancers.are_known else ANSWER_S_MAX)
         silent_s = tracker.latency.extend(max(_SILENT_S_MIN, part_s), timeout_s)

@@ -15,14 +15,14 @@ BACKOFF_S_MIN = 0.01
 BACKOFF_S_MAX = 0.2
 """Half of the shortest election timeout: a new leader is found soon, without flooding the nodes before."""
 
-OUTAGE_PART = 0.25
+OUTAGE_FRACTION = 0.25
 """While no node can be used, the pause between attempts grows to this part of the outage."""
 
 SLOW_FACTOR = 3
 """An answer may take this multiple of the time that recent ones took."""
 SLOW_S_MAX = 2.0
 """Slow answers extend no wait beyond this."""
-SLOW_PART_MAX = 0.4
+SLOW_FRACTION_MAX = 0.4
 """They also extend none beyond this part of a call's timeout. So the call still gets a second attempt."""
 SLOW_COUNTS_S = 10.0
 """How long a slow answer counts if no other one follows."""
@@ -53,7 +53,7 @@ class Latency:
     def extend(self, wait_s: float, timeout_s: float = math.inf) -> float:
         """Return how long to wait for an answer, given the wait that suits a fast cluster."""
         latency_s = self._at(asyncio.get_running_loop().time())
-        return max(wait_s, min(SLOW_S_MAX, SLOW_PART_MAX * timeout_s, SLOW_FACTOR * latency_s))
+        return max(wait_s, min(SLOW_S_MAX, SLOW_FRACTION_MAX * timeout_s, SLOW_FACTOR * latency_s))
 
     def _at(self, now: float) -> float:
         return self._latency_s if now < self._noted_at + SLOW_COUNTS_S else 0.0

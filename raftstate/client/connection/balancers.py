@@ -16,7 +16,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 
-from raftstate.client.connection.backoff import BACKOFF_S_MAX, OUTAGE_PART, jitter
+from raftstate.client.connection.backoff import BACKOFF_S_MAX, OUTAGE_FRACTION, jitter
 from raftstate.client.connection.errors import RpcFailure, TooLargeFailure
 from raftstate.client.connection.methods import PUT
 from raftstate.client.connection.status_calls import ANSWER_S_MAX
@@ -112,7 +112,9 @@ class Balancers:
         trouble_s = now - self._trouble_since
         self._left_at[address] = now
         self._first_left_at = min(now, self._first_left_at)
-        self._paused_until[address] = now + jitter(min(_PAUSE_S_MAX, BACKOFF_S_MAX + OUTAGE_PART * trouble_s))
+        self._paused_until[address] = now + jitter(
+            min(_PAUSE_S_MAX, BACKOFF_S_MAX + OUTAGE_FRACTION * trouble_s)
+        )
         # Before the first answer, the node may be busy with the handshakes of a crowd. Don't add one.
         if self._members or now > self._first_left_at + ANSWER_S_MAX:
             reconnect(self._transport, address)

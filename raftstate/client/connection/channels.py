@@ -145,7 +145,7 @@ class Channels(Transport, Reconnecting, Remembering):
         self._names.drop(address)
 
     def _retire(self, address: str, channel: _Channel) -> None:
-        """Close a channel after its open calls, because each connection takes a client's place at a node."""
+        """Close a channel after its open calls, because each connection takes a client's slot at a node."""
         if self._channels.get(address) is channel:
             self._retired.add(self._channels.pop(address))
             self._close_if_unused(channel)

@@ -1,6 +1,6 @@
 """Chooses the nodes of one client. It has no I/O and no clock: `leader` tells it what the nodes say.
 
-A client uses at most two nodes. Its *home* serves its watches, and the reads that need no leader. Its *node*
+A client uses at most two nodes. Its home serves its watches, and the reads that need no leader. Its "node"
 gets its writes and linearizable reads.
 
 Every node forwards those to the leader. So a *light* client uses its home for everything, also through

@@ -5,7 +5,7 @@ minute, after a jump of this machine's clock, and after a change of leader. Befo
 wrong clock, it waits for a new comparison, because the last one may be outdated, as after a pause of a
 virtual machine.
 
-A *round* is one comparison: it asks all nodes at once. `protocol.clocks` keeps the results.
+A round is one comparison: it asks all nodes at once. `protocol.clocks` keeps the results.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ def model_changes(operation: object) -> list[Put | Delete]:
 def may_hold_time(operation: object) -> bool:
     """Return whether a write is refused while the clocks are over the limit.
 
-    Deletes store no time, and a logout must work in any case. The models delete an expired thing only if it
+    Deletes store no time, and a logout must work in any case. The models delete an expired object only if it
     has expired by both clocks.
     """
     return not sets_no_deadline.get() and Put in map(type, model_changes(operation))

@@ -89,13 +89,13 @@ class Discovery:
     def _keep_main_cluster(
         self, replies: dict[str, cluster_pb2.StatusResponse]
     ) -> dict[str, cluster_pb2.StatusResponse]:
-        """Drop the answers of nodes that have the same cluster id but another *birth*: a random number that a
-        cluster's first leader commits. Raises `WrongClusterError` if no birth has a majority.
+        """Drop the answers of nodes that have the same cluster id but another founding id. Raises
+        `WrongClusterError` if no founding id has a majority.
         """
         births = {reply.header.birth for reply in replies.values()}
         if len(births) < 2:
             return replies
-        # Nodes without a birth are new, or behind. They belong to whichever cluster has most addresses
+        # Nodes without a founding id are new, or behind. They belong to whichever cluster has most addresses
         # without them, or have most themselves.
         for birth in sorted(births, reverse=True):
             same_birth = {each: reply for each, reply in replies.items() if reply.header.birth == birth}

@@ -1,6 +1,6 @@
 """Converts errors on the wire to those of `raftstate.errors`.
 
-A write only counts as *not applied* if the answer says so. An answer without raftstate's own error says
+A write only counts as not applied if the answer says so. An answer without raftstate's own error says
 nothing about the outcome of a write.
 """
 

@@ -21,7 +21,7 @@ from typing_extensions import override
 
 from raftstate._util.logs import get_logger
 from raftstate._util.tasks import mark_error_seen
-from raftstate.client.connection.backoff import OUTAGE_PART, SLOW_S_MAX, backoff_s, jitter
+from raftstate.client.connection.backoff import OUTAGE_FRACTION, SLOW_S_MAX, backoff_s, jitter
 from raftstate.client.connection.balancers import SILENT_S
 from raftstate.client.connection.choice import AT_FOLLOWER, AT_LEADER, SEARCHING, SETTLED, News
 from raftstate.client.connection.discovery import MOMENT_S, Discovery
@@ -57,7 +57,7 @@ _TURN_S = 2.0
 a crowd is slow for a while, and a new connection would give the next one more work, too. A start without TLS
 is cheap, and waits only for `_ASK_S_MIN`.
 """
-_TURN_PART = 0.4
+_TURN_FRACTION = 0.4
 """It asks the next node after this part of its caller's remaining time, if that is sooner."""
 
 _HURRY_S = 2.0
@@ -249,7 +249,7 @@ class LeaderTracker(KnownNodes):
         choice = self.choice
         replies: dict[str, Status | None] = {}
         began = loop.time()
-        turn_s = min(_TURN_S, max(MOMENT_S, _TURN_PART * (self._deadline - began)))
+        turn_s = min(_TURN_S, max(MOMENT_S, _TURN_FRACTION * (self._deadline - began)))
         self._deadline = math.inf
         if self._election_ends_at < math.inf:
             self._election_ends_at = min(self._election_ends_at, began + turn_s)
@@ -399,7 +399,7 @@ class LeaderTracker(KnownNodes):
         self._election_ends_at = math.inf
         if self.is_cluster:
             self._down_since = min(self._down_since, asked_at)
-            pause_s = min(_DOWN_PAUSE_S_MAX, OUTAGE_PART * (asked_at - self._down_since))
+            pause_s = min(_DOWN_PAUSE_S_MAX, OUTAGE_FRACTION * (asked_at - self._down_since))
             self._next_round_at = asked_at + jitter(pause_s)
 
     async def _try_status(self, address: str) -> Status | None:

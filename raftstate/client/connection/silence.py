@@ -4,7 +4,7 @@ A slow leader must not get more work. So the client asks one other node whether 
 and asks less and less often. It searches among all nodes only if the answer is no.
 
 The other nodes can't tell if only this client is cut off from the leader. So after a longer silence, the
-client also *probes* the silent node: it asks for its status, and gives it seconds to answer.
+client also probes the silent node: it asks for its status, and gives it seconds to answer.
 
 A silent follower is asked itself, over the connection that the client has. It gets less time, because another
 node can do its work. But the client stays until that node has answered, because all may be slow.
@@ -30,13 +30,13 @@ PATIENCE_FACTOR = 4
 """After each failure, a follower that seems well gets this much more time, as far as the timeout allows."""
 FOLLOWER_S = 1.0
 """How long a follower may be silent, or hear no leader."""
-FOLLOWER_PART = 1 / 3
+FOLLOWER_FRACTION = 1 / 3
 """The same limit as a part of a write's timeout. The shorter one applies."""
 
 
 def follower_limit_s(tracker: LeaderTracker, timeout_s: float) -> float:
     """Return how long a follower may be silent. `timeout_s`: the shortest of the open writes; 0: none."""
-    return tracker.latency.extend(min(FOLLOWER_S, FOLLOWER_PART * timeout_s) or FOLLOWER_S, timeout_s)
+    return tracker.latency.extend(min(FOLLOWER_S, FOLLOWER_FRACTION * timeout_s) or FOLLOWER_S, timeout_s)
 
 
 async def wait_until_lost(

@@ -220,7 +220,7 @@ class TcpStreams(Transport, Reconnecting, Remembering):
         self._avoided[port] = asyncio.get_running_loop().time() + jitter(AVOID_S)
 
     def disconnect(self, address: str) -> None:
-        """Break the streams to a node whose name has moved. Its old place may have looked like a firewall."""
+        """Break the streams to a node whose name has moved. Its old address may have seemed firewalled."""
         self.is_firewalled = False
         for frames, node_address in list(self._connections.items()):
             if node_address == address:

@@ -1,6 +1,6 @@
 """The base class of locks, leaderships and a semaphore's slots.
 
-Contenders wait in a queue of keys. A `Turn` is one place in that queue, with its key and its lease. The first
+Contenders wait in a queue of keys. A `Turn` is one entry of that queue, with its key and its lease. The first
 one holds the lock, and loses it if its key is deleted or its lease ends.
 """
 

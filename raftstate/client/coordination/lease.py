@@ -1,7 +1,7 @@
 """Leases: keys that are deleted when their owner stops renewing them.
 
 Only the cluster decides when a lease ends. By its own clock, a client can only tell how long the lease
-certainly lives: one time to live, counted from the moment *before* it sent the last renewal.
+certainly lives: one time to live, counted from the moment before it sent the last renewal.
 
 After that time, the lease is *overdue*. It may well exist, because a cluster without a leader ends no lease.
 So renewals go on until the program is told that the lease may have ended. From then on the program acts as if
@@ -45,7 +45,7 @@ from raftstate.protocol.waiting import wait_for_event
 _RENEWALS = 3
 """A lease is renewed this often within its time to live. That leaves time for retries."""
 
-_SLACK_PART = 0.15
+_SLACK_FRACTION = 0.15
 """A renewal in the background is in no hurry. It waits for this part of its time before the client suspects
 the node, because a check costs the cluster several times as much as a renewal.
 """
@@ -416,7 +416,7 @@ class AsyncLease:
 
     async def _try_renew(self, timeout_s: float) -> RaftstateError | None:
         """Renew the lease. Return the error if that failed and the lease may still exist."""
-        slack_s = min(_SLACK_S_MAX, _SLACK_PART * min(timeout_s, self.ttl_s or 0.0))
+        slack_s = min(_SLACK_S_MAX, _SLACK_FRACTION * min(timeout_s, self.ttl_s or 0.0))
         try:
             await self._renew(min(timeout_s, limits.TIMEOUT_S_MAX), slack_s)
         except LeaseNotFoundError:

@@ -12,7 +12,7 @@ In a semaphore, the oldest `limit` keys have a turn, and they may go in any orde
 while `limit` of the keys before it remain. So it watches up to `2 * limit - 1` of the nearest, and reads the
 queue again when fewer than `limit` of those are left. Unless waiters give up, it then has its turn, or the
 next watch covers all keys before it. No waiter depends on another one to wake it, so a dead one blocks only
-its own place. With a limit of 1, all this is the lock.
+its own slot. With a limit of 1, all this is the lock.
 
 A semaphore's keys are `name/<time>-<lease id>-of-<limit>`. The time keeps neighbours in the queue close, so
 that a watch or a read of a short range covers them. A wrong clock only makes that range longer.
@@ -71,7 +71,7 @@ TAIL_KEYS = 16
 """A semaphore's contender reads this many keys more than it watches, because others may have joined since."""
 
 LIMIT_MAX = 10_000
-"""The most places of a semaphore. Each takes a lease, and each contender reads all their keys."""
+"""The most slots of a semaphore. Each takes a lease, and each contender reads all their keys."""
 
 _SUFFIX = re.compile(rb"[0-9a-f]{16}(?:-[0-9a-f]{16}-of-([1-9][0-9]{0,8}))?")
 
@@ -327,10 +327,10 @@ class Turn:
                     is_long = len(pairs) > LONG_QUEUE
             except (*RETRYABLE, OutOfRangeError):
                 continue  # retry as long as the lease lives
-            places = [pair.key for pair in pairs if pair.create_revision <= self.token]
-            if self.key not in places:
+            keys = [pair.key for pair in pairs if pair.create_revision <= self.token]
+            if self.key not in keys:
                 raise self._error("its key was deleted")
-            line = places[: places.index(self.key) + 1]
+            line = keys[: keys.index(self.key) + 1]
             blockers, may_remain = self._queue.blockers(pairs[: len(line) - 1])
             if not blockers:
                 return
@@ -347,7 +347,7 @@ class Turn:
         if holder is None:
             return message
         if self._queue.limit > 1:
-            return f"{message}: its {self._queue.limit} places are taken"
+            return f"{message}: its {self._queue.limit} slots are taken"
         key = holder.key.decode(errors="replace")
         return f"{message}: lease {holder.lease} holds it (key {key!r}, token {holder.create_revision})"
 

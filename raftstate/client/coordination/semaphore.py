@@ -1,4 +1,4 @@
-"""Semaphores: locks with several places. `lock_queue` explains who has one."""
+"""Semaphores: locks with several slots. `lock_queue` explains who has one."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ S = TypeVar("S")
 
 
 class AsyncSlot(AsyncLock):
-    """One place of a semaphore, for one holder. `AsyncSemaphore` makes it. It is used and lost like a lock.
+    """One slot of a semaphore, for one holder. `AsyncSemaphore` makes it. It is used and lost like a lock.
 
     Its token is unique, and grows in the order of the queue. But a holder with a lower token may still have
-    its place, so don't refuse a token for being lower. `held` is exact.
+    its slot, so don't refuse a token for being lower. `held` is exact.
     """
 
     def __init__(
@@ -39,8 +39,8 @@ class AsyncSemaphore:
         async with store.semaphore("slots/acme", 8) as slot:
             await store.txn().when(slot.held()).then(raftstate.Put("report", b"...")).commit()
 
-    Any number of tasks may share this object. Each `async with` takes a place of its own, and gives it as an
-    `AsyncSlot`. If that place is lost, the body is cancelled and `LockLostError` is raised, as with a lock.
+    Any number of tasks may share this object. Each `async with` takes an `AsyncSlot` of its own.
+    If that slot is lost, the body is cancelled and `LockLostError` is raised, as with a lock.
 
     A block on a shared object must end in the task in which it began. If it may not, as in a generator, enter
     `semaphore.slot()` instead.
@@ -48,9 +48,9 @@ class AsyncSemaphore:
     Args:
         client: the client that it uses.
         name: the semaphore's name.
-        limit: the number of places.
-        ttl: how long a place survives a holder that has died or lost its connection, in seconds.
-        timeout: how long to wait for a place, in seconds; None: for ever; 0: it takes only a free one.
+        limit: the number of slots.
+        ttl: how long a slot survives a holder that has died or lost its connection, in seconds.
+        timeout: how long to wait for a slot, in seconds; None: for ever; 0: it takes only a free one.
     """
 
     def __init__(
@@ -67,20 +67,20 @@ class AsyncSemaphore:
         return f"<AsyncSemaphore {self._queue.name!r} limit={self._queue.limit}>"
 
     def slot(self) -> AsyncSlot:
-        """Return a slot that has no place yet. Nothing is sent until you acquire or enter it."""
+        """Return a slot that is not acquired yet. Nothing is sent until you acquire or enter it."""
         return AsyncSlot(self._client, self._queue, self._ttl_s, self._timeout_s)
 
     async def acquire(self, timeout: float | timedelta | None = None) -> AsyncSlot:
-        """Wait for a place. A call that fails or is cancelled leaves the queue, and takes none.
+        """Wait for a slot. A call that fails or is cancelled leaves the queue, and takes none.
 
         Args:
-            timeout: how long to wait, in seconds; None: the semaphore's; 0: take a place only if one is free.
+            timeout: how long to wait, in seconds; None: the semaphore's; 0: take a slot only if one is free.
 
         Returns:
-            The place. Give it back with its `release`.
+            The slot. Give it back with its `release`.
 
         Raises:
-            WaitTimeoutError: no place was free in time.
+            WaitTimeoutError: no slot was free in time.
             FailedPreconditionError: the holders have another limit, or hold the name as a lock.
             RaftstateError: otherwise as `AsyncLock.acquire`.
         """
@@ -96,7 +96,7 @@ class AsyncSemaphore:
 
 
 class Slot(Lock):
-    """One place of a semaphore, for threads; see `AsyncSlot`. `Semaphore` makes it."""
+    """One slot of a semaphore, for threads; see `AsyncSlot`. `Semaphore` makes it."""
 
 
 class Semaphore(SyncWrapper[AsyncSemaphore]):
@@ -107,7 +107,7 @@ class Semaphore(SyncWrapper[AsyncSemaphore]):
                 slot.check()
                 ...
 
-    Threads may share it, and each `with` takes a place of its own. If that place is lost, `check` raises
+    Threads may share it, and each `with` takes a slot of its own. If that slot is lost, `check` raises
     `LockLostError`, and so does the end of the block.
 
     A block on a shared object must end in the thread in which it began. If it may not, as in a generator or a
@@ -122,7 +122,7 @@ class Semaphore(SyncWrapper[AsyncSemaphore]):
     slot = opening(AsyncSemaphore.slot, Slot)
 
     def acquire(self, timeout: float | timedelta | None = None) -> Slot:
-        """Wait for a place and return it; see `AsyncSemaphore.acquire`."""
+        """Wait for a slot and return it; see `AsyncSemaphore.acquire`."""
         return self.slot().acquire(timeout)
 
     def __enter__(self) -> Slot:
@@ -156,7 +156,7 @@ class _Blocks(Generic[S]):
         if not slots and len(owners) != 1:
             raise FailedPreconditionError(
                 f"a block of {self._queue.what} has ended in another {self._owner_kind} than it began in, so"
-                " its place is unknown and stays taken; enter `semaphore.slot()` there"
+                " its slot is unknown and stays taken; enter `semaphore.slot()` there"
             )
         slot = (slots or list(owners))[-1]
         del self._owners[slot]

@@ -1,6 +1,6 @@
 """Lets the mirrors of one client share their questions for the store's latest revision.
 
-A copy that has reached the answer includes every write acknowledged before the question was *asked*. So each
+A copy that has reached the answer includes every write acknowledged before the question was asked. So each
 mirror counts its age from that moment, however late it takes the answer.
 """
 

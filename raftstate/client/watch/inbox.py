@@ -26,7 +26,7 @@ from raftstate.protocol.types import KeyValue
 
 BYTES_MAX = 4 << 20
 """A watch stops receiving when this many bytes of events are waiting."""
-REFILL_PART = 4
+REFILL_DIVISOR = 4
 """It receives more when a fourth of that is left, so that new events arrive before the last one is taken."""
 
 EVENT_BYTES = 250
@@ -228,7 +228,7 @@ class Inbox:
     @property
     def wants_more(self) -> bool:
         """Whether it was parked and has been emptied since."""
-        return self.parked and self._bytes_in - self._bytes_out <= BYTES_MAX // REFILL_PART
+        return self.parked and self._bytes_in - self._bytes_out <= BYTES_MAX // REFILL_DIVISOR
 
     @property
     def handed_out(self) -> int:

@@ -33,7 +33,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable
 
-from raftstate.client.connection.backoff import OUTAGE_PART, SLOW_S_MAX, backoff_s, jitter
+from raftstate.client.connection.backoff import OUTAGE_FRACTION, SLOW_S_MAX, backoff_s, jitter
 from raftstate.client.connection.errors import (
     RpcFailure,
     StatusCode,
@@ -221,7 +221,7 @@ class Watcher:
             if attempt and self._tracker.is_cluster and all(inbox.created for inbox in self._inboxes):
                 outage_s = self._loop.time() - served_at
                 self._added.clear()
-                await wait_for_event(self._added, jitter(min(SLOW_S_MAX, OUTAGE_PART * outage_s)))
+                await wait_for_event(self._added, jitter(min(SLOW_S_MAX, OUTAGE_FRACTION * outage_s)))
         # Do this here, not when the task is done, so that an `add` in between starts a new task.
         self._task = None
 

@@ -92,7 +92,7 @@ async def _call(
     stream = FramedStream[Request, Response](frames, address, method)
     try:
         body = cast(Message, request).SerializeToString()
-        frames.send(Kind.MESSAGE, with_timeout(timeout_s * local.ANSWER_PART, body))
+        frames.send(Kind.MESSAGE, with_timeout(timeout_s * local.ANSWER_FRACTION, body))
         response = await stream.read()
     finally:
         stream.cancel()

@@ -24,7 +24,7 @@ PIPE_MESSAGES_MAX = 16
 """The maximum number of waiting messages in each direction of a stream. Then the writer waits, like with
 gRPC's flow control.
 """
-ANSWER_PART = 0.9
+ANSWER_FRACTION = 0.9
 """The fraction of a call's timeout that the node may use, so that its answer arrives before the caller's
 deadline.
 """
@@ -37,7 +37,7 @@ async def unary(
     handler = node.methods.get(method.name)
     if not isinstance(handler, UnaryMethod):
         raise RpcFailure(address, StatusCode.UNAVAILABLE, "the node has stopped", None)
-    answer = call(handler, cast(Message, request), timeout_s * ANSWER_PART)
+    answer = call(handler, cast(Message, request), timeout_s * ANSWER_FRACTION)
     try:
         async with asyncio.timeout(timeout_s):
             if asyncio.get_running_loop() is node.loop:

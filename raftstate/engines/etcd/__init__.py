@@ -3,7 +3,7 @@
 The client library is unchanged. This package answers its messages with etcd's own calls:
 
     messages    converts values and errors between the two protocols
-    marks       transactions that are done once, however often they are sent
+    markers     transactions that are done once, however often they are sent
     writes      sessions, and the stream of writes
     watches     the stream of watches
     transport   dispatches the client's methods; reads
@@ -17,7 +17,7 @@ The client library is unchanged. This package answers its messages with etcd's o
 Every etcd member that knows a leader accepts all requests. So to the client, each of them looks like a
 leader.
 
-The marks are stored in the etcd next to the program's keys, from `messages.KEYS_END` on. Ranges and watches
+The markers are stored in the etcd next to the program's keys, from `messages.KEYS_END` on. Ranges and watches
 leave them out.
 """
 

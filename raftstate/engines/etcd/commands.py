@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 
 from raftstate.client.connection.errors import RpcFailure, StatusCode, not_applied
-from raftstate.engines.etcd import marks
+from raftstate.engines.etcd import markers
 from raftstate.engines.etcd.calls import GRANT, RANGE, REVOKE, TIME_TO_LIVE, TXN
 from raftstate.engines.etcd.members import Members
 from raftstate.engines.etcd.messages import FULL, KEYS_END, NUMBER_MAX, end_of, number
@@ -71,12 +71,12 @@ async def _transact(
     command: pipeline_pb2.Command, members: Members, address: str, session: Session, timeout_s: float
 ) -> _Answered:
     txn = _as_txn(command)
-    mark = session.mark(command.serial)
+    marker = session.marker(command.serial)
     for operation in (*txn.success, *txn.failure):
         if operation.put.key >= KEYS_END:
             text = f"keys from {KEYS_END!r} on are raftstate's own in an etcd, got {operation.put.key!r}"
             raise _failure(address, common_pb2.ERROR_CODE_INVALID, text)
-    result, revision, header = await _run_once(txn, mark, members, address, timeout_s)
+    result, revision, header = await _run_once(txn, marker, members, address, timeout_s)
     answer = pipeline_pb2.Answer(revision=revision)
     if command.HasField("txn"):
         answer.txn.CopyFrom(result)
@@ -92,16 +92,16 @@ async def _transact(
 
 
 async def _run_once(
-    txn: txn_pb2.TxnCommand, mark: marks.Mark, members: Members, address: str, timeout_s: float
+    txn: txn_pb2.TxnCommand, marker: markers.Marker, members: Members, address: str, timeout_s: float
 ) -> tuple[txn_pb2.TxnResult, int, etcd.Header]:
     """Run a transaction, unless it was done before. Return its result, its revision, and etcd's header."""
     barred = await _barred_branches(txn, members, address, timeout_s)
     try:
-        reply = await members.unary(address, TXN, marks.once_request(txn, mark, barred), timeout_s)
-        result = marks.result(txn, reply, barred)
+        reply = await members.unary(address, TXN, markers.once_request(txn, marker, barred), timeout_s)
+        result = markers.result(txn, reply, barred)
         if result is not None:
-            if marks.sets_mark(txn):
-                members.history.note(reply.header, mark.key, reply.header.revision)
+            if markers.sets_marker(txn):
+                members.history.note(reply.header, marker.key, reply.header.revision)
             return result, reply.header.revision, reply.header
         refusal = _failure(address, common_pb2.ERROR_CODE_STALE, "the write was given up")
     except RpcFailure as failure:
@@ -109,10 +109,10 @@ async def _run_once(
             raise
         refusal = failure  # the write that fills the etcd also gets this error, although it is stored
     try:
-        found = await members.unary(address, RANGE, etcd.RangeRequest(key=mark.key), timeout_s)
+        found = await members.unary(address, RANGE, etcd.RangeRequest(key=marker.key), timeout_s)
     except RpcFailure as failure:  # the write may be done, so this must not look like its refusal
         raise RpcFailure(address, StatusCode.UNAVAILABLE, failure.text, None) from failure
-    done = marks.read_mark(mark, found)
+    done = markers.read_marker(marker, found)
     if done is None:
         raise refusal
     if done.was_barred:
@@ -154,11 +154,11 @@ def _as_txn(command: pipeline_pb2.Command) -> txn_pb2.TxnCommand:
 
 
 async def _rebuild_result(
-    txn: txn_pb2.TxnCommand, done: marks.Done, members: Members, address: str, timeout_s: float
+    txn: txn_pb2.TxnCommand, done: markers.Done, members: Members, address: str, timeout_s: float
 ) -> txn_pb2.TxnResult:
     """Return the result of a transaction that was already done, but whose answer was lost."""
     branch = txn.success if done.succeeded else txn.failure
-    asked = marks.reads_to_rebuild(branch, done.revision)
+    asked = markers.reads_to_rebuild(branch, done.revision)
     lost = f"the write was done, at revision {done.revision}, but the results of its reads are lost"
     if asked is None:
         raise _failure(address, common_pb2.ERROR_CODE_STALE, lost)
@@ -172,7 +172,7 @@ async def _rebuild_result(
                 raise
             raise _failure(address, common_pb2.ERROR_CODE_STALE, f"{lost}: {failure.text}") from failure
         found = [each.response_range for each in reply.responses]
-    return txn_pb2.TxnResult(succeeded=done.succeeded, responses=marks.rebuilt_results(branch, iter(found)))
+    return txn_pb2.TxnResult(succeeded=done.succeeded, responses=markers.rebuilt_results(branch, iter(found)))
 
 
 # ---- leases

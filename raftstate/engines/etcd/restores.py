@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from raftstate.client.connection.errors import RpcFailure, StatusCode
 from raftstate.client.connection.transport import Method
 from raftstate.engines.etcd.calls import RANGE, REVOKE
-from raftstate.engines.etcd.marks import MARKS_PREFIX
+from raftstate.engines.etcd.markers import MARKERS_PREFIX
 from raftstate.errors import WrongClusterError
 from raftstate.pb.etcd import rpc_pb2 as etcd
 
@@ -35,7 +35,7 @@ class Seen(NamedTuple):
     cluster_id: int = 0
     revision: int = 0
     term: int = 0
-    key: bytes = MARKS_PREFIX
+    key: bytes = MARKERS_PREFIX
     key_revision: int = 0
 
     def is_ahead_of(self, header: etcd.Header) -> bool:

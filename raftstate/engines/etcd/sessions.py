@@ -1,4 +1,4 @@
-"""Sessions, in which each serial is used only once. Each has a lease for its marks."""
+"""Sessions, in which each serial is used only once. Each has a lease for its markers."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ import asyncio
 
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.engines.etcd.calls import GRANT, REVOKE
-from raftstate.engines.etcd.marks import Mark
+from raftstate.engines.etcd.markers import Marker
 from raftstate.engines.etcd.members import Members
 from raftstate.engines.etcd.messages import NUMBER_MAX, error_of, header
 from raftstate.pb.etcd import rpc_pb2 as etcd
 from raftstate.pb.v1 import common_pb2, session_pb2
 
 SESSION_S = 600
-"""How long a client's marks remain if it can't delete them."""
+"""How long a client's markers remain if it can't delete them."""
 RENEWALS = 3
 """The lease of a writing session is renewed this often within its time to live."""
 
 
 class Session:
-    """A session, in which each serial is used only once. `lease_id`: the lease of its marks."""
+    """A session, in which each serial is used only once. `lease_id`: the lease of its markers."""
 
     def __init__(self, lease_id: int, renewed_s: float) -> None:
         self.lease_id = lease_id
@@ -36,9 +36,9 @@ class Session:
         self.open.pop(serial, None)
         self.revoked_keys.pop(serial, None)
 
-    def mark(self, serial: int) -> Mark:
-        """Return the place of a write's mark."""
-        return Mark(self.lease_id, serial)
+    def marker(self, serial: int) -> Marker:
+        """Return a write's marker."""
+        return Marker(self.lease_id, serial)
 
 
 class Sessions:
@@ -70,7 +70,7 @@ class Sessions:
     async def close(
         self, address: str, request: session_pb2.CloseRequest, timeout_s: float
     ) -> session_pb2.CloseResponse:
-        """End a session, and delete its marks. Raises `RpcFailure`."""
+        """End a session, and delete its markers. Raises `RpcFailure`."""
         self._sessions.pop(request.session.index, None)
         etcd_request = etcd.LeaseRequest(ID=request.session.index)
         revoked = await self._members.unary(address, REVOKE, etcd_request, timeout_s)

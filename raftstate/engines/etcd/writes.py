@@ -1,7 +1,7 @@
 """The stream of writes. Each command becomes a separate call to the etcd.
 
 If the outcome of a call is unknown, the command is answered that way. The client's ledger then sends it
-again, to this or another member, and its mark (`marks`) prevents it from running twice.
+again, to this or another member, and its marker (`markers`) prevents it from running twice.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Iterable
 
 from raftstate.client.connection.errors import RpcFailure, StatusCode, is_not_applied, not_applied
-from raftstate.engines.etcd import marks
+from raftstate.engines.etcd import markers
 from raftstate.engines.etcd.calls import TXN
 from raftstate.engines.etcd.commands import answer_of
 from raftstate.engines.etcd.members import Members
@@ -89,12 +89,12 @@ class WriteStream:
         abandoned = {serial for serial in session.open if serial < floor}.union(given_up)
         for serial in sorted(abandoned & session.open.keys()):
             try:
-                request = marks.give_up_request(session.mark(serial))
+                request = markers.give_up_request(session.marker(serial))
                 await self._members.unary(self._address, TXN, request, ATTEMPT_S)
             except RpcFailure as failure:
                 if failure.status is not StatusCode.NOT_FOUND:
                     raise
-                # The session has ended, so every write with its marks is refused.
+                # The session has ended, so every write with its markers is refused.
             session.forget(serial)
 
     async def _run_command(self, session: Session, command: pipeline_pb2.Command, timeout_s: float) -> None:
@@ -146,4 +146,4 @@ class WriteStream:
 
 
 def _expired() -> common_pb2.Error:
-    return not_applied(common_pb2.ERROR_CODE_SESSION_EXPIRED, "the lease of this client's marks has ended")
+    return not_applied(common_pb2.ERROR_CODE_SESSION_EXPIRED, "the lease of this client's markers has ended")

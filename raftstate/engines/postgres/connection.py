@@ -34,7 +34,8 @@ _WRITING = ("write", "session")
 has confirmed it.
 """
 _GUARDED = "(case when {} then $1 else 'replaced_by_a_restore' end)::jsonb"
-"""The argument of those routines. If the store's mark is gone, the cast fails, so the routine doesn't run."""
+"""The argument of those routines. Without the store's sentinel, the cast fails, so the routine doesn't run.
+"""
 _BINARY = 1
 _FLUSH_S = 0.001
 """The pause while the socket takes no more of a large request."""
@@ -86,8 +87,8 @@ class Connection:
         self._opening: asyncio.Future[Any] | None = None
         self._psycopg: Any = None
         self._socket = -1
-        self._mark = 0
-        """The store's mark when this connection was opened; see `restores`."""
+        self._sentinel = 0
+        """The store's sentinel when this connection was opened; see `restores`."""
         self._busy_since: float | None = None
         self._warning = ""
         self._is_closed = False
@@ -122,28 +123,30 @@ class Connection:
                 {"seen": {"epoch": seen.epoch, "revision": seen.revision}, **request}
             )
             verb = "call" if routine == "write" else "select * from"
-            argument = _GUARDED.format(restores.has_mark_sql(self._mark)) if routine in _WRITING else "$1"
+            argument = (
+                _GUARDED.format(restores.has_sentinel_sql(self._sentinel)) if routine in _WRITING else "$1"
+            )
             self._send(f'{verb} "{database.url.schema}".{routine}({argument})'.encode(), message)
             result = await self._result()
             if not result.ntuples:
                 error = StatementError.of(result)
                 if error.sqlstate and not error.sqlstate.startswith(TRANSIENT):
-                    await self._require_mark()
+                    await self._require_sentinel()
                 raise self._error_of(error, seen)
             if self._warning:
                 raise database.unavailable(self._warning)
             try:
                 reply = msgspec.json.decode(result.get_value(0, 0), type=kind)
             except msgspec.ValidationError:  # empty tables give nulls
-                await self._require_mark()
+                await self._require_sentinel()
                 raise
         if not database.note(reply.head, seen):
             raise database.unavailable("the server has restarted")
         return reply, unpack(result.get_value(0, 1) or b"")
 
-    async def _require_mark(self) -> None:
+    async def _require_sentinel(self) -> None:
         """Connect again and raise if a restore has begun. It may cause any error, and that would mislead."""
-        self._send(f"select where {restores.has_mark_sql(self._mark)}".encode())
+        self._send(f"select where {restores.has_sentinel_sql(self._sentinel)}".encode())
         if not (await self._result()).ntuples:
             self._disconnect()
             await self.open()
@@ -168,7 +171,7 @@ class Connection:
         """Runs on a thread."""
         connection = self._database.connect()
         try:
-            self._mark = self._database.prepare(connection)
+            self._sentinel = self._database.prepare(connection)
             self._set_up(connection)
         except BaseException as error:
             connection.close()

@@ -80,8 +80,8 @@ class Database:
         self.may_make_store = True
         self.version = 0
         """The schema's version; 0: not known yet."""
-        self.mark = 0
-        """The latest mark that the store was seen with; see `restores`."""
+        self.sentinel = 0
+        """The latest sentinel that the store was seen with; see `restores`."""
         self.has_had_rights = False
         """Whether the role was once seen to have all rights for writes."""
         self.is_lost = False
@@ -89,7 +89,7 @@ class Database:
         self.on_reconnect: Callable[[WrongClusterError], None] | None = None
         """If set, the client goes on after lost commits, and this resets it. Any thread may call it."""
         self.logins = LoginLimit()
-        self._prepared_mark = 0
+        self._prepared_sentinel = 0
         self._has_logged_in = False
 
     def connect(self) -> Any:
@@ -111,29 +111,29 @@ class Database:
         return connection
 
     def prepare(self, connection: Any) -> int:
-        """Make or upgrade the schema, once and after each restore. Return the store's mark. This blocks.
+        """Make or upgrade the schema, once and after each restore. Return the store's sentinel. This blocks.
 
         Raises `StatementError`, and errors as `connect` does.
         """
         name = self.url.schema
         had_store = bool(self.version)  # before the query, because another thread may be making the store
-        mark = int(select(connection, restores.mark_sql(name)))
-        if mark == restores.HALF_RESTORED:
+        sentinel = int(select(connection, restores.sentinel_sql(name)))
+        if sentinel == restores.HALF_RESTORED:
             raise self.unavailable(restores.REFUSAL)
-        if not mark and had_store:  # a new store would be in the way of a restore
+        if not sentinel and had_store:  # a new store would be in the way of a restore
             raise StatementError("3F000", f"the schema {name} has no store")
         if not self.may_make_store:
             self._require_store(connection)
-        elif not mark:
+        elif not sentinel:
             self.version = schema.prepare(connection, name)
             return self.prepare(connection)
-        elif mark != self._prepared_mark:  # a dump may have an older version
+        elif sentinel != self._prepared_sentinel:  # a dump may have an older version
             self.version = schema.prepare(connection, name)
-            self._prepared_mark = mark
+            self._prepared_sentinel = sentinel
         elif self.version < schema.VERSION:  # its owner may have upgraded it since
             self.version = max(self.version, schema.version_of(connection, name))
-        self.mark = mark
-        return mark
+        self.sentinel = sentinel
+        return sentinel
 
     def _require_store(self, connection: Any) -> None:
         name = self.url.schema
@@ -148,7 +148,7 @@ class Database:
         """Return whether it is certain that the store was not made yet. This blocks."""
         try:
             with closing(self.connect()) as connection:
-                return not int(select(connection, restores.mark_sql(self.url.schema)))
+                return not int(select(connection, restores.sentinel_sql(self.url.schema)))
         except (RpcFailure, StatementError):  # a client retries these, and explains them
             return False
 

@@ -205,7 +205,7 @@ class Joined(Transaction):
             self._statement.cancel()
 
     async def _compare_clocks(self) -> None:
-        """Ask through the application's connection, because the client's own may get no place in a pool."""
+        """Ask through the application's connection, because the client's own may get no slot in a pool."""
         asked_s = boot_s()
         _, wall_clock_ms = await self._select("select (1000 * extract(epoch from clock_timestamp()))::int8")
         if (sample := Sample.of(int(wall_clock_ms), asked_s)) is not None:
@@ -309,15 +309,15 @@ class Joined(Transaction):
     async def _try_to_add(self, commands: list[Json], written: Written) -> bool:
         """Add a command and remember it. False: the table is locked, or a call has overtaken this one."""
         added = self._added
-        place = self._earlier_count
+        position = self._earlier_count
         count = len(self._added.commands)
-        has_unseen_writes = any(writes for writes, _ in added.commands[place:])
+        has_unseen_writes = any(writes for writes, _ in added.commands[position:])
         if not (written and has_unseen_writes):
-            place = max(place, count)  # only calls that both write can overwrite each other
-        request = {"place": place, "timeout_ms": math.ceil(1e3 * self._timeout_s), "commands": commands}
+            position = max(position, count)  # only calls that both write can overwrite each other
+        request = {"place": position, "timeout_ms": math.ceil(1e3 * self._timeout_s), "commands": commands}
         message = msgspec.json.encode(request | {"seen": self._database.seen._asdict()}).decode()
         _, is_added = await self._run_function("add_pending", message, lock=self._lock_sql())
-        # None means that the command did not fit behind `place` earlier ones.
+        # None means that the command did not fit behind `position` earlier ones.
         if is_added is None and len(added.commands) > count:
             return False
         if is_added is None and not written:  # immediate triggers have already run the earlier commands
@@ -349,19 +349,21 @@ class Joined(Transaction):
         application's locks could hold that up.
         """
         database = self._database
-        mark = self._database.mark
+        sentinel = self._database.sentinel
         call = f'"{database.url.schema}".{function}({"%s" if message else ""})'
         while True:
-            raw_connection, value = await self._run(restores.guarded_select_sql(mark, call, lock), *message)
+            raw_connection, value = await self._run(
+                restores.guarded_select_sql(sentinel, call, lock), *message
+            )
             if value is not None:
                 return raw_connection, value
-            _, found = await self._run(restores.mark_sql(database.url.schema))
+            _, found = await self._run(restores.sentinel_sql(database.url.schema))
             if found <= 0:
                 raise NoLeaderError(f"{database.url.endpoint}: {restores.REFUSAL}")
-            if found == mark:
+            if found == sentinel:
                 return raw_connection, None
-            database.mark = found
-            mark = found
+            database.sentinel = found
+            sentinel = found
 
     async def _select(self, sql: str, *arguments: str) -> tuple[object, Any]:
         """Return the real connection, and the one value that a statement returns."""

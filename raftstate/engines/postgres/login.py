@@ -80,8 +80,8 @@ def log_in(url: PostgresUrl) -> Any:
             # As arguments of `connect`, some options would go to psycopg, and not to libpq.
             connection = psycopg.connect(conninfo.make_conninfo("", **attempt), autocommit=True)
         except psycopg.OperationalError as error:
-            place = f"{attempt.get('host', '')}:{attempt.get('port', '')}: " if len(attempts) > 1 else ""
-            failures.append(f"{place}{error}")
+            where = f"{attempt.get('host', '')}:{attempt.get('port', '')}: " if len(attempts) > 1 else ""
+            failures.append(f"{where}{error}")
             if time.monotonic() - began > _SLOW_S:
                 _silent_at[_address(attempt)] = began
         else:

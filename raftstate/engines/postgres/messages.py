@@ -213,9 +213,9 @@ def pairs_of(ids: Iterable[int] | None, pairs: Pairs) -> list[common_pb2.KeyValu
 def answer_of(command: pipeline_pb2.Command, answer: Answer, pairs: Pairs) -> pipeline_pb2.Answer:
     """Return the answer to a command."""
     results = {result.place: result for result in answer.results or ()}
-    kvs = {place: pairs_of(result.ids, pairs) for place, result in results.items()}
+    kvs = {position: pairs_of(result.ids, pairs) for position, result in results.items()}
     # A stored answer has only the ids of its pairs, and they may be gone when it is asked for again.
-    is_stale = any(len(kvs[place]) != len(result.ids or ()) for place, result in results.items())
+    is_stale = any(len(kvs[position]) != len(result.ids or ()) for position, result in results.items())
     if answer.refusal or is_stale:
         error = refusal(
             answer.refusal or "stale", unsigned(answer.subject or 0), answer.compacted or 0, answer.revision
@@ -233,17 +233,17 @@ def answer_of(command: pipeline_pb2.Command, answer: Answer, pairs: Pairs) -> pi
         return found
     found.txn.succeeded = bool(answer.succeeded)
     add_response = found.txn.responses.add
-    for place, op in enumerate((command.txn.success if answer.succeeded else command.txn.failure)[:]):
+    for position, op in enumerate((command.txn.success if answer.succeeded else command.txn.failure)[:]):
         response = add_response()
         if op.HasField("put"):
             response.put.SetInParent()
-            if kvs.get(place):
-                response.put.prev_kv.CopyFrom(kvs[place][0])
+            if kvs.get(position):
+                response.put.prev_kv.CopyFrom(kvs[position][0])
         elif op.HasField("delete"):
-            response.delete.deleted = results[place].count or 0
-            response.delete.prev_kvs.extend(kvs[place])
+            response.delete.deleted = results[position].count or 0
+            response.delete.prev_kvs.extend(kvs[position])
         else:
-            response.range.count = results[place].count or 0
-            response.range.more = bool(results[place].more)
-            response.range.kvs.extend(kvs[place])
+            response.range.count = results[position].count or 0
+            response.range.more = bool(results[position].more)
+            response.range.kvs.extend(kvs[position])
     return found

@@ -4,9 +4,10 @@ There is no daemon, so every writer does it, under the writers' lock.
 
 The table `log` has a row for each change. Its *log id* is `revision << POSITION_BITS | position`, where the
 position counts the changes within the revision. `prev` is the log id of the put that the change replaced, or
-0. A row with `version = 0` is a *tombstone*: a deletion or, if its key is empty, a revision without changes.
+0. A row with `version = 0` is a tombstone: a deletion or, if its key is empty, a revision without changes.
 
-Six marks in the table `meta` say how far the work has got. `unindexed` is a log id; the others are revisions.
+Six watermarks in the table `meta` say how far the work has got. `unindexed` is a log id; the others are
+revisions.
 
     compacted    Revisions below it can't be read.
     swept        The rows that only revisions below it needed are deleted.

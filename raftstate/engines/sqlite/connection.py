@@ -139,11 +139,11 @@ class Connection:
         return _are_replaced(self._inodes)
 
     def has_store(self) -> bool:
-        """Return whether the store was made. Raises the errors of `with`, and `ConfigError` for a place where
-        no store can be.
+        """Return whether the store was made. Raises the errors of `with`, and `ConfigError` for a location
+        where no store can be.
         """
         try:
-            check_place(Path(self.path))
+            check_location(Path(self.path))
             os.stat(self.path)
         except FileNotFoundError:
             return False
@@ -294,10 +294,10 @@ if sys.platform != "win32":
     os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_after_fork)
 
 
-# ---- places where SQLite can lose commits
+# ---- locations where SQLite can lose commits
 
 
-def check_place(path: Path) -> None:
+def check_location(path: Path) -> None:
     """Raise `ConfigError` unless a store can be in this file. Raises `OSError` for a shortage."""
     if os.path.isdir(path):
         raise ConfigError(f"{path} is a folder; name a file, or write embedded:{path}", field="url")

@@ -41,7 +41,7 @@ NOTE_S = 60.0
 """How often a writer notes the time that long leases have left. That reads all leases."""
 _FIRST_SWEEP_ROWS = 10
 _SWEEP_PAUSE_S = 0.005
-"""Other writers get the lock between two parts of a long sweep."""
+"""Other writers get the lock between two chunks of a long sweep."""
 _BUSY_S = 0.05
 _RETRY_PAUSES = 10
 """After a failure, cleanup pauses this many times longer. An attempt holds up the writes of all processes."""
@@ -259,7 +259,7 @@ class Writer:
                 if machine.erased > self._erased:
                     self._erased = machine.erased
                     self._clean_at = 0.0
-                # It deletes more than this process adds, in parts that don't hold the lock for long.
+                # It deletes more than this process adds, in chunks that don't hold the lock for long.
                 has_more = cleanup.sweep(machine, cleanup.SWEEP_ROWS + self._changes)
                 db.execute("commit")
                 if self.connection.pin and self.connection.pin.overwrites.is_blind:

@@ -1,4 +1,4 @@
-"""A running node. Only this package connects its parts.
+"""A running node. Only this package connects its components.
 
     data directory ┬ log store ─── log writer ┐
                    └ state store ─ machine ───┴ applier ┐

@@ -27,7 +27,7 @@ from typing import Protocol
 from typing_extensions import override
 
 from raftstate._util.threads import OwnThread
-from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.consensus.component import Component
 from raftstate.server.rpc.budgets.memory import ClientMemory
 
 SHORT_BYTES = 96 << 20
@@ -58,7 +58,7 @@ class Port(Protocol):
         """End them at once. Any thread may call this."""
 
 
-class Heap(DriverPart):
+class Heap(Component):
     """Measures the process at each tick, and frees memory if it has grown too much.
 
     While the port may receive much, a thread measures more often. Ticks are not enough then: gRPC's threads

@@ -1,4 +1,4 @@
-"""Derives the parameters of a node's parts from its settings. Pure functions, without disk, clock or
+"""Derives the parameters of a node's components from its settings. Pure functions, without disk, clock or
 ports.
 """
 

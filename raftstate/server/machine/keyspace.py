@@ -5,8 +5,8 @@ rows are packed only when they are flushed, once for each key. This module also 
 
 A put that is a command of its own is handled here. All other commands are a `commands.step.Step`.
 
-Two rules concern encrypted stores. A put can *need* another key, and is refused unless that key exists. And
-*wrapped keys*, the stored encryption keys (`protocol.wrapped_keys`), are guarded against range deletes.
+Two rules concern encrypted stores. A put can need another key, and is refused unless that key exists. And
+wrapped keys, the stored encryption keys (`protocol.wrapped_keys`), are guarded against range deletes.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ _NEVER_ENCRYPTED = (b"\x07keys", b"raftstate/backup/")
 NEW_CHANGES_BYTES_MAX = 1 << 20
 """A call of apply hands out its changes only if they take no more memory than this."""
 _DELETED_AT_ONCE = 2_000
-"""A range is deleted in parts of this many keys, because their new rows hold each key three times."""
+"""A range is deleted in chunks of this many keys, because their new rows hold each key three times."""
 _ROW_OVERHEAD_BYTES = 150
 """Memory for a row's objects, and for its key."""
 

@@ -57,7 +57,7 @@ def end_history(tables: WriteTables) -> None:
 
 def begin_new_cluster(tables: WriteTables, cluster_id: int, members: Sequence[Member]) -> None:
     """Make this the state of a new cluster with other members. Keys, leases and sessions stay. Ids of former
-    members are not used again. The new cluster gets a birth of its own when it first has a leader.
+    members are not used again. The new cluster gets a founding id of its own when it first has a leader.
 
     Args:
         tables: a transaction. Load the `Machine` again after it.

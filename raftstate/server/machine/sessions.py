@@ -1,6 +1,6 @@
 """Client sessions, which make sure that a write runs only once even if it is sent twice.
 
-A client numbers its commands with *serials*. A session keeps their answers from its *floor* up: the lowest
+A client numbers its commands with serials. A session keeps their answers from its floor up: the lowest
 serial that the client still waits for.
 
 On disk, a session has one row for itself, and one row for all answers that one item of an entry has added. So

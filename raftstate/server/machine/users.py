@@ -279,7 +279,7 @@ class Users:
     def __init__(self, directory: Directory) -> None:
         self.directory = directory
         self._rights: dict[str, Rights] = {}
-        self._marks: dict[str, int] = {}
+        self._fingerprints: dict[str, int] = {}
 
     @cached_property
     def is_open(self) -> bool:
@@ -306,15 +306,15 @@ class Users:
             self._rights[name] = rights
         return rights
 
-    def mark_of(self, name: str) -> int:
+    def fingerprint_of(self, name: str) -> int:
         """Return a number that changes with a user's rights; 0 for `OWNER` and unknown users."""
-        mark = self._marks.get(name)
-        if mark is None:
+        fingerprint = self._fingerprints.get(name)
+        if fingerprint is None:
             user = self._by_name.get(name)
             roles = [] if user is None else [(role, self._roles.get(role)) for role in user.roles]
-            mark = 0 if user is None else xxh3_64_intdigest(msgspec.msgpack.encode(roles))
-            self._marks[name] = mark
-        return mark
+            fingerprint = 0 if user is None else xxh3_64_intdigest(msgspec.msgpack.encode(roles))
+            self._fingerprints[name] = fingerprint
+        return fingerprint
 
     @cached_property
     def _by_name(self) -> dict[str, User]:

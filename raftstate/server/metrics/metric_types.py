@@ -1,4 +1,4 @@
-"""Defines a metric: its name, and how to read it from a node's parts.
+"""Defines a metric: its name, and how to read it from a node's components.
 
 Metrics are read on the node's event loop, where nothing changes meanwhile, and reading only copies numbers.
 `exposition` turns them into text on another thread.
@@ -32,8 +32,8 @@ Samples = Iterable[tuple[tuple[str, ...], Value]]
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
-    """The parts of a node that metrics read. `meter` and `gate` None: this node serves no gRPC."""
+class Sources:
+    """The components of a node that metrics read. `meter` and `gate` None: this node serves no gRPC."""
 
     name: str
     version: str
@@ -72,7 +72,7 @@ class Metric(NamedTuple):
     name: str
     kind: Kind
     help: str
-    read: Callable[[Parts], Found]
+    read: Callable[[Sources], Found]
     labels: tuple[str, ...] = ()
 
 
@@ -83,22 +83,22 @@ class Reading(NamedTuple):
     samples: list[tuple[tuple[str, ...], Value]]
 
 
-def counter(*labels: str) -> Callable[[Callable[[Parts], Found]], Metric]:
+def counter(*labels: str) -> Callable[[Callable[[Sources], Found]], Metric]:
     """Make a metric of a function. It only grows until the node restarts."""
     return partial(_make_metric, Kind.COUNTER, labels)
 
 
-def gauge(*labels: str) -> Callable[[Callable[[Parts], Found]], Metric]:
+def gauge(*labels: str) -> Callable[[Callable[[Sources], Found]], Metric]:
     """Make a metric of a function. It goes up and down."""
     return partial(_make_metric, Kind.GAUGE, labels)
 
 
-def histogram(*labels: str) -> Callable[[Callable[[Parts], Found]], Metric]:
+def histogram(*labels: str) -> Callable[[Callable[[Sources], Found]], Metric]:
     """Make a metric of a function. It has the distribution of a quantity."""
     return partial(_make_metric, Kind.HISTOGRAM, labels)
 
 
-def _make_metric(kind: Kind, labels: tuple[str, ...], read: Callable[[Parts], Found]) -> Metric:
+def _make_metric(kind: Kind, labels: tuple[str, ...], read: Callable[[Sources], Found]) -> Metric:
     """Return the metric with a function's name. Its help is the function's docstring."""
     return Metric(read.__name__, kind, " ".join((read.__doc__ or "").split()), read, labels)
 
@@ -108,12 +108,12 @@ def all_in(names: Mapping[str, object]) -> tuple[Metric, ...]:
     return tuple(each for each in names.values() if isinstance(each, Metric))
 
 
-def read_all(metrics: Iterable[Metric], parts: Parts) -> list[Reading]:
+def read_all(metrics: Iterable[Metric], sources: Sources) -> list[Reading]:
     """Read all metrics at one moment, on the node's loop. Raises the stores' errors if they can't be read."""
     readings = []
-    parts = replace(parts, status=parts.service.figures())
+    sources = replace(sources, status=sources.service.figures())
     for metric in metrics:
-        value = metric.read(parts)
+        value = metric.read(sources)
         if value is None:
             samples: list[tuple[tuple[str, ...], Value]] = []
         elif isinstance(value, int | float | Snapshot):

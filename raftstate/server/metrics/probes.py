@@ -1,6 +1,6 @@
 """The checks behind the liveness and readiness probes.
 
-*Live*: the event loop turns (the probe is answered) and the driver ticks. If not, restart the node. *Ready*:
+Live: the event loop turns (the probe is answered) and the driver ticks. If not, restart the node. Ready:
 the node can serve every request. If not, send it no traffic; a restart does not help. So a node with a slow
 or hung disk is live.
 """

@@ -10,7 +10,7 @@ from raftstate._util.threads import Workers
 from raftstate._util.tls_listener import Security
 from raftstate.server.metrics.exposition import CONTENT_TYPE, Exposition
 from raftstate.server.metrics.http import HttpServer, Query, Response
-from raftstate.server.metrics.metric_types import Parts, read_all
+from raftstate.server.metrics.metric_types import Sources, read_all
 from raftstate.server.metrics.metrics import METRICS
 from raftstate.server.metrics.probes import Check, alive, ready
 
@@ -24,7 +24,7 @@ class OpsServer:
     """The HTTP port of a node.
 
     Args:
-        parts: the parts of the node that metrics and probes read.
+        sources: the components of the node that metrics and probes read.
         now_ns: the driver's monotonic clock.
         security: see `HttpServer`.
         token: returns the token that /metrics requires; None: it needs none.
@@ -32,12 +32,12 @@ class OpsServer:
 
     def __init__(
         self,
-        parts: Parts,
+        sources: Sources,
         now_ns: Callable[[], int],
         security: Security | None = None,
         token: Callable[[], str] | None = None,
     ) -> None:
-        self._parts = parts
+        self._sources = sources
         self._now_ns = now_ns
         self._exposition = Exposition()
         self._thread = Workers("raftstate-metrics")
@@ -54,7 +54,7 @@ class OpsServer:
         self._thread.shutdown(cancel_futures=True)
 
     async def _metrics(self, _query: Query) -> Response:
-        readings = read_all(METRICS, self._parts)
+        readings = read_all(METRICS, self._sources)
         loop = asyncio.get_running_loop()
         text = await loop.run_in_executor(self._thread, self._exposition.text, readings)
         return Response(HTTPStatus.OK, text, CONTENT_TYPE)
@@ -62,10 +62,10 @@ class OpsServer:
     async def _livez(self, query: Query) -> Response:
         for _ in range(OVERDUE_TICK_TURNS):
             await asyncio.sleep(0)
-        return _probe_response("livez", alive(self._parts.driver, self._now_ns()), query)
+        return _probe_response("livez", alive(self._sources.driver, self._now_ns()), query)
 
     async def _readyz(self, query: Query) -> Response:
-        return _probe_response("readyz", ready(self._parts.driver), query)
+        return _probe_response("readyz", ready(self._sources.driver), query)
 
 
 def waiting_server(reason: str, security: Security | None = None) -> HttpServer:

@@ -317,7 +317,7 @@ def check_membership(config: TrackerConfig, progress: Mapping[int, Progress]) ->
     The empty configuration is allowed, because every other one is built from it.
 
     Raises:
-        InvariantError: a member has no progress, a node has two roles or the wrong mark, or a configuration
+        InvariantError: a member has no progress, a node has two roles or the wrong flag, or a configuration
             that is not joint has fields that only a joint one may have.
     """
     voters = config.voters

@@ -9,7 +9,7 @@ them.
 with a commit of its own. Its commit index then covers all that was committed in T or earlier. So it is enough
 to show that no later term had a leader when the question was asked. Such a leader has the votes of a quorum,
 and a node that has voted in a later term never returns to T, not even by a restart. Quorums overlap. So the
-proof is a quorum of nodes that were each still in T at some moment *since the question*.
+proof is a quorum of nodes that were each still in T at some moment since the question.
 
 An answer to a later heartbeat shows such a moment. So does the question itself: its `log_term` is the term in
 which its sender asked. And the leader is in T when it handles the question. If these two nodes are a quorum,

@@ -26,7 +26,7 @@ class SoftState(msgspec.Struct, frozen=True):
 class WriteReport(msgspec.Struct, frozen=True):
     """Tells a node that everything it has handed out so far is durable.
 
-    It names the *last* unstable entry, not those of its `Ready`, and the term in which the write began. A
+    It names the last unstable entry, not those of its `Ready`, and the term in which the write began. A
     report from an earlier term is ignored: a later write that is still in progress may replace the reported
     entries, and may itself be replaced by entries with the same index and term (the ABA race). Every change
     of term is a write too, and its report covers the entries that still exist. So no entry stays unstable for

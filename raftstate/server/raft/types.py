@@ -104,7 +104,7 @@ class MessageType(IntEnum):
 class Message(msgspec.Struct, array_like=True):
     """A message to a node. `type` decides which fields are used.
 
-    The core uses neither `vote` nor `responses`, but their places are part of the peer protocol. In
+    The core uses neither `vote` nor `responses`, but their positions are part of the peer protocol. In
     READ_INDEX, `log_term` is the term in which the sender asked. In vote requests and refusals, `commit` and
     `commit_term` name the sender's last committed entry. Heartbeats and their answers carry measurements in
     fields that the core ignores there (`node.consensus.heartbeat_codec`).

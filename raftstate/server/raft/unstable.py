@@ -7,7 +7,7 @@ same indexes.
       storage ...          | offset ...          offset_in_progress ...        last
       durable              | being written       not yet handed out
 
-An entry is removed only when `stable_to` names its index *and* its term, because another entry may have
+An entry is removed only when `stable_to` names its index and its term, because another entry may have
 replaced it meanwhile.
 """
 

@@ -86,7 +86,7 @@ class Caller:
     _end_error: RaftstateError | None = None
     _users: Users | None = None
     _user: tuple[str, int] = _NOBODY
-    """Its name and mark in `_users`. A call needs them several times."""
+    """Its name and fingerprint in `_users`. A call needs them several times."""
 
     def __init__(
         self,
@@ -165,7 +165,7 @@ class Caller:
         return OWNER if self._gate is None else self.user_in(self._gate.service.users)[0]
 
     def user_in(self, users: Users) -> tuple[str, int]:
-        """Return the caller's name among these users, and the mark of its rights."""
+        """Return the caller's name among these users, and the fingerprint of its rights."""
         if users is not self._users:
             if self._is_owner:
                 name: str | None = OWNER
@@ -173,14 +173,14 @@ class Caller:
                 name = users.by_token(self._token_hash)
             else:
                 name = self._proof.certificate if self._proof.certificate in users else None
-            self._user = _NOBODY if name is None else (name, users.mark_of(name))
+            self._user = _NOBODY if name is None else (name, users.fingerprint_of(name))
             self._users = users
         return self._user
 
     @property
-    def name_and_mark(self) -> tuple[str, int] | None:
-        """The user's name, and a mark of the user's rights as this node knows them now; None: everything is
-        allowed. If this changes while a request waits, the rights have changed.
+    def name_and_fingerprint(self) -> tuple[str, int] | None:
+        """The user's name, and a fingerprint of the user's rights as this node knows them now; None:
+        everything is allowed. If this changes while a request waits, the rights have changed.
         """
         users = None if self._gate is None else self._gate.service.users
         return None if users is None or users.is_open else self.user_in(users)

@@ -137,11 +137,12 @@ async def call(
         message = parse(method.request, request) if isinstance(request, bytes) else request
         await caller.require(method.name, message)
         current_caller.set(caller)
-        name_and_mark = None if method.write else caller.name_and_mark
+        name_and_fingerprint = None if method.write else caller.name_and_fingerprint
         if method.name in MANAGING:
             user = caller.name
         response = await method.handler(message, timeout_s)
-        if not method.write and caller.name_and_mark != name_and_mark:  # for writes, the machine checks it
+        # For writes, the machine checks it.
+        if not method.write and caller.name_and_fingerprint != name_and_fingerprint:
             await caller.require(method.name, message)
     except asyncio.CancelledError:
         if method.name in MANAGING and message is not None:

@@ -257,10 +257,10 @@ class _Replies:
 
         If the caller's rights change, the function ends the stream instead, and the client asks again.
         """
-        name_and_mark = self._caller.name_and_mark
+        name_and_fingerprint = self._caller.name_and_fingerprint
 
         async def send(reply: kv_pb2.ReadReply) -> bool:
-            if self._caller.name_and_mark != name_and_mark:
+            if self._caller.name_and_fingerprint != name_and_fingerprint:
                 raise NoLeaderError("what this user may do has changed since the node was asked; ask again")
             waiting_bytes = reply.ByteSize() if self._turn.locked() else 0
             if waiting_bytes:

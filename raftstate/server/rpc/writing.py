@@ -35,7 +35,7 @@ Done = TypeVar("Done", TxnDone, LeaseDone)
 
 
 Author = tuple[str, int] | None
-"""A user's name, and the mark of the rights by which a write was let in. None: the cluster is open."""
+"""A user's name, and the fingerprint of the rights by which a write was let in. None: the cluster is open."""
 
 
 def author_of_call(service: LocalService) -> Author:

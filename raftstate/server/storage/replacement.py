@@ -36,7 +36,7 @@ FOUNDING = "founding"
 the old data, but kept while the first data is created.
 """
 WAITING = "waiting"
-"""Exists while the node has no place in a cluster, and never again after its first data is created."""
+"""Exists while the node has not joined a cluster, and never again after its first data is created."""
 
 
 def begin(directory: DataDirectory, incarnation: int) -> None:

@@ -1,4 +1,4 @@
-"""Semaphores on a real node: places, order, the cost of a hold, and objects that many share."""
+"""Semaphores on a real node: slots, order, the cost of a hold, and objects that many share."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def test_each_holder_has_a_key_a_lease_and_a_token(node, store):
             (other.key, other.token),
         ]
         assert one.key.endswith(b"-%016x-of-2" % pairs[0].lease)
-        with pytest.raises(WaitTimeoutError, match="'s' was not free: its 2 places are taken"):
+        with pytest.raises(WaitTimeoutError, match="'s' was not free: its 2 slots are taken"):
             await semaphore.acquire()
     assert (node.keys(), node.machine.lease_count) == ([], 0)
 
@@ -53,7 +53,7 @@ async def test_a_limit_is_a_small_positive_integer(store, limit):
 
 @pytest.mark.gate
 @pytest.mark.parametrize(("limit", "is_clock_wrong"), [(1, False), (2, True), (3, False), (5, True)])
-async def test_the_oldest_contenders_hold_the_places_whoever_leaves(
+async def test_the_oldest_contenders_hold_the_slots_whoever_leaves(
     node, store, monkeypatch, limit, is_clock_wrong
 ):
     rng = random.Random(limit)
@@ -73,7 +73,7 @@ async def test_the_oldest_contenders_hold_the_places_whoever_leaves(
     assert node.keys() == []
 
 
-async def test_a_dead_waiter_blocks_only_its_own_place(node, store):
+async def test_a_dead_waiter_blocks_only_its_own_slot(node, store):
     semaphore = store.semaphore("s", 2, ttl=600)
     first, second = await semaphore.acquire(), await semaphore.acquire()
     dead = await store.lease(5).grant()
@@ -89,7 +89,7 @@ async def test_a_dead_waiter_blocks_only_its_own_place(node, store):
 
 
 @pytest.mark.gate
-async def test_a_thousand_cancelled_waiters_leave_no_place_taken(node, store):
+async def test_a_thousand_cancelled_waiters_leave_no_slot_taken(node, store):
     semaphore = store.semaphore("s", 8, ttl=600)
     holders = [await semaphore.acquire() for _ in range(8)]
     rng = random.Random(1)
@@ -149,7 +149,7 @@ async def test_the_next_waiters_keep_their_watches_if_a_client_has_too_few(node,
     async with node.connect() as store:
         semaphore = store.semaphore("s", 2, ttl=600)
         line = await line_up(node, semaphore, 8)
-        await line.pop(0)  # it keeps its place
+        await line.pop(0)  # it keeps its slot
         while line:
             await (await asyncio.wait_for(line.pop(0), HANG_S)).release()
 
@@ -187,7 +187,7 @@ async def test_a_contender_with_a_wrong_limit_makes_nobody_else_fail(node, store
 # ---- one object for many
 
 
-async def test_a_lost_place_cancels_only_its_own_block_of_a_shared_object(node, store):
+async def test_a_lost_slot_cancels_only_its_own_block_of_a_shared_object(node, store):
     semaphore, slots, may_end = store.semaphore("s", 2), {}, asyncio.Event()
 
     async def hold(name):

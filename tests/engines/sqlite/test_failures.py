@@ -98,9 +98,9 @@ def test_macos_is_asked_for_the_kind_of_file_system(path, monkeypatch, symbol):
     kinds = [b"smbfs", b"apfs"]
     monkeypatch.setattr(connection, "sys", SimpleNamespace(platform="darwin"))
     monkeypatch.setattr(ctypes, "CDLL", lambda name: SimpleNamespace(**{symbol: statfs}))
-    connection.check_place(path)
+    connection.check_location(path)
     with pytest.raises(raftstate.ConfigError, match="smbfs"):
-        connection.check_place(path)
+        connection.check_location(path)
 
 
 def test_tables_that_others_add_later_are_refused_too(url, path):

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftstate.config.settings import NodeSettings
-from raftstate.server.app.startup import get_place
+from raftstate.server.app.startup import join_or_found
 from raftstate.server.app.stores import Stores, is_waiting, make_data
 from raftstate.server.node.members.founding import begin, read_founding
 from raftstate.server.node.startup import LogLostError
@@ -117,7 +117,7 @@ async def test_two_of_three_members_wait_for_the_last_one_and_answer_probes_mean
     with contextlib.ExitStack() as open_directories:
         directories = [open_directories.enter_context(opened(settings)) for settings in nodes]
         starts = [
-            asyncio.create_task(get_place(settings, directory, (), stop))
+            asyncio.create_task(join_or_found(settings, directory, (), stop))
             for settings, directory in zip(nodes[:2], directories[:2], strict=True)
         ]
         async with asyncio.timeout(60):
@@ -126,7 +126,7 @@ async def test_two_of_three_members_wait_for_the_last_one_and_answer_probes_mean
             status, text = await probe(ports[3], "/readyz")
             assert (status, "no place in the cluster yet" in text) == (503, True)
             assert [is_waiting(directory) for directory in directories] == [True] * 3
-            starts.append(asyncio.create_task(get_place(nodes[2], directories[2], (), stop)))
+            starts.append(asyncio.create_task(join_or_found(nodes[2], directories[2], (), stop)))
             # In the product, the nodes that are done go on to tell the others what they know.
             done, waiting = await asyncio.wait(starts, return_when=asyncio.FIRST_COMPLETED)
             assert all(start.result() for start in done)
@@ -156,7 +156,7 @@ async def test_members_that_moved_before_the_cluster_was_founded_are_found(
         directories = [open_directories.enter_context(opened(settings)) for settings in nodes]
         async with asyncio.timeout(60):
             starts = [
-                asyncio.create_task(get_place(settings, directory, (), stop))
+                asyncio.create_task(join_or_found(settings, directory, (), stop))
                 for settings, directory in zip(nodes, directories, strict=True)
             ]
             done, waiting = await asyncio.wait(starts, return_when=asyncio.FIRST_COMPLETED)

@@ -11,7 +11,7 @@ import pytest
 
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import FailedPreconditionError
-from raftstate.server.app.startup import get_place
+from raftstate.server.app.startup import join_or_found
 from raftstate.server.app.stores import Stores, is_waiting, open_directory
 from raftstate.server.node.members.founding import begin, hear, read_founding
 from raftstate.server.node.peers.frames import Hello, Reason, Welcome
@@ -58,13 +58,13 @@ async def waiting(folder: Path) -> AsyncIterator[tuple[NodeSettings, DataDirecto
         yield settings, directory, hear(begin(2, own.members), own)
 
 
-async def place_beside(settings: NodeSettings, directory: DataDirectory, founder: Founder) -> int:
-    """Return the incarnation under which a directory gets its place."""
+async def join_beside(settings: NodeSettings, directory: DataDirectory, founder: Founder) -> int:
+    """Return the incarnation under which a directory joins."""
     address = f"{HOST}:{await founder.links.start(HOST, 0)}"
     settings = settings.model_copy(update={"peer_addresses": {"n2": address}})
     try:
         async with asyncio.timeout(20):
-            assert await get_place(settings, directory, (), asyncio.Event())
+            assert await join_or_found(settings, directory, (), asyncio.Event())
     finally:
         await founder.links.close()
     return directory.identity.incarnation
@@ -77,7 +77,7 @@ async def test_a_founder_whose_place_was_given_away_never_takes_its_successor_s_
     """The founder's disk was not mounted when the cluster was founded, so another directory was admitted in
     its place."""
     async with waiting(tmp_path) as (settings, directory, known):
-        assert await place_beside(settings, directory, Founder(settings, known, replaced=3)) == 4
+        assert await join_beside(settings, directory, Founder(settings, known, replaced=3)) == 4
     stores = Stores(settings)
     assert stores.machine.members == []
     stores.close()
@@ -90,7 +90,7 @@ async def test_an_empty_directory_founds_no_cluster_once_a_later_member_has_call
     """The other founders were removed, and their services start again with empty directories."""
     async with waiting(tmp_path) as (settings, directory, known):
         added = Peer(3, settings.peer_listener, lambda _incarnation: None)
-        asking = asyncio.create_task(get_place(settings, directory, (), asyncio.Event()))
+        asking = asyncio.create_task(join_or_found(settings, directory, (), asyncio.Event()))
         await added.links.start(HOST, 0)
         try:
             await until_async(lambda: read_founding(directory.path) is None)
@@ -98,7 +98,7 @@ async def test_an_empty_directory_founds_no_cluster_once_a_later_member_has_call
             await added.links.close()
             asking.cancel()
             await asyncio.gather(asking, return_exceptions=True)
-        assert await place_beside(settings, directory, Founder(settings, known)) == 2
+        assert await join_beside(settings, directory, Founder(settings, known)) == 2
 
 
 async def test_a_waiting_member_founds_a_cluster_alone_once_its_settings_name_no_other_member(
@@ -108,7 +108,7 @@ async def test_a_waiting_member_founds_a_cluster_alone_once_its_settings_name_no
         assert is_waiting(directory)
     settings = settings_in(tmp_path, 1)
     with opened(settings) as directory:
-        assert await get_place(settings, directory, (), asyncio.Event())
+        assert await join_or_found(settings, directory, (), asyncio.Event())
     stores = Stores(settings)
     assert [member.name for member in stores.machine.members] == ["n1"]
     stores.close()

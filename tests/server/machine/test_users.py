@@ -215,7 +215,7 @@ def run(rig: Rig, user: str, *commands: Command, session: SessionId | None = Non
 
 def by(rig: Rig, user: str, item: ClientItem) -> ByUser:
     """Return an item as a node writes it to the log for a user whose request it has just admitted."""
-    return ByUser(user, rig.machine.users.mark_of(user), item)
+    return ByUser(user, rig.machine.users.fingerprint_of(user), item)
 
 
 def test_other_users_can_neither_use_nor_detect_a_lease() -> None:

@@ -83,7 +83,7 @@ async def test_a_new_node_without_tls_logs_that_it_needs_certificates(
     monkeypatch.setattr(first_start, "ASK_S", 0.01)
     local = LocalPeer(CLUSTER, 2, 1, machine_version=MACHINE_VERSION, wiped=True)
     peers = {1: (f"{LOOPBACK}:{port}",)}
-    asking = asyncio.create_task(first_start.ask_for_place(local, peers, (LOOPBACK, 0), f"{LOOPBACK}:1", 1))
+    asking = asyncio.create_task(first_start.ask_to_join(local, peers, (LOOPBACK, 0), f"{LOOPBACK}:1", 1))
     try:
         await until_async(lambda: "start this one with --tls DIR" in caplog.text)
     finally:

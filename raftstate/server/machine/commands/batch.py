@@ -1,7 +1,6 @@
 """Runs the commands of a batch, each at most once in its session.
 
-Each command has a *serial*, its number in the session. The session's *floor* is the lowest serial that the
-client still waits for, and its *window* is the `SESSION_WINDOW` serials from there on. In the log's order:
+A session's window is the `SESSION_WINDOW` serials from its floor on; see `sessions`. In the log's order:
 
 - A serial below the floor is refused as stale.
 - A serial with a stored answer gets that answer.

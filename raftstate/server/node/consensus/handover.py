@@ -9,15 +9,15 @@ from typing_extensions import override
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, RaftstateError
 from raftstate.server.machine.types import Code
+from raftstate.server.node.consensus.component import Component
 from raftstate.server.node.consensus.driver import Driver
-from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.eager import need_task
 from raftstate.server.node.peers.messages import Rejected, refused
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import NONE
 
 
-class Handover(DriverPart):
+class Handover(Component):
     """The awaitable form of `Driver.transfer_leader`. `name`: this node's, for messages."""
 
     def __init__(self, driver: Driver, name: str, error_of: Callable[[Rejected], RaftstateError]) -> None:

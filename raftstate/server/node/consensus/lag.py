@@ -23,7 +23,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from raftstate.server.machine.types import EntryResult
-from raftstate.server.node.consensus.driver_part import DriverPart, Progress
+from raftstate.server.node.consensus.component import Component, Progress
 from raftstate.server.node.consensus.heartbeat_codec import HeartbeatAnswer
 from raftstate.server.node.consensus.replication import LogAges
 from raftstate.server.node.consensus.round_trips import RoundTrips
@@ -69,7 +69,7 @@ class _Follower:
         self.peaks.append((second, lag_ns))
 
 
-class LagMeter(DriverPart):
+class LagMeter(Component):
     """Takes one node's share of the measurements, as a follower or as the leader."""
 
     def __init__(

@@ -56,7 +56,7 @@ class Ticker:
             self.tick()
 
     def tick(self) -> None:
-        """Advance the core and all parts of the node by one tick."""
+        """Advance the core and all components of the node by one tick."""
         driver = self._driver
         if not driver.running:
             return
@@ -83,8 +83,8 @@ class Ticker:
             self._lead_tick()
         elif driver.is_followed():
             driver.ask_for_commits()
-        for part in driver.parts.ticking:
-            driver.guard(part.ticked)
+        for component in driver.components.ticking:
+            driver.guard(component.ticked)
         self._schedule_tick()  # first, so that an error in a caller's callback can't end the ticks
         driver.check_deadlines()
         driver.turn()

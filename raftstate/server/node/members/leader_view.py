@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing_extensions import override
 
+from raftstate.server.node.consensus.component import Component
 from raftstate.server.node.consensus.driver import Driver
-from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.members.addresses import Addresses
 from raftstate.server.node.members.change_rules import View
 from raftstate.server.raft.progress import ProgressState
 from raftstate.server.raft.roles import Role
 
 
-class LeaderView(DriverPart):
+class LeaderView(Component):
     """Remembers when this leader last heard each member. The core forgets that at each election timeout."""
 
     def __init__(self, driver: Driver, addresses: Addresses) -> None:

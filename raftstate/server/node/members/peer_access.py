@@ -49,7 +49,7 @@ class OwnMember(NamedTuple):
     alone: bool = False
     """Whether other nodes can't reach it, because it runs within a program."""
     birth: Birth | None = None
-    """The birth of its cluster, as noted at its last run."""
+    """The founding id of its cluster, as noted at its last run."""
     others: frozenset[int] = frozenset()
     """The other members, as known without a state."""
     lowest_id: int = 1

@@ -16,8 +16,8 @@ def is_removal_certain(
     """Return whether it is certain that a node without a state was removed or replaced.
 
     Args:
-        own_birth: the birth of its cluster, as noted at its last run.
-        peer_birth: the birth of the cluster of the peer that reports the removal now.
+        own_birth: the founding id of its cluster, as noted at its last run.
+        peer_birth: the founding id of the cluster of the peer that reports the removal now.
         reported_by: all peers that have reported it.
         others: the other members, as far as the node knows them.
     """

@@ -16,7 +16,7 @@ from raftstate._util.logs import get_logger
 from raftstate._util.threads import to_thread
 from raftstate.errors import DataLossError
 from raftstate.server.machine.rows.layout import VanishedError
-from raftstate.server.machine.verify import Place, Scrub, check_sums
+from raftstate.server.machine.verify import Scrub, ScrubPosition, check_sums
 from raftstate.server.node.environment import Clock
 from raftstate.server.storage.files import durable_write, read_checksummed, with_checksum
 from raftstate.server.storage.state.state import StateStore
@@ -31,7 +31,7 @@ REST_MS = 86_400_000
 
 
 class _Progress(msgspec.Struct, frozen=True):
-    place: Place | None = None
+    position: ScrubPosition | None = msgspec.field(default=None, name="place")
     """Where the pass goes on; None: at its beginning."""
     passed_ms: int = 0
     """The time of day at which the last pass has ended."""
@@ -66,12 +66,12 @@ class Portions:
         if abs(now_ms - before.passed_ms) < REST_MS:
             return
         try:
-            place = await to_thread(self._check, before.place)
-            after = _Progress(place, now_ms if place is None else 0)
+            position = await to_thread(self._check, before.position)
+            after = _Progress(position, now_ms if position is None else 0)
         except DataLossError as error:
             log.error("scrub found damage", error=str(error))
             self._on_damage(error, isinstance(error, VanishedError))
-            after = _Progress(before.place, has_damage=True)
+            after = _Progress(before.position, has_damage=True)
         if after != before and path == self._path:
             await to_thread(durable_write, path, with_checksum(msgspec.msgpack.encode(after)))
 
@@ -79,15 +79,15 @@ class Portions:
         stored = read_checksummed(self._path)
         return msgspec.msgpack.decode(stored, type=_Progress) if stored else _Progress()
 
-    def _check(self, place: Place | None) -> Place | None:
+    def _check(self, position: ScrubPosition | None) -> ScrubPosition | None:
         """Check a portion, on a thread. Return where the next one begins; None: the pass is complete."""
         with self._state.read() as tables:
             scrub = Scrub(None)
-            if place is not None:
-                scrub.skip_to(tables, place)
+            if position is not None:
+                scrub.skip_to(tables, position)
             for _ in range(SLICES):
                 scrub.step(tables)
                 if scrub.is_done:
                     check_sums(tables)
                     return None
-            return scrub.place
+            return scrub.position

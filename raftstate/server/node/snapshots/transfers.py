@@ -33,7 +33,7 @@ class Snapshots:
         is_blank: returns whether this node has no state yet.
         can_read: returns whether a peer's code can read this node's state.
         step: gives the core a message, and takes a turn.
-        on_damaged: see `DriverPart.snapshot_damaged`.
+        on_damaged: see `Component.snapshot_damaged`.
     """
 
     def __init__(

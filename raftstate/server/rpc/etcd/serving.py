@@ -35,7 +35,7 @@ LOGIN_BYTES_MAX = 4 << 10
 LOGIN_S_MAX = 5.0
 """Anybody may log in, so that request must be small and prompt."""
 LOGIN_READS_MAX = 16
-"""gRPC takes a whole request before its size can be checked. A connection gets one of these places."""
+"""gRPC takes a whole request before its size can be checked. A connection gets one of these slots."""
 _REQUIRES_LEADER = "hasleader", "true"
 
 

@@ -1,7 +1,7 @@
 """Flattens the transactions that the machine can't run: nested ones, and puts that keep a value or a lease.
 
 etcd judges all compares of a tree before it runs anything. So one read can choose all branches. That choice
-is a *plan*. Its *guards* are compares that hold only while a new plan would be the same. One flat transaction
+is a *plan*. Its guards are compares that hold only while a new plan would be the same. One flat transaction
 checks the guards and runs the operations.
 """
 

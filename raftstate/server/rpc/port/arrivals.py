@@ -5,7 +5,7 @@ But gRPC receives just 128 KiB before the node asks for the request. So a small 
 only a *slow* one can be large.
 
 The port is *crowded* if the process has no room for the requests that it has asked for. If memory is short,
-it ends the newest slow ones. A crowded port asks for only a few requests at a time, the *probes*. The other
+it ends the newest slow ones. A crowded port asks for only a few requests at a time, the probes. The other
 calls wait in a short line, in which the connections take turns. A connection skips the line once it has sent
 a small request.
 
@@ -36,7 +36,7 @@ SLOW_CHECKS = 4
 the event loop, however long they take.
 """
 STALLED_CHECKS = round(TRANSFER_S_MAX / CHECK_S)
-"""An older request is *stalled*: it loses its room before newer ones do."""
+"""An older request is stalled: it loses its room before newer ones do."""
 CROWDED_CHECKS = 20
 """The port stays crowded for this many checks after a lack of room, or after a large request."""
 SLOW_MIN = 2

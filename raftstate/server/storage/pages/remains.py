@@ -1,10 +1,10 @@
 """Reads the surviving rows of a damaged LMDB file, for `raftstate recover`. A row counts as whole only if its
 checksum matches.
 
-An LMDB file is an array of pages; `layout` shows their bytes. Pages 0 and 1 are *meta pages*. Each describes
-one commit, and points to two B-trees: the *main* tree, which lists the *named trees* (our tables), and the
-*free list*, which lists the unused pages. A tree has *branch* pages and *leaf* pages, whose entries are
-called *nodes*. A leaf's node is a row. A large value lies apart from it, on adjacent *overflow* pages.
+An LMDB file is an array of pages; `layout` shows their bytes. Pages 0 and 1 are meta pages. Each describes
+one commit, and points to two B-trees: the main tree, which lists the named trees (our tables), and the
+free list, which lists the unused pages. A tree has branch pages and leaf pages, whose entries are
+called nodes. A leaf's node is a row. A large value lies apart from it, on adjacent overflow pages.
 
 A file also holds pages that earlier commits have freed, and their rows are whole but out of date. Two
 structures show which pages a commit uses: its trees, and its free list. Either one is enough.
@@ -112,7 +112,7 @@ class Remains:
                 yield value, len(value) - self._page_bytes
 
     def beginning_with(self, start: bytes) -> Iterator[bytes]:
-        """Yield a page's length of bytes from each place in the file where `start` occurs."""
+        """Yield a page's length of bytes from each offset in the file where `start` occurs."""
         at = -1
         while (at := self._content.find(start, at + 1)) >= 0:
             yield self._content[at : at + self._page_bytes]

@@ -10,7 +10,7 @@ from raftstate.errors import InvariantError, StorageError
 from raftstate.server.machine.rows.user_records import PutUser
 from raftstate.server.machine.types import ChangeUsers, Code, Register
 from raftstate.server.metrics import probes
-from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.consensus.component import Component
 from raftstate.server.node.consensus.heartbeat_codec import HeartbeatAnswer
 from raftstate.server.node.environment import Timing
 from raftstate.server.node.peers.frames import FrameError
@@ -201,9 +201,9 @@ def test_after_a_stall_a_follower_reads_its_sockets_before_it_counts_a_tick() ->
     cluster.cut.clear()
     cluster.run_for(1)
     leaders: list[int] = []
-    part = DriverPart()
-    part.leader_changed = leaders.append  # type: ignore[method-assign]
-    follower.driver.add(part)
+    component = Component()
+    component.leader_changed = leaders.append  # type: ignore[method-assign]
+    follower.driver.add(component)
     follower.resume()
     cluster.run_for(1)
     assert (raft.lead, raft.term, leaders) == (leader.id, leader.driver.raw.raft.term, [])
@@ -468,9 +468,9 @@ def test_a_disk_error_in_an_event_handler_halts_the_node(event: str) -> None:
     def fail(*_: object) -> None:
         raise error
 
-    part = DriverPart()
-    setattr(part, event, fail)
-    node.driver.add(part)
+    component = Component()
+    setattr(component, event, fail)
+    node.driver.add(component)
     if event == "log_damaged":
         node.storage.rotten.add(node.storage.last_index())
         node.storage.find_damage()
@@ -486,9 +486,9 @@ def add_failing_part(node: SimNode, error: Exception) -> None:
     def fail(_sender: int, _body: Announce) -> None:
         raise error
 
-    part = DriverPart()
-    part.handlers = {Announce: fail}
-    node.driver.add(part)
+    component = Component()
+    component.handlers = {Announce: fail}
+    node.driver.add(component)
 
 
 def test_an_error_in_a_message_handler_closes_the_connection_and_the_node_goes_on(

@@ -182,7 +182,7 @@ def _without_readers(bulk):
 
 def _older_release(bulk):
     driver = bulk.follower.driver
-    driver.parts.applying.remove(driver.meters)
+    driver.components.applying.remove(driver.meters)
 
 
 @pytest.mark.gate

@@ -20,7 +20,7 @@ from raftstate.errors import FailedPreconditionError
 from raftstate.server.machine.types import MACHINE_VERSION, Birth, Code, Fault, Member
 from raftstate.server.node.environment import Timing
 from raftstate.server.node.members import first_start
-from raftstate.server.node.members.first_start import ASK_S, ask_for_place
+from raftstate.server.node.members.first_start import ASK_S, ask_to_join
 from raftstate.server.node.members.founding import begin, hear
 from raftstate.server.node.members.peer_access import OwnMember, PeerAccess
 from raftstate.server.node.members.wiped_peers import AWAY_NS, SILENT_NS, WipedPeers
@@ -375,7 +375,7 @@ async def ask(peers: list[Peer], port: int) -> int:
             started.push_async_callback(peer.links.close)
         local = LocalPeer(77, 1, 4, MACHINE_VERSION, wiped=True)
         async with asyncio.timeout(20):
-            return await ask_for_place(local, addresses, (HOST, port), f"{HOST}:{port}", 1, learn=where)
+            return await ask_to_join(local, addresses, (HOST, port), f"{HOST}:{port}", 1, learn=where)
 
 
 async def test_a_wiped_node_asks_all_until_one_gives_it_an_incarnation() -> None:

@@ -8,7 +8,7 @@ from chaos.sim.world.cluster import SimCluster
 from chaos.sim.world.members import MemberCluster
 from raftstate.server.machine.rows.hot_rows import read_meta
 from raftstate.server.machine.types import Code, Register
-from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.consensus.component import Component
 from raftstate.server.node.peers.messages import (
     Executed,
     Outcome,
@@ -75,9 +75,9 @@ def test_entries_behind_a_snapshot_are_applied_only_after_its_state_is_adopted()
         cluster.time.call_later(1, lambda: replace(adopt, done)) and None
     )
     applied: list[int] = []
-    part = DriverPart()
-    part.applied = lambda results: applied.extend(entry.index for entry in results)  # type: ignore[method-assign]
-    behind.driver.add(part)
+    component = Component()
+    component.applied = lambda results: applied.extend(entry.index for entry in results)  # type: ignore[method-assign]
+    behind.driver.add(component)
     cluster.run_until(lambda: behind.installed)
     before = list(applied)
     for n in range(5):

@@ -7,7 +7,7 @@ import pytest
 from chaos.sim.world import scrubbing, snapshot_disk
 from chaos.sim.world.cluster import SimCluster, was_applied
 from raftstate.server.machine.rows.tables import Table
-from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.consensus.component import Component
 from raftstate.server.node.environment import Done
 from raftstate.server.node.peers.messages import (
     PeerBody,
@@ -205,9 +205,9 @@ def test_a_snapshot_refused_as_damaged_starts_a_scrub_only_if_its_transfer_had_b
     leader = cluster.elect()
     looked: list[bool] = []
     sender = leader.driver.snapshots.sender
-    part = DriverPart()
-    part.snapshot_damaged = lambda: looked.append(True)  # type: ignore[method-assign]
-    leader.driver.add(part)
+    component = Component()
+    component.snapshot_damaged = lambda: looked.append(True)  # type: ignore[method-assign]
+    leader.driver.add(component)
     take = leader.driver._handlers[SnapshotPull]
     leader.driver._handlers[SnapshotPull] = lambda _peer, _pull: None
     behind.start()

@@ -35,7 +35,7 @@ still pass a long queue.
 """
 
 
-class _Place(msgspec.Struct):
+class _Queued(msgspec.Struct):
     """A request in its client's queue."""
 
     request: Request
@@ -52,7 +52,7 @@ class _Queue(msgspec.Struct):
     last_tag: int
     size_bytes: int = 0
     work: int = 0
-    places: deque[_Place] = msgspec.field(default_factory=deque)
+    queued: deque[_Queued] = msgspec.field(default_factory=deque)
 
 
 class Backlog:
@@ -62,7 +62,7 @@ class Backlog:
         self._queues: dict[Hashable, _Queue] = {}
         self._small_queues: OrderedDict[Hashable, _Queue] = OrderedDict()
         """The queues whose total work is less than `BULK_WORK`."""
-        self._places: OrderedDict[int, _Place] = OrderedDict()
+        self._queued: OrderedDict[int, _Queued] = OrderedDict()
         """By their numbers, oldest first."""
         self._by_tag: list[tuple[int, int]] = []
         """A heap of (tag, number). A request that leaves out of turn stays here until its turn has come."""
@@ -73,11 +73,11 @@ class Backlog:
         """The total size of the requests."""
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._queued)
 
     def __iter__(self) -> Iterator[Request]:
         """Yield the requests, in the order of their arrival."""
-        return (place.request for place in list(self._places.values()))
+        return (waiting.request for waiting in list(self._queued.values()))
 
     def append(self, request: Request) -> None:
         """Put a request behind the others of its client."""
@@ -87,21 +87,21 @@ class Backlog:
             self._queues[request.queue] = queue
             self._small_queues[request.queue] = queue
         queue.last_tag = 0 if request.kind is Kind.RENEWAL else queue.last_tag + request.work
-        place = _Place(request, next(self._numbers), queue.last_tag, len(queue.places))
-        queue.places.append(place)
+        waiting = _Queued(request, next(self._numbers), queue.last_tag, len(queue.queued))
+        queue.queued.append(waiting)
         queue.size_bytes += request.size_bytes
         queue.work += request.work
         if queue.work >= BULK_WORK:
             self._small_queues.pop(request.queue, None)
         self.size_bytes += request.size_bytes
-        self._places[place.number] = place
-        heapq.heappush(self._by_tag, (place.tag, place.number))
+        self._queued[waiting.number] = waiting
+        heapq.heappush(self._by_tag, (waiting.tag, waiting.number))
 
     def promote_overdue(self, now_ns: int) -> None:
         """Move the oldest request to the front if that is due: see `OVERDUE_NS`."""
-        if now_ns < self._promote_at_ns or not self._places:
+        if now_ns < self._promote_at_ns or not self._queued:
             return
-        oldest = next(iter(self._places.values()))
+        oldest = next(iter(self._queued.values()))
         if now_ns - oldest.request.arrived_ns < OVERDUE_NS:
             self._promote_at_ns = oldest.request.arrived_ns + OVERDUE_NS
             return
@@ -113,13 +113,13 @@ class Backlog:
     def first(self) -> Request | None:
         """Return the open request whose turn is next; None: there is none."""
         while self._by_tag:
-            place = self._places.get(self._by_tag[0][1])
-            if place is None:
+            waiting = self._queued.get(self._by_tag[0][1])
+            if waiting is None:
                 heapq.heappop(self._by_tag)
-            elif place.request.is_open:
-                return place.request
+            elif waiting.request.is_open:
+                return waiting.request
             else:
-                self.remove(place.request)
+                self.remove(waiting.request)
         return None
 
     def first_small(self) -> Request | None:
@@ -129,7 +129,7 @@ class Backlog:
         """
         while self._small_queues:
             queue = next(iter(self._small_queues.values()))
-            request = queue.places[0].request
+            request = queue.queued[0].request
             if request.is_open:
                 return request
             self.remove(request)
@@ -138,15 +138,15 @@ class Backlog:
     def remove(self, request: Request) -> None:
         """Remove the request that `first` or `first_small` has just returned."""
         queue = self._queues[request.queue]
-        place = queue.places.popleft()
-        del self._places[place.number]
-        if self._by_tag[0][1] == place.number:
+        waiting = queue.queued.popleft()
+        del self._queued[waiting.number]
+        if self._by_tag[0][1] == waiting.number:
             heapq.heappop(self._by_tag)
-            self._tag = max(self._tag, place.tag)
+            self._tag = max(self._tag, waiting.tag)
         queue.size_bytes -= request.size_bytes
         queue.work -= request.work
         self.size_bytes -= request.size_bytes
-        if not queue.places:
+        if not queue.queued:
             del self._queues[request.queue]
             self._small_queues.pop(request.queue, None)
         elif queue.work < BULK_WORK:
@@ -154,13 +154,13 @@ class Backlog:
 
     def drop_closed(self) -> None:
         """Remove the requests that nobody waits for."""
-        self._places = OrderedDict(each for each in self._places.items() if each[1].request.is_open)
-        self._by_tag = sorted((place.tag, place.number) for place in self._places.values())
+        self._queued = OrderedDict(each for each in self._queued.items() if each[1].request.is_open)
+        self._by_tag = sorted((waiting.tag, waiting.number) for waiting in self._queued.values())
         for client, queue in list(self._queues.items()):
-            queue.places = deque(place for place in queue.places if place.request.is_open)
-            queue.size_bytes = sum(place.request.size_bytes for place in queue.places)
-            queue.work = sum(place.request.work for place in queue.places)
-            if not queue.places:
+            queue.queued = deque(waiting for waiting in queue.queued if waiting.request.is_open)
+            queue.size_bytes = sum(waiting.request.size_bytes for waiting in queue.queued)
+            queue.work = sum(waiting.request.work for waiting in queue.queued)
+            if not queue.queued:
                 del self._queues[client]
                 self._small_queues.pop(client, None)
             elif queue.work < BULK_WORK:
@@ -188,9 +188,9 @@ class Backlog:
         queue = self._queues.get(client)
         if queue is None:
             return ""
-        oldest = queue.places[0]
+        oldest = queue.queued[0]
         wait_ns = now_ns - oldest.request.arrived_ns
-        if not 0 < oldest.ahead <= len(queue.places) or wait_ns <= timeout_ns * WAIT_FRACTION_MAX:
+        if not 0 < oldest.ahead <= len(queue.queued) or wait_ns <= timeout_ns * WAIT_FRACTION_MAX:
             return ""
         return (
             f"this client's writes wait {wait_ns / 1e9:.2f} s for their turn, and this one has only "

@@ -1,7 +1,7 @@
 """Ends expired leases in short rounds, because a client's write waits for all that is before it in the log.
 
 A round begins when the last one is applied. If disks or network are slow, a write waits for them anyway. So
-rounds then grow, and leases still end soon. *Work* is counted in leases and their keys.
+rounds then grow, and leases still end soon. A round's work is counted in leases and their keys.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ from dataclasses import dataclass, field
 from typing_extensions import override
 
 from raftstate.server.machine.types import EntryResult
-from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.consensus.component import Component
 from raftstate.server.node.consensus.flow.admission import BATCH_NS
 from raftstate.server.node.consensus.flow.holds import Hold
 from raftstate.server.node.consensus.flow.limits import PAUSE_NS_MIN, InFlight
@@ -66,7 +66,7 @@ class _Follower:
     late_until_ns: int = 0
 
 
-class LagLimit(DriverPart):
+class LagLimit(Component):
     """The leader's side of the rule. `now_ns` is monotonic."""
 
     def __init__(self, raft: Raft, now_ns: Callable[[], int], lag: LagMeter, round_trips: RoundTrips) -> None:

@@ -1,4 +1,4 @@
-"""The interface through which the driver notifies the other parts of a node."""
+"""The interface through which the driver notifies the other components of a node."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from raftstate.server.raft.types import ConfChange, ConfChangeV2
 
 
 class Progress(Protocol):
-    """How far a node has applied its log. A part that needs no more of the `Driver` takes it as this."""
+    """How far a node has applied its log. A component that needs no more of the `Driver` takes it as this."""
 
     applied_index: int
     applied: AppliedState
 
 
-class DriverPart:
-    """A part of a node. `Driver.add` registers it for these notifications; by default it ignores them.
+class Component:
+    """A component of a node. `Driver.add` registers it for these notifications; by default it ignores them.
 
     They are called on the driver's thread. An exception halts the node.
     """
@@ -29,8 +29,8 @@ class DriverPart:
     """
 
     by_peer: Sequence[dict[int, Any]] = ()
-    """The part's dicts whose keys are peers. The driver deletes former members from them, because ids are
-    never used again.
+    """The component's dicts whose keys are peers. The driver deletes former members from them, because ids
+    are never used again.
     """
 
     def ticked(self) -> None:
@@ -83,25 +83,25 @@ class DriverPart:
         """The node has stopped or halted. Tell everybody who is waiting. `reason`: readable text."""
 
 
-class Parts:
-    """The parts of one driver. The frequent notifications go only to those that have a method for them."""
+class Components:
+    """One driver's components. The frequent notifications go only to those that have a method for them."""
 
     def __init__(self) -> None:
-        self._all: list[DriverPart] = []
-        self.ticking: list[DriverPart] = []
-        self.applying: list[DriverPart] = []
-        self.following: list[DriverPart] = []
+        self._all: list[Component] = []
+        self.ticking: list[Component] = []
+        self.applying: list[Component] = []
+        self.following: list[Component] = []
 
-    def __iter__(self) -> Iterator[DriverPart]:
+    def __iter__(self) -> Iterator[Component]:
         return iter(self._all)
 
-    def add(self, part: DriverPart) -> None:
-        """Add a part. It is notified after the earlier ones."""
-        self._all.append(part)
-        for parts, method, default in (
-            (self.ticking, part.ticked, DriverPart.ticked),
-            (self.applying, part.applied, DriverPart.applied),
-            (self.following, part.is_followed, DriverPart.is_followed),
+    def add(self, component: Component) -> None:
+        """Add a component. It is notified after the earlier ones."""
+        self._all.append(component)
+        for components, method, default in (
+            (self.ticking, component.ticked, Component.ticked),
+            (self.applying, component.applied, Component.applied),
+            (self.following, component.is_followed, Component.is_followed),
         ):
             if getattr(method, "__func__", None) is not default:
-                parts.append(part)
+                components.append(component)

@@ -1,33 +1,33 @@
 """Makes transactions run only once on an etcd, however often they are sent.
 
-Each write of a session has a serial that is never used again, and a *mark*: a key that records that it ran.
+Each write of a session has a serial that is never used again, and a marker: a key that records that it ran.
 Its transaction is sent in this form:
 
-    if the mark of its serial is there:  note that it was repeated
-    else:                                the transaction; whichever branch runs also sets the mark
+    if the marker of its serial is there:  note that it was repeated
+    else:                                  the transaction; whichever branch runs also sets the marker
 
-So the mark shows whether the transaction was done, at which revision, and which branch ran. To repeat the
-answer, the branch's reads are repeated at that revision. A branch that only reads also sets the mark, because
-a late copy of the request might find other compare results. A transaction without any writes needs no mark:
-running it again gives an equally good answer.
+So the marker shows whether the transaction was done, at which revision, and which branch ran. To repeat the
+answer, the branch's reads are repeated at that revision. A branch that only reads also sets the marker,
+because a late copy of the request might find other compare results. A transaction without any writes needs no
+marker: running it again gives an equally good answer.
 
-The open serials of a session lie within a window, so every 128th serial can reuse the key of a mark. The
-value of a mark only grows. So a late copy finds a higher value and does not run. The window is small, because
-for each put under a lease, etcd checks the user's right to all keys of that lease (since 3.4.44, 3.5.30 and
-3.6.11).
+The open serials of a session lie within a window, so every 128th serial can reuse the key of a marker. The
+value of a marker only grows. So a late copy finds a higher value and does not run. The window is small,
+because for each put under a lease, etcd checks the user's right to all keys of that lease (since 3.4.44,
+3.5.30 and 3.6.11).
 
-If puts need keys, the transaction is nested in one more that compares these. If one is missing, the mark says
-so, and no late copy runs when the key exists again.
+If puts need keys, the transaction is nested in one more that compares these. If one is missing, the marker
+says so, and no late copy runs when the key exists again.
 
-A branch that would delete a range with encryption keys is *barred*: it only sets the mark, which says so.
+A branch that would delete a range with encryption keys is *barred*: it only sets the marker, which says so.
 
 An etcd's space quota counts only puts at the top of a transaction (before 3.5.33, 3.6.14 and 3.7.1). Noting
 the repetition is such a put, and it counts even if it does not run. Without it, raftstate could fill the disk
 while the etcd refuses the writes of others. Deletes do without it, because they must work on a full etcd.
 
-All marks of a session are attached to one lease and end with it. An etcd refuses puts under an ended lease.
-So a late copy does not run after the marks are gone, either, and no write can reach another etcd than the one
-that granted the lease.
+All markers of a session are attached to one lease and end with it. An etcd refuses puts under an ended lease.
+So a late copy does not run after the markers are gone, either, and no write can reach another etcd than the
+one that granted the lease.
 """
 
 from __future__ import annotations
@@ -49,9 +49,9 @@ from raftstate.engines.etcd.messages import (
 from raftstate.pb.etcd import rpc_pb2 as etcd
 from raftstate.pb.v1 import txn_pb2
 
-MARKS_PREFIX = KEYS_END + b"raftstate/"
+MARKERS_PREFIX = KEYS_END + b"raftstate/"
 
-# The states of a write in its mark.
+# The states of a write in its marker.
 _ELSE = 0
 """The `else` branch ran."""
 _THEN = 1
@@ -66,25 +66,25 @@ _BARRED = 4
 _VALUE = struct.Struct(">QB")
 
 
-class Mark(NamedTuple):
-    """The place of a write's mark. `lease_id`: the session's lease."""
+class Marker(NamedTuple):
+    """Identifies a write's marker. `lease_id`: the session's lease."""
 
     lease_id: int
     serial: int
 
     @property
     def key(self) -> bytes:
-        """The key of the mark."""
-        return MARKS_PREFIX + b"%016x/%04x" % (self.lease_id, self.serial % ETCD.session_window)
+        """The key of the marker."""
+        return MARKERS_PREFIX + b"%016x/%04x" % (self.lease_id, self.serial % ETCD.session_window)
 
     @property
     def repeated_key(self) -> bytes:
         """The key that the session's repeated requests put."""
-        return MARKS_PREFIX + b"%016x/repeated" % self.lease_id
+        return MARKERS_PREFIX + b"%016x/repeated" % self.lease_id
 
 
 class Done(NamedTuple):
-    """The contents of the mark of a finished write."""
+    """The contents of the marker of a finished write."""
 
     revision: int
     succeeded: bool
@@ -92,49 +92,49 @@ class Done(NamedTuple):
     was_barred: bool
 
 
-def once_request(txn: txn_pb2.TxnCommand, mark: Mark, barred: Container[bool]) -> etcd.TxnRequest:
+def once_request(txn: txn_pb2.TxnCommand, marker: Marker, barred: Container[bool]) -> etcd.TxnRequest:
     """Return a transaction in the form that runs only once. `barred`: the branches, by `succeeded`."""
-    request, inner = _unless_marked(mark)
+    request, inner = _unless_marked(marker)
     needs = _needs(txn)
     if needs:
         for key in needs:
             inner.compare.add(key=key, target=etcd.Compare.VERSION, result=etcd.Compare.GREATER, version=0)
-        _put_mark(inner.failure.add(), mark, _REFUSED)
+        _put_marker(inner.failure.add(), marker, _REFUSED)
         inner = inner.success.add().request_txn
     for compare in txn.compares:
         fill_compare(inner.compare.add(), compare)
-    is_write = sets_mark(txn)
+    is_write = sets_marker(txn)
     if any(operation.HasField("put") for operation in (*txn.success, *txn.failure)):
         counted = request.success.add().request_put
-        counted.key = mark.repeated_key
-        counted.lease = mark.lease_id
+        counted.key = marker.repeated_key
+        counted.lease = marker.lease_id
     for branch, operations, ran in ((inner.success, txn.success, _THEN), (inner.failure, txn.failure, _ELSE)):
         if (ran == _THEN) in barred:
-            _put_mark(branch.add(), mark, _BARRED)
+            _put_marker(branch.add(), marker, _BARRED)
             continue
         if is_write and (txn.compares or ran == _THEN):  # etcd also checks puts that can't run
-            _put_mark(branch.add(), mark, ran)
+            _put_marker(branch.add(), marker, ran)
         for operation in operations:
             fill_operation(branch.add(), operation)
     return request
 
 
-def sets_mark(txn: txn_pb2.TxnCommand) -> bool:
-    """Return whether a transaction sets its mark when it runs."""
+def sets_marker(txn: txn_pb2.TxnCommand) -> bool:
+    """Return whether a transaction sets its marker when it runs."""
     return any(map(_is_write, (*txn.success, *txn.failure)))
 
 
-def give_up_request(mark: Mark) -> etcd.TxnRequest:
+def give_up_request(marker: Marker) -> etcd.TxnRequest:
     """Return a request that prevents a write from ever running, if it has not run yet."""
-    request, inner = _unless_marked(mark)
-    _put_mark(inner.success.add(), mark, _GIVEN_UP)
+    request, inner = _unless_marked(marker)
+    _put_marker(inner.success.add(), marker, _GIVEN_UP)
     return request
 
 
 def result(
     txn: txn_pb2.TxnCommand, reply: etcd.TxnResponse, barred: Container[bool]
 ) -> txn_pb2.TxnResult | None:
-    """Return the result of a transaction; None: it did not run, and its mark says why."""
+    """Return the result of a transaction; None: it did not run, and its marker says why."""
     if reply.succeeded:
         return None
     [found] = reply.responses
@@ -146,19 +146,19 @@ def result(
     if ran.succeeded in barred:
         return None
     branch = txn.success if ran.succeeded else txn.failure
-    answers = ran.responses[len(ran.responses) - len(branch) :]  # without the mark's answer
+    answers = ran.responses[len(ran.responses) - len(branch) :]  # without the marker's answer
     return txn_pb2.TxnResult(succeeded=ran.succeeded, responses=map(response, answers))
 
 
-def read_mark(mark: Mark, found: etcd.RangeResponse) -> Done | None:
-    """Return the contents of a write's mark. None: the write was not done, was given up, or is so old that
-    another one reuses its mark.
+def read_marker(marker: Marker, found: etcd.RangeResponse) -> Done | None:
+    """Return the contents of a write's marker. None: the write was not done, was given up, or is so old that
+    another one reuses its marker.
     """
     if not found.kvs:
         return None
     [row] = found.kvs
     serial, ran = _VALUE.unpack(row.value)
-    if serial != mark.serial or ran == _GIVEN_UP:
+    if serial != marker.serial or ran == _GIVEN_UP:
         return None
     return Done(row.mod_revision, ran == _THEN, ran == _REFUSED, ran == _BARRED)
 
@@ -167,21 +167,21 @@ def _needs(txn: txn_pb2.TxnCommand) -> list[bytes]:
     return sorted({operation.put.needs for operation in (*txn.success, *txn.failure)} - {b""})
 
 
-def _unless_marked(mark: Mark) -> tuple[etcd.TxnRequest, etcd.TxnRequest]:
-    """Return a request that does nothing if the mark exists, and its other branch, to be filled in."""
+def _unless_marked(marker: Marker) -> tuple[etcd.TxnRequest, etcd.TxnRequest]:
+    """Return a request that does nothing if the marker exists, and its other branch, to be filled in."""
     request = etcd.TxnRequest()
     # A compare of a missing key's value never holds.
-    seen = request.compare.add(key=mark.key, target=etcd.Compare.VALUE, result=etcd.Compare.GREATER)
-    seen.value = _VALUE.pack(mark.serial - 1, 0xFF)
+    seen = request.compare.add(key=marker.key, target=etcd.Compare.VALUE, result=etcd.Compare.GREATER)
+    seen.value = _VALUE.pack(marker.serial - 1, 0xFF)
     inner = request.failure.add().request_txn
     inner.SetInParent()
     return request, inner
 
 
-def _put_mark(target: etcd.RequestOp, mark: Mark, ran: int) -> None:
-    target.request_put.key = mark.key
-    target.request_put.value = _VALUE.pack(mark.serial, ran)
-    target.request_put.lease = mark.lease_id
+def _put_marker(target: etcd.RequestOp, marker: Marker, ran: int) -> None:
+    target.request_put.key = marker.key
+    target.request_put.value = _VALUE.pack(marker.serial, ran)
+    target.request_put.lease = marker.lease_id
 
 
 def _is_write(operation: txn_pb2.RequestOp) -> bool:
