@@ -84,7 +84,7 @@ def test_a_long_number_is_named_as_the_fault(run: Run) -> None:
         ("{to: 1}", "object keys must be strings (byte 1)"),
         ("yes", "invalid character (byte 0)"),
         ('{"to": "ann"', "truncated"),
-        ('"\udcff"', "can't decode byte 0xff"),
+        ('"\udcff"', "Invalid UTF-8"),
     ],
 )
 def test_wrong_json_gets_the_parser_s_error(run: Run, tmp_path: Path, data: str, told: str) -> None:

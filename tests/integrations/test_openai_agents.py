@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any
 
@@ -142,6 +143,24 @@ async def test_a_compaction_never_undoes_another_workers_change(
         await session.add_items(messages("b"))
         await session.run_compaction()
     assert await other.get_items() == (messages("a+b") if call == "get_items" else changed[0])
+
+
+async def test_a_compaction_keeps_an_equal_item_that_came_while_it_decided(
+    sync_store: raftstate.Client,
+) -> None:
+    """The SDK reads again after its decision, but compares only the last items."""
+    other = RaftSession("s", sync_store)
+
+    def add_another(_: Any) -> bool:
+        with ThreadPoolExecutor() as threads:
+            threads.submit(asyncio.run, other.add_items(messages("yes"))).result()
+        return True
+
+    await other.add_items(messages("yes"))
+    session = compacting(RaftSession("s", sync_store))
+    session.should_trigger_compaction = add_another
+    await session.run_compaction()
+    assert await other.get_items() == messages("yes", "yes")
 
 
 class OwnStorage(RaftSession):
