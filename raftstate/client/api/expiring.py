@@ -2,8 +2,8 @@
 
 A cluster allows only 100,000 leases, so keys that expire at about the same time share one.
 
-Time is divided into *slots*, and a key gets a lease that ends just after its slot. A slot is at most 5 % of
-the TTL long. So the TTLs of up to a day have fewer than 600 slots together, however many keys are put.
+Time is divided into slots, and a key gets a lease that ends just after its time slot. A slot is at most 5 %
+of the TTL long. So the TTLs of up to a day have fewer than 600 slots together, however many keys are put.
 Longer TTLs have fewer than 750 more.
 
 A lease's id derives from its slot, so that programs that put one key and exit share leases, too. The wall
