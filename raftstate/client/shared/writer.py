@@ -1,6 +1,6 @@
 """Changes one key for all callers on an event loop, with one write for as many of them as wait.
 
-A caller brings an *edit*: a function from the key's value to the next one. A *round* applies the waiting
+A caller brings an *edit*: a function from the key's value to the next one. A round applies the waiting
 edits in order to the value that this client has last seen, and sends the result with a compare of the key's
 revision. If another client was first, the answer has its value, and the next round applies the edits to that.
 

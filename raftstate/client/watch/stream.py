@@ -21,7 +21,7 @@ the same bad node, so it gets a single check.
 If far more watches were ended than are left, the client does not send a message for each. It opens another
 stream to the node, and the old stream takes the ended watches with it.
 
-If nobody takes a watch's events, the watch is *parked*: it is ended at the node, and created again after its
+If nobody takes a watch's events, the watch is parked: it is ended at the node, and created again after its
 events were taken. So it uses little memory on both sides, and does not block the stream's other watches.
 """
 

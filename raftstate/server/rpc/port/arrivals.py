@@ -9,7 +9,7 @@ it ends the newest slow ones. A crowded port asks for only a few requests at a t
 calls wait in a short line, in which the connections take turns. A connection skips the line once it has sent
 a small request.
 
-All waits share one timer, because `asyncio.timeout` needs a task. Each run of the timer is a *check*, and a
+All waits share one timer, because `asyncio.timeout` needs a task. Each run of the timer is a check, and a
 request's *age* is the number of checks since the node asked for it.
 """
 
