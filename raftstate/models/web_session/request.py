@@ -6,6 +6,7 @@ changes the secret, so a concurrent request notices them when it saves.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import nullcontext
 from hmac import compare_digest
@@ -13,7 +14,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftstate.errors import FailedPreconditionError, InvalidArgumentError, NeededKeyMissingError
+from raftstate.errors import (
+    FailedPreconditionError,
+    InvalidArgumentError,
+    NeededKeyMissingError,
+    RaftstateError,
+)
 from raftstate.models.base import records
 from raftstate.models.base.change import Change, commit, unmoved
 from raftstate.models.base.middleware import send
@@ -88,6 +94,8 @@ class SessionRequest:
         """The handle of the session before a logout or another owner's login. The next save ends it."""
         self._overdue = ""
         """The handle of the visitor's session, if it has ended by this clock. It may be valid elsewhere."""
+        self._unconfirmed: set[str] = set()
+        """The keys of a save whose outcome is unknown. A second merge would add its items again."""
 
     async def load(self, contents: Contents) -> None:
         """Read the session. If it is unknown or has ended, begin a new one."""
@@ -104,6 +112,7 @@ class SessionRequest:
         """Use a session that was read. Raises FailedPreconditionError if a later program has saved it."""
         contents._fill(self._migrate_values(found))
         self.record, self._seen = found
+        self._unconfirmed = set()
         self._blocked_keys = None
         self.handle = found.record.id
         self.owner = found.record.owner
@@ -120,6 +129,7 @@ class SessionRequest:
         self.secret = random_token(SECRET_LENGTH)
         self.record = None
         self._seen = {}
+        self._unconfirmed = set()
         self.has_new_secret = False
         self._blocked_keys = None
 
@@ -188,6 +198,10 @@ class SessionRequest:
         await self.finish_logout()
         handle = self.handle
         writes = contents._writes()
+        if any(writes[name].start is not None for name in self._unconfirmed & writes.keys()):
+            raise FailedPreconditionError(
+                "an earlier save of this session may have been done, though it failed; open the session again"
+            )
         if self.record is None:
             if not writes and self.owner is None and not even_empty:
                 return True
@@ -262,6 +276,10 @@ class SessionRequest:
                     revision, found = await self._send(change, [key, *map(keys.__getitem__, compared)], turn)
             except NeededKeyMissingError:
                 return False  # its owner was forgotten
+            except (RaftstateError, asyncio.CancelledError) as error:
+                if old is not None and not (isinstance(error, RaftstateError) and error.definite):
+                    self._unconfirmed |= writes.keys()
+                raise
             if self.handle != handle:
                 return False  # another task of this request has logged out
             if revision:

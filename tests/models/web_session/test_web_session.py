@@ -7,6 +7,7 @@ import copy
 import json
 import pickle
 from collections.abc import Callable
+from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
 
@@ -193,6 +194,31 @@ async def test_a_new_session_whose_answer_was_lost_is_not_saved_twice(in_memory:
     with pytest.raises(FailedPreconditionError, match="open the session again"):
         await session.save()
     assert await opened(in_memory, session.id) == {"a": 1}
+
+
+@pytest.mark.parametrize(
+    ("change", "saves_again", "after"),
+    [
+        ("s['cart'].append('book')", False, {"cart": ["book"], "n": 1}),
+        ("s['n'] += 1", False, {"cart": [], "n": 2}),
+        ("s['n'] = 7", True, {"cart": [], "n": 7}),
+    ],
+)
+async def test_a_merge_whose_answer_was_lost_is_not_made_twice(
+    in_memory: Store, change: str, saves_again: bool, after: dict[str, Any]
+) -> None:
+    first = await opened(in_memory, None)
+    first.update(cart=[], n=1)
+    await first.save()
+    session = await opened(in_memory, first.id)
+    exec(change, {"s": session})
+    in_memory.lose_answer = True
+    with pytest.raises(IndefiniteError):
+        await session.save()
+    refused = pytest.raises(FailedPreconditionError, match="open the session again")
+    with nullcontext() if saves_again else refused:
+        await session.save()
+    assert await opened(in_memory, session.id) == after
 
 
 # ---- merges

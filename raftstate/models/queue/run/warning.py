@@ -8,6 +8,7 @@ steps that it has not replayed:
     was recorded as running                          always
     has only failed, perhaps by a timeout            if the function has got a cancel, and not that error
     is a payment                                     if no call of a handler has followed the cancel
+    is a paying child of a `map`                     if the cancel has struck that `map`
     may have begun in a lost try, without a record   see `_unrecorded_steps`
 
 Any run may also have *doubts*: events that may have kept a handler from its work, such as a cancel that
@@ -30,7 +31,7 @@ from raftstate.models.queue.stored.rows import log
 from raftstate.models.queue.stored.wait_keys import NAME_LENGTH_MAX, StepRow
 from raftstate.models.queue.stored.wait_record import RunningStep, StoredWarning
 from raftstate.models.queue.timeline.events import TimelineRow
-from raftstate.models.queue.timeline.history import NAMES_WARNED, History, format_names
+from raftstate.models.queue.timeline.history import NAMES_WARNED, Call, History, format_names
 from raftstate.models.queue.timeline.payments import UNHANDLED, standing_payments
 from raftstate.protocol.operations import Put
 
@@ -63,7 +64,7 @@ async def warn(run: JobRun, is_last_run: bool, has_failed: bool) -> str:
         findings[:0] = *_recorded_steps(run, history, running, has_failed), *_unrecorded_steps(run, history)
         findings += _failed_steps(run, history)
         if calls.cancels.is_told and not has_failed:
-            findings.append((await _unhandled_payments(run, history), UNHANDLED))
+            findings += await _left_payments(run, history)
     text = _format([(names, reason) for names, reason in findings if names != []])
     stored = StoredWarning(doubts, text, _struck_after_loss(run))
     row = Put(claim.keys.of_run(StepRow.WARNING), codec.encode_row(stored))
@@ -76,7 +77,16 @@ async def warn(run: JobRun, is_last_run: bool, has_failed: bool) -> str:
     return text
 
 
-async def _unhandled_payments(run: JobRun, history: History) -> list[str]:
+async def _left_payments(run: JobRun, history: History) -> list[_Finding]:
+    """Return the payments from before a cancel that no handler has followed, or could know of."""
+    payments = await standing_payments(history, run.claim.lasting_rows, run.claim.record, None)
+    unhandled = _unhandled(run, history, payments)
+    struck = run.calls.cancels.raised_in
+    unknown = [it.name for it in payments if it.map_name in struck and it.name not in unhandled]
+    return [(unhandled, UNHANDLED), (unknown, "the cancelled map has returned no results")]
+
+
+def _unhandled(run: JobRun, history: History, payments: list[Call]) -> list[str]:
     """Return the payments from before a cancel that no step or child of a handler has followed."""
     calls = run.calls
     made = calls.journal.errors.calls
@@ -95,8 +105,6 @@ async def _unhandled_payments(run: JobRun, history: History) -> list[str]:
             paid.caller in it.lineage or not set(it.lineage).difference(paid.lineage) for it in handling
         )
 
-    claim = run.claim
-    payments = await standing_payments(history, claim.lasting_rows, claim.record, None)
     return [it.name for it in payments if not is_handled([it, *history.outer_steps(it)][-1].name)]
 
 

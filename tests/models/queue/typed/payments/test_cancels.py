@@ -54,6 +54,30 @@ async def test_the_handler_of_a_sibling_hides_no_payment(store, bank) -> None:
     assert [text.partition(" may not")[0] for text in warnings] == ["'charge b'"]
 
 
+async def test_a_cancelled_map_names_the_payments_whose_results_its_handler_lacks(store, bank) -> None:
+    @raftstate.job
+    async def sell(job: raftstate.AsyncJobContext, item: str) -> None:
+        if item == "late":
+            await job.receive(A)
+        await job.step("charge", bank.pay, item)
+
+    @version
+    async def order(job: raftstate.AsyncJobContext) -> None:
+        await job.map("early", sell, ["known"])
+        try:
+            await job.map("items", sell, ["paid", "late"])
+        except raftstate.JobCancelled:
+            await job.step("refund known", bank.pay, "refund")
+            raise
+
+    job, _ = await ended(store, await store.queue(order).add(), order, sell)
+    await job.cancel()
+    _, warnings = await ended(store, job, order, sell)
+
+    assert bank.booked == ["known", "paid", "refund"]
+    assert warnings == ["'items[0]' may not have been undone: the cancelled map has returned no results"]
+
+
 async def test_a_hard_cancel_names_the_payment_that_it_cuts(store, bank) -> None:
     async def charge(job_id):
         bank.pay("charge")
